@@ -1,1 +1,1 @@
-"""Side-by-side benchmark of Kvorum and etcd, and the soak program. See README.md."""
+"""Side-by-side benchmarks of Kvorum and etcd, and the soak test. See README.md."""

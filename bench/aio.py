@@ -1,4 +1,4 @@
-"""The frame-level client on asyncio, for programs that do many different things at once."""
+"""A frame-level gRPC client for asyncio, for programs that run many different tasks at once."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from bench.wire import LoadError
 MessageType = TypeVar("MessageType", bound=Message)
 
 CompletionCallback = Callable[[bytes, StreamFailure | None], None]
-"""Told the reply's message, or the failure and no message."""
+"""Called with the response message, or with an empty message and the failure."""
 
 
 class BidiStream:
-    """A bidirectional stream; each message that comes goes to ``on_message``."""
+    """A bidirectional stream that passes each incoming message to ``on_message``."""
 
     def __init__(
         self, client: AsyncGrpcClient, path: str, on_message: Callable[[bytes], None]
@@ -50,7 +50,8 @@ class BidiStream:
 
 
 class AsyncGrpcClient(asyncio.Protocol):
-    """One connection. ``error`` is empty while all is well, then says what ended it or a stream."""
+    """A client on one connection. ``error`` is empty until the connection or a bidirectional stream
+    ends, and then holds the reason."""
 
     def __init__(self, port: int) -> None:
         self.connection = Http2Connection()
@@ -75,11 +76,11 @@ class AsyncGrpcClient(asyncio.Protocol):
 
     @property
     def in_flight(self) -> int:
-        """Unary calls in flight."""
+        """The number of unary calls in flight."""
         return len(self._pending)
 
     def get_header_block(self, path: str) -> bytes:
-        """The header block of a method."""
+        """Return the encoded request headers for a method."""
         block = self._blocks.get(path)
         if block is None:
             block = encode_stateless_headers(build_request_headers(path, self._authority))
@@ -87,7 +88,7 @@ class AsyncGrpcClient(asyncio.Protocol):
         return block
 
     def start_unary_call(self, path: str, message: bytes, on_done: CompletionCallback) -> None:
-        """Send a request; ``on_done`` is called with the outcome, also when the connection breaks."""
+        """Send a request. ``on_done`` receives the result, even if the connection breaks."""
         if self.error:
             on_done(b"", StreamFailure(0, UNAVAILABLE, self.error))
             return
@@ -104,7 +105,8 @@ class AsyncGrpcClient(asyncio.Protocol):
         *,
         limit_seconds: float = 60.0,
     ) -> MessageType:
-        """Send a request and wait. Raises RpcError, or TimeoutError after ``limit_seconds`` seconds."""
+        """Send a request and return the response. Raises RpcError, or TimeoutError after
+        ``limit_seconds``."""
         future: asyncio.Future[bytes] = self._loop.create_future()
 
         def on_done(message: bytes, failure: StreamFailure | None) -> None:
@@ -120,7 +122,7 @@ class AsyncGrpcClient(asyncio.Protocol):
             return response_type.FromString(await future)
 
     def flush_soon(self) -> None:
-        """Send what was queued in this turn of the loop in one write."""
+        """Schedule a single write for all data queued in this event loop iteration."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
@@ -130,7 +132,7 @@ class AsyncGrpcClient(asyncio.Protocol):
         if self._transport is not None and self.connection.out:
             self._transport.write(self.connection.take_output())
 
-    # asyncio's callbacks
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -158,7 +160,7 @@ class AsyncGrpcClient(asyncio.Protocol):
         if failure is None:
             messages = body.parse_messages()
             if len(messages) != 1:
-                raise LoadError(f"{len(messages)} messages in the reply of a unary call")
+                raise LoadError(f"{len(messages)} messages in the response to a unary call")
             on_done(messages[0], None)
         else:
             on_done(b"", failure)

@@ -1,5 +1,5 @@
-"""What a neighbour from hell does: each attack is one round of something that costs a server much
-and a client little. `NoisyNeighbor` does one of them over and over, in a process of its own."""
+"""Attacks: operations that are cheap for a client but expensive for the server. `NoisyNeighbor`
+repeats an attack in a separate process."""
 
 from __future__ import annotations
 
@@ -30,43 +30,43 @@ LEASED_PREFIX: Final = b"leased/"
 REWRITTEN_PREFIX: Final = b"again/"
 LARGE_PREFIX: Final = b"large/"
 LEASE_ID: Final = 1
-"""The lease of all keys that begin with LEASED."""
+"""The lease attached to all keys under `LEASED_PREFIX`."""
 
 LEASE_TTL_SECONDS: Final = 1_000_000
 LARGE_VALUE_BYTES: Final = 1_000_000
 PUTS_PER_TXN: Final = 100
-"""Puts with small values."""
+"""The number of small puts per transaction when populating the store."""
 
 CONCURRENT_RANGES: Final = 400
-"""Sent at once."""
+"""The number of range requests sent at once."""
 
 SORTS_PER_TXN: Final = 8
-"""Ranges in one transaction."""
+"""The number of sorted ranges in one transaction."""
 
 CONCURRENT_SNAPSHOTS: Final = 8
 SNAPSHOT_HOLD_SECONDS: Final = 1.0
 STOP_TIMEOUT_SECONDS: Final = 60.0
-"""Seconds that the neighbour gets to end what it is at."""
+"""How long the neighbor may take to finish its current round."""
 
 NICENESS: Final = 10
-"""Of the neighbour's process: in truth it has a machine of its own, so here it is the one that
-waits for a core."""
+"""The neighbor's nice value. A real client would run on another machine, so the neighbor should not
+take CPU time away from the server."""
 
 
 @dataclass(frozen=True, slots=True)
 class AttackDataset:
-    """What is in the store, and how much of it each attack asks for. ``keys`` is how many have the
-    prefix MANY, a multiple of IN_ONE_TXN."""
+    """The data that the attacks operate on. ``keys`` is the number of keys under `MAIN_PREFIX`, and
+    must be a multiple of `PUTS_PER_TXN`."""
 
     keys: int
 
     def scale_count(self, full_count: int, step: int = PUTS_PER_TXN) -> int:
-        """So much of a store of 200,000 keys, and as large a part of this one."""
+        """Scale a count meant for 200,000 keys to this dataset, in multiples of ``step``."""
         return max(step, self.keys * full_count // 200_000 // step * step)
 
     @property
     def sorted_key_count(self) -> int:
-        """Just under what Kvorum reads in one go."""
+        """The number of keys to sort, which is just below what Kvorum reads in a single step."""
         return min(9_900, self.keys)
 
     @property
@@ -90,7 +90,7 @@ class AttackDataset:
         return self.scale_count(300, 1)
 
     def populate(self, member: ServerUnderTest) -> None:
-        """Have all of it in a member; one that has it already is left as it is."""
+        """Write the dataset to a member, unless the member already has it."""
         client = GrpcClient(member.port)
         try:
             if client.count_keys(LARGE_PREFIX) < self.large_value_count:
@@ -121,11 +121,11 @@ def _make_numbered_keys(prefix: bytes, count: int) -> list[bytes]:
 
 
 Attack = Callable[[GrpcClient, AttackDataset], None]
-"""One round. Raises RpcError when the server refuses it."""
+"""Runs one round of an attack. Raises RpcError if the server rejects a request."""
 
 
 class ByteCountingSink(ResponseBody):
-    """A reply of which only the size is kept."""
+    """Counts the bytes of a response and discards them."""
 
     __slots__ = ("size",)
 
@@ -138,7 +138,7 @@ class ByteCountingSink(ResponseBody):
 
 
 def _send_and_wait(client: GrpcClient, path: str, *requests: Message) -> None:
-    """Send all at once and wait for all."""
+    """Send all requests at once and wait for their responses."""
     calls = [client.start_call(path, request, ByteCountingSink()) for request in requests]
     client.wait_until(lambda: all(call.ended_at is not None for call in calls), path)
     _raise_on_failure(calls)
@@ -151,7 +151,7 @@ def _raise_on_failure(calls: list[RpcCall]) -> None:
 
 
 def _make_sorted_range_request(keys: int) -> pb.RangeRequest:
-    """The key with the smallest value of the first so many."""
+    """Build a request for the smallest value among the first ``keys`` keys."""
     return pb.RangeRequest(
         key=MAIN_PREFIX,
         range_end=MAIN_PREFIX + b"%012d" % keys,
@@ -162,7 +162,7 @@ def _make_sorted_range_request(keys: int) -> pb.RangeRequest:
 
 
 def stay_idle(client: GrpcClient, dataset: AttackDataset) -> None:
-    """For the figures without a neighbour."""
+    """Do nothing, to measure the baseline without an attack."""
     time.sleep(0.05)
 
 
@@ -198,7 +198,7 @@ def list_lease_keys(client: GrpcClient, dataset: AttackDataset) -> None:
 
 
 def count_at_old_revision(client: GrpcClient, dataset: AttackDataset) -> None:
-    """At the revision that brought the last of the keys."""
+    """Count the keys at the revision in which the last key was written."""
     last = pb.RangeRequest(key=MAIN_PREFIX + b"%012d" % (dataset.keys - 1))
     revision = client.call(api.RANGE, last, pb.RangeResponse).kvs[0].mod_revision
     count = pb.RangeRequest(
@@ -217,7 +217,7 @@ def delete_and_rewrite_keys(client: GrpcClient, dataset: AttackDataset) -> None:
 
 
 class WatchResponseCounter(ResponseBody):
-    """Counts what comes on a watch stream."""
+    """Counts the created watches and the events on a watch stream."""
 
     __slots__ = ("_buffer", "cancel_reason", "created", "events")
 
@@ -234,14 +234,14 @@ class WatchResponseCounter(ResponseBody):
             self.events += len(response.events)
             if response.canceled:
                 reason = response.cancel_reason or f"compacted up to {response.compact_revision}"
-                self.cancel_reason = f"a watch was cancelled: {reason}"
+                self.cancel_reason = f"a watch was canceled: {reason}"
 
 
 def _run_watches(
     client: GrpcClient, requests: list[bytes], is_done: Callable[[WatchResponseCounter], bool]
 ) -> None:
-    """Create watches on one stream, as fast as flow control lets them go, and end them when what
-    came is enough."""
+    """Create watches on one stream as fast as flow control allows. Cancel the stream when
+    ``is_done`` returns true."""
     body = WatchResponseCounter()
     call = client.open_stream(api.WATCH, body)
     unsent = [encode_data_frames(call.stream, request, end=False) for request in requests]
@@ -286,7 +286,7 @@ def watch_full_history(client: GrpcClient, dataset: AttackDataset) -> None:
 
 
 def stall_snapshot_streams(client: GrpcClient, dataset: AttackDataset) -> None:
-    """Backups on connections from which nothing is read until they are closed."""
+    """Request snapshots on several connections, and read nothing until just before closing them."""
     port = client.channel.sock.getpeername()[1]
     clients = [GrpcClient(port) for _ in range(CONCURRENT_SNAPSHOTS)]
     bodies = [ByteCountingSink() for _ in clients]
@@ -303,13 +303,14 @@ def stall_snapshot_streams(client: GrpcClient, dataset: AttackDataset) -> None:
             stalled_client.close()
     _raise_on_failure(calls)
     if not any(body.size for body in bodies):
-        raise LoadError("no snapshot had begun")
+        raise LoadError("no snapshot data was received")
 
 
 class NoisyNeighbor:
-    """One client that repeats an attack until it is stopped, in a process that nobody waits for.
+    """A client in a daemon process that repeats an attack until it is stopped.
 
-    ``completed`` and ``rejected`` count its rounds, as of the last `poll_finished_rounds`; ``last_error`` is the last.
+    ``completed`` and ``rejected`` count its rounds as of the last `poll_finished_rounds`.
+    ``last_error`` is the reason for the latest rejection.
     """
 
     def __init__(self, port: int, attack: Attack, dataset: AttackDataset) -> None:
@@ -328,7 +329,7 @@ class NoisyNeighbor:
         self._pipe.send(None)
 
     def poll_finished_rounds(self) -> int:
-        """How many rounds are over. Raises LoadError if it had to give up."""
+        """Return the number of finished rounds. Raises LoadError if the neighbor has failed."""
         while self._pipe.poll():
             error = self._receive_result()
             if error:
@@ -342,9 +343,9 @@ class NoisyNeighbor:
         try:
             result = self._pipe.recv()
         except EOFError:
-            raise LoadError("the neighbour's process has ended") from None
+            raise LoadError("the neighbor process exited") from None
         if isinstance(result, Exception):
-            raise LoadError(f"the neighbour gave up: {result}")
+            raise LoadError(f"the neighbor failed: {result}")
         assert isinstance(result, str)
         return result
 
@@ -353,8 +354,8 @@ class NoisyNeighbor:
         return get_process_cpu_seconds(self._process.pid)
 
     def stop(self) -> None:
-        """Let it end the round that it is at, as long as that is bearable: an etcd of 3.5.1 panics
-        when a client goes away during its transaction."""
+        """Stop after the current round, with a timeout. etcd 3.5.1 panics if a client disconnects
+        in the middle of a transaction."""
         self._pipe.send(None)
         self._process.join(STOP_TIMEOUT_SECONDS)
 
@@ -365,8 +366,8 @@ class NoisyNeighbor:
 
 
 def _run_attack_loop(pipe: Connection, port: int, attack: Attack, dataset: AttackDataset) -> None:
-    """The process: says when it is ready, is told to begin, then tells of each round why it was
-    refused, or nothing, until it is told to stop."""
+    """Report readiness, wait for the start signal, and repeat the attack until told to stop. After
+    each round, send the parent the error message, or an empty string on success."""
     os.nice(NICENESS)
     try:
         client = GrpcClient(port)

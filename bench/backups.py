@@ -1,7 +1,7 @@
-"""What a full backup costs a member, and how soon its keys can be read again elsewhere.
+"""Measure the cost of a full backup, and the time from starting a restore to the first read.
 
-``python -m bench.backups`` makes a store of 1 GB, has a member back it up, restores it from the
-archive, and starts a member on that. ``--archive`` names another place than a folder.
+``python -m bench.backups`` creates a 1 GB store, backs it up, restores it from the archive, and
+starts a member on the restored data. ``--archive`` replaces the default local directory.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.snap.bolt_writer import write_bolt_file
 
 VALUE_BYTES: Final = 1000
-"""Bytes of each value. They are random, so that nothing can be compressed."""
+"""The size of each value. Values are random, so they cannot be compressed."""
 KEYS_PER_BATCH: Final = 1000
 POLL_INTERVAL_SECONDS: Final = 0.05
-"""Seconds between two looks at the memory."""
+"""The interval between memory samples."""
 
 
 def write_test_database(path: Path, megabytes: int) -> int:
-    """Write a database as etcd has them. Returns the number of keys."""
+    """Write a database in etcd's format, and return the number of keys."""
     keys = megabytes * 1_000_000 // VALUE_BYTES
 
     def generate_batches() -> Iterator[list[KeyValuePair]]:
@@ -56,7 +56,7 @@ def write_test_database(path: Path, megabytes: int) -> int:
 
 
 class PeakMemoryMonitor:
-    """The peak of anonymous memory, in MiB: of a process, and of all that it has started."""
+    """Tracks the peak anonymous memory of a process, both with and without its descendants."""
 
     def __init__(self, pid: int) -> None:
         self.process_mib = self.total_mib = 0.0
@@ -88,13 +88,13 @@ def _read_anonymous_mib(pid: int) -> float:
 def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text()
-    except OSError:  # the process has ended
+    except OSError:  # the process has exited
         return ""
 
 
 @contextmanager
 def report_time_and_memory(pid: int, label: str) -> Iterator[None]:
-    """Say how long the body takes, and how much memory a process needs meanwhile."""
+    """Print the duration of the block and the peak memory of a process during that time."""
     monitor = PeakMemoryMonitor(pid)
     thread = threading.Thread(target=monitor.run)
     thread.start()
@@ -106,19 +106,19 @@ def report_time_and_memory(pid: int, label: str) -> Iterator[None]:
         monitor.stopped.set()
         thread.join()
     print(
-        f"{label}: {seconds:.1f} s, CPU of commands {_get_children_cpu_seconds() - cpu:.1f} s, anonymous memory"
-        f" {monitor.process_mib:.0f} MiB, with the processes it starts {monitor.total_mib:.0f} MiB"
+        f"{label}: {seconds:.1f} s, command CPU {_get_children_cpu_seconds() - cpu:.1f} s, anonymous memory"
+        f" {monitor.process_mib:.0f} MiB, including subprocesses {monitor.total_mib:.0f} MiB"
     )
 
 
 def _get_children_cpu_seconds() -> float:
-    """CPU seconds of the commands that have ended."""
+    """Return the CPU time used by child processes that have exited."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
 def build_restore_flags(member: MemberProcess) -> tuple[str, ...]:
-    """Where a restored member is to be."""
+    """Return the flags that set a restored member's name, peer URL and data directory."""
     url = member.peer_url
     names = (f"--name={member.name}", f"--initial-cluster={member.name}={url}")
     return (*names, f"--initial-advertise-peer-urls={url}", f"--data-dir={member.data_dir}")
@@ -128,15 +128,15 @@ def measure_backup_and_restore(options: argparse.Namespace, root: Path) -> None:
     program = find_kvorum_program(options)
     ctl, utl = (Path(program.command[0]).with_name(name) for name in ("kvorumctl", "kvorumutl"))
     archive = options.archive or f"file://{root}/archive"
-    print_progress("making a store")
+    print_progress("creating the store")
     keys = write_test_database(root / "db", options.megabytes)
     source = MemberProcess(program, root / "first", (f"--backup-to={archive}",))
     restored = MemberProcess(program, root / "second")
     flags: tuple[str | Path, ...] = (root / "db", "--skip-hash-check", *build_restore_flags(source))
     subprocess.run((utl, "snapshot", "restore", *flags), check=True, capture_output=True)
     source.start()
-    print(f"{keys:,} keys; the member at rest: {source.read_memory_usage().anonymous:.0f} MiB")
-    with report_time_and_memory(source.pid, "full backup, read back"):
+    print(f"{keys:,} keys; idle member: {source.read_memory_usage().anonymous:.0f} MiB")
+    with report_time_and_memory(source.pid, "full backup and verification"):
         backup = (ctl, f"--endpoints=127.0.0.1:{source.port}", "--command-timeout=600s")
         subprocess.run((*backup, "backup", "now"), check=True)
     source.stop()
@@ -149,16 +149,16 @@ def measure_backup_and_restore(options: argparse.Namespace, root: Path) -> None:
         time.perf_counter() - started_at,
         _get_children_cpu_seconds() - cpu + restored.cpu_seconds(),
     )
-    print(f"from the archive to the first read: {seconds:.1f} s, of them CPU {cpu:.1f} s")
+    print(f"from the archive to the first read: {seconds:.1f} s, CPU time {cpu:.1f} s")
     restored.stop()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.backups", description=__doc__)
-    parser.add_argument("--archive", help="such as s3://bucket/folder; a folder if not given")
+    parser.add_argument("--archive", help="e.g. s3://bucket/path (default: a local directory)")
     parser.add_argument("--megabytes", type=int, default=1000, help="size of the store")
     parser.add_argument("--kvorum", help="server to measure")
-    parser.add_argument("--data-root", type=Path, help="folder for all that is written")
+    parser.add_argument("--data-root", type=Path, help="directory for all generated data")
     options = parser.parse_args()
     root = create_data_root(options.create_data_root)
     try:

@@ -1,4 +1,4 @@
-"""Unary calls with messages, for all that is not measured: filling, checking, maintenance."""
+"""A general-purpose gRPC client for populating, verifying and maintaining a store."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ DEFRAGMENT: Final = "/etcdserverpb.Maintenance/Defragment"
 SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
 
 MAX_TXN_OPS: Final = 100
-"""Below etcd's default --max-txn-ops of 128."""
+"""The batch size, chosen to stay below etcd's default --max-txn-ops of 128."""
 
 
 class RpcError(Exception):
-    """A reply with a gRPC status other than OK."""
+    """Raised when a response has a gRPC status other than OK."""
 
     def __init__(self, failure: StreamFailure) -> None:
         super().__init__(f"code {failure.code}: {failure.message}")
@@ -46,7 +46,7 @@ class RpcError(Exception):
 
 
 class RpcCall:
-    """A call under way."""
+    """The state and timing of one call."""
 
     __slots__ = ("body", "ended_at", "failure", "started_at", "stream")
 
@@ -58,17 +58,18 @@ class RpcCall:
         self.ended_at: float | None = None
 
     def parse_response(self, response_type: type[MessageType]) -> MessageType:
-        """The one message of the reply; raises RpcError, or LoadError when it is not one."""
+        """Return the decoded response. Raises RpcError if the call failed, and LoadError unless
+        there is exactly one message."""
         if self.failure is not None:
             raise RpcError(self.failure)
         messages = self.body.parse_messages()
         if len(messages) != 1:
-            raise LoadError(f"{len(messages)} messages in the reply of a unary call")
+            raise LoadError(f"{len(messages)} messages in the response to a unary call")
         return response_type.FromString(messages[0])
 
 
 class GrpcClient:
-    """Calls on one connection of its own, waiting for each (``call``) or in a Loop (``start_call``)."""
+    """A client with its own connection. Use `call` to block, or `start_call` with a `EpollLoop`."""
 
     def __init__(self, port: int) -> None:
         self.channel = Channel(port)
@@ -83,13 +84,13 @@ class GrpcClient:
         self.channel.close()
 
     def start_call(self, path: str, request: Message, body: ResponseBody | None = None) -> RpcCall:
-        """Queue a call; the owner of the wire's loop transmits it and calls ``complete_calls``."""
+        """Queue a call. The caller must flush and poll the channel, and call `complete_calls`."""
         call = self.open_stream(path, ResponseBody() if body is None else body)
         self.channel.connection.send_message(call.stream, request.SerializeToString(), end=True)
         return call
 
     def open_stream(self, path: str, body: ResponseBody) -> RpcCall:
-        """Queue the head of a call; the caller writes the messages."""
+        """Queue the headers of a call. The caller writes the messages."""
         block = encode_stateless_headers(build_request_headers(path, self._authority, self._token))
         stream = self.channel.connection.open_stream(block, body)
         call = self._calls[stream] = RpcCall(stream, body)
@@ -101,7 +102,7 @@ class GrpcClient:
         self.channel.connection.reset_stream(call.stream)
 
     def complete_calls(self, done: Iterable[int]) -> None:
-        """Note which calls have ended."""
+        """Record the results of the calls that have finished or failed."""
         connection = self.channel.connection
         for stream in done:
             self._finish_call(stream, None)
@@ -124,15 +125,16 @@ class GrpcClient:
         *,
         timeout: float = 60.0,
     ) -> MessageType:
-        """One call, waited for. Raises RpcError, or LoadError after ``timeout`` seconds."""
+        """Make a blocking call. Raises RpcError, or LoadError after ``timeout`` seconds."""
         call = self.start_call(path, request)
         self.wait_until(lambda: call.ended_at is not None, path, timeout)
         return call.parse_response(response_type)
 
     def wait_until(self, is_done: Callable[[], bool], path: str, timeout: float = 60.0) -> None:
-        """Send and receive until ``is_done`` says so, which may queue more to be sent.
+        """Send and receive until ``is_done`` returns true. ``is_done`` may queue more data.
 
-        Raises LoadError after ``timeout`` seconds; ``path`` is for its text."""
+        Raises LoadError after ``timeout`` seconds. ``path`` is only used in the error message.
+        """
         if self._loop is None:
             self._loop = EpollLoop()
             self._loop.add([self.channel])
@@ -148,7 +150,7 @@ class GrpcClient:
             self._loop.flush_channel(self.channel)
 
     def count_keys(self, prefix: bytes) -> int:
-        """How many keys begin with ``prefix``."""
+        """Return the number of keys that start with ``prefix``."""
         request = pb.RangeRequest(key=prefix, range_end=prefix_range_end(prefix), count_only=True)
         return int(self.call(RANGE, request, pb.RangeResponse).count)
 
@@ -156,7 +158,7 @@ class GrpcClient:
         return self.call(STATUS, pb.StatusRequest(), pb.StatusResponse)
 
     def put_keys(self, keys: Iterable[bytes], value: bytes) -> None:
-        """Put all keys, many in a transaction."""
+        """Put all keys, batched in transactions."""
         batch: list[pb.RequestOp] = []
         for key in keys:
             batch.append(pb.RequestOp(request_put=pb.PutRequest(key=key, value=value)))
@@ -168,7 +170,7 @@ class GrpcClient:
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys with a prefix, which must not end with 0xff."""
+    """Return the range end that selects all keys with a prefix. The prefix must not end in 0xff."""
     if not prefix or prefix[-1] == 255:
-        raise ValueError(f"a prefix without a simple end: {prefix!r}")
+        raise ValueError(f"prefix is empty or ends in 0xff: {prefix!r}")
     return prefix[:-1] + bytes([prefix[-1] + 1])

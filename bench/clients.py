@@ -1,4 +1,4 @@
-"""What Kvorum's client costs a program, beside the other clients that Python has."""
+"""Compare the throughput and CPU cost of Kvorum's client with those of other Python clients."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ BLOCKING_DRIVERS: Final = {
     "etcd3gw": "etcd3gw",
     KVORUM_LABEL: "kvorum_blocking",
 }
-"""Each client's name, and its module in `bench.drivers`."""
+"""Maps each client's name to its module in `bench.drivers`."""
 CLIENT_LABELS: Final = (*list(ASYNC_DRIVERS)[:-1], *BLOCKING_DRIVERS)
 OVERVIEW_METRICS: Final = ("rate", "client_us")
 
 LIVE_EVENTS_PER_SECOND: Final = 1_000
-"""Events a second, where they come as they happen."""
+"""The event rate for watches that receive events as they happen."""
 HISTORY_EVENTS_PER_SECOND: Final = 10_000
-"""Events for each second of a measurement, where they have happened already."""
+"""The number of past events to replay for each second of measurement."""
 GRACE_SECONDS: Final = 30.0
-"""Seconds that a client may take longer than it is measured."""
+"""How long a client may keep running beyond the measurement period."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientWorkload:
-    """One comparison; ``operation`` says what each client has to do."""
+    """One operation to measure, and the client drivers that run it."""
 
     name: str
     title: str
@@ -54,16 +54,16 @@ class ClientWorkload:
 
     @property
     def labels(self) -> Sequence[str]:
-        """The clients that do it, Kvorum's last."""
+        """The names of the clients, with Kvorum's last."""
         return list(self.drivers)
 
 
 def list_client_workloads() -> list[ClientWorkload]:
-    """All of ``--clients``."""
+    """Return the workloads for ``--clients``."""
     workloads = []
     for mode, concurrency, clients in (
         ("async", "100 at a time", ASYNC_DRIVERS),
-        ("blocking", "one after the other", BLOCKING_DRIVERS),
+        ("blocking", "one at a time", BLOCKING_DRIVERS),
     ):
         workloads += [
             ClientWorkload(f"{mode}-put", f"puts, {concurrency}", "put", clients),
@@ -71,14 +71,14 @@ def list_client_workloads() -> list[ClientWorkload]:
             ClientWorkload(
                 f"{mode}-watch", f"events at {LIVE_EVENTS_PER_SECOND:,}/s", "watch", clients
             ),
-            ClientWorkload(f"{mode}-history", "events of the past", "history", clients),
+            ClientWorkload(f"{mode}-history", "past events", "history", clients),
         ]
     return workloads
 
 
 def install_other_clients() -> Path:
-    """The Python that has the other clients. They have requirements of their own, so it is made for
-    them, once. LoadError if that fails."""
+    """Install the other clients and return their Python interpreter. They get a separate, cached
+    environment because they have their own dependencies. Raises LoadError on failure."""
     bin_dir, reason = ensure_virtualenv(REPO_ROOT / "tests/interop/requirements/clients.txt")
     if bin_dir is None:
         raise LoadError(reason)
@@ -86,7 +86,7 @@ def install_other_clients() -> Path:
 
 
 class ClientBenchmark:
-    """Drives the clients in turn, all on one server."""
+    """Runs the clients one at a time against the same server."""
 
     def __init__(
         self, member: MemberProcess, settings: BenchmarkSettings, log: ProgressLogger
@@ -98,7 +98,7 @@ class ClientBenchmark:
         self._prefix_count = 0
 
     def run(self, workload: ClientWorkload) -> WorkloadResult:
-        """All rounds. Each begins with another client."""
+        """Run all rounds, starting each round with a different client."""
         result = WorkloadResult(workload.name, workload.title)
         labels = workload.labels
         for number in range(self._settings.rounds):
@@ -126,7 +126,7 @@ class ClientBenchmark:
         return self._run_driver([*command, operation, str(self._settings.seconds)])
 
     def _measure_live_watch(self, command: list[str], operation: str) -> RoundMetrics:
-        """Events that are made while the client watches."""
+        """Measure a watch on events that are written while the client is watching."""
         prefix = self._new_prefix()
         watch_command = [
             *command,
@@ -143,7 +143,7 @@ class ClientBenchmark:
         )
 
     def _measure_history_watch(self, command: list[str], operation: str) -> RoundMetrics:
-        """Events that were made before the client came."""
+        """Measure a watch on events that were written before the client started."""
         prefix, after = self._new_prefix(), self._get_revision()
         self._send_puts(prefix, self._compute_event_count(HISTORY_EVENTS_PER_SECOND))
         watch_command = [
@@ -167,7 +167,7 @@ class ClientBenchmark:
             return int(client.get_status().header.revision)
 
     def _send_puts(self, prefix: str, events: int, rate: float = 0) -> None:
-        """So many puts, as fast as they are answered or at a rate."""
+        """Send ``events`` puts at the given rate, or as fast as possible if the rate is 0."""
         loop = EpollLoop()
         try:
             load = LoadSession(
@@ -183,7 +183,7 @@ class ClientBenchmark:
     def _run_driver(
         self, command: list[str], on_ready: Callable[[], None] = lambda: None
     ) -> RoundMetrics:
-        """Run a client, and return what it says of itself. Once it has begun, do something."""
+        """Run a driver process and return its measurements. Call ``on_ready`` once it is up."""
         started_at, before = time.perf_counter(), self._get_unrelated_cpu_seconds()
         with subprocess.Popen(
             command, cwd=REPO_ROOT, bufsize=0, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -194,7 +194,7 @@ class ClientBenchmark:
                     on_ready()
                 stdout, stderr = process.communicate(timeout=self._settings.seconds + GRACE_SECONDS)
             except subprocess.TimeoutExpired:
-                raise LoadError("does not come to an end: it has lost calls or events") from None
+                raise LoadError("timed out: the client lost responses or events") from None
             finally:
                 process.kill()
         if process.returncode != 0:
@@ -204,7 +204,7 @@ class ClientBenchmark:
         return {**sample, "others_busy": max(0.0, used / (time.perf_counter() - started_at))}
 
     def _get_unrelated_cpu_seconds(self) -> float:
-        """CPU seconds of all but the server, the clients and this process."""
+        """Return the machine's CPU time, excluding the server, the clients and this process."""
         clients = resource.getrusage(resource.RUSAGE_CHILDREN)
         benchmark_cpu = self._member.cpu_seconds() + time.process_time()
         return get_machine_cpu_seconds() - benchmark_cpu - clients.ru_utime - clients.ru_stime
@@ -217,7 +217,7 @@ def run_client_comparison(
     workloads: Sequence[ClientWorkload],
     log: ProgressLogger,
 ) -> list[WorkloadResult]:
-    """Each of the works, all on one server."""
+    """Start one server and run all client workloads against it."""
     member = MemberProcess(program, root / "clients")
     try:
         member.start()

@@ -1,4 +1,4 @@
-"""Three members of one program on this machine, and what is done with them."""
+"""Start and manage a local three-member cluster of etcd or Kvorum."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ from kvorum.common.pb import etcdserverpb as pb
 
 CLUSTER_SIZE: Final = 3
 CLUSTER_FLAGS: Final = ("--heartbeat-interval=100", "--election-timeout=1000")
-"""Of every member, so that failovers can be compared. Milliseconds."""
+"""Raft timing in milliseconds. All members use the same values, so failover times are
+comparable."""
 
 MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 MEMBER_REMOVE: Final = "/etcdserverpb.Cluster/MemberRemove"
 RETRY_INTERVAL_SECONDS: Final = 0.05
-"""Seconds between two attempts at a change of the members, which may be refused for a while."""
+"""The interval between attempts at a membership change, which may be rejected temporarily."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Cluster:
-    """A cluster of three. ``port`` is that of the leader, as of the last `wait_until_stable`."""
+    """A three-member cluster. ``port`` is the leader's client port as of the last
+    `wait_until_stable`."""
 
     def __init__(self, program: ServerProgram, root: Path, flags: Sequence[str] = ()) -> None:
         self.program = program
@@ -63,11 +65,11 @@ class Cluster:
 
     @property
     def ports(self) -> Sequence[int]:
-        """Those of all members, the leader's first."""
+        """The client ports of all members, starting with the leader's."""
         return [self.port, *(member.port for member in self.followers)]
 
     def start(self) -> float:
-        """Start all; returns the seconds until each has answered a linearizable get."""
+        """Start all members. Return the seconds until each has served a linearizable get."""
         started_at = time.perf_counter()
         for member in self.members:
             member.spawn()
@@ -76,7 +78,7 @@ class Cluster:
         return time.perf_counter() - started_at
 
     def wipe_and_restart(self) -> None:
-        """Begin again with nothing."""
+        """Restart the cluster with empty data directories."""
         self.stop()
         for member in self.members:
             shutil.rmtree(member.data_dir)
@@ -84,7 +86,7 @@ class Cluster:
         self.wait_until_stable()
 
     def wait_until_stable(self) -> None:
-        """Find the leader, and wait until all members have applied what it has."""
+        """Find the leader, and wait until all followers have caught up with it."""
         self._leader_index = self._find_leader()
         for follower in self.followers:
             self._wait_for_catch_up(follower)
@@ -100,17 +102,17 @@ class Cluster:
         raise LoadError(f"{self.program.label} has no leader")
 
     def _wait_for_catch_up(self, member: MemberProcess) -> None:
-        """Wait until a member has applied what the leader has by now. The revision does not tell:
-        an etcd before 3.5.3 that was killed under load may have lost a write for good."""
+        """Wait until a member reaches the leader's current applied index. Comparing revisions is
+        unreliable: before 3.5.3, etcd can permanently lose a write if it is killed under load."""
         target = get_member_status(self.leader).raftAppliedIndex
         deadline = time.perf_counter() + START_TIMEOUT_SECONDS
         while get_member_status(member).raftAppliedIndex < target:
             if time.perf_counter() > deadline:
-                raise LoadError(f"{member.name} of {self.program.label} does not catch up")
+                raise LoadError(f"{member.name} of {self.program.label} did not catch up")
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def stop(self) -> float:
-        """All at once; returns the seconds."""
+        """Stop all members, and return the elapsed seconds."""
         started_at = time.perf_counter()
         for member in self.members:
             member.stop()
@@ -122,11 +124,11 @@ class Cluster:
         shutil.rmtree(self._root, ignore_errors=True)
 
     def cpu_seconds(self) -> float:
-        """Of all members together."""
+        """Return the total CPU time of all members."""
         return sum(member.cpu_seconds() for member in self.members)
 
     def read_memory_usage(self) -> MemoryUsage:
-        """Of all members together; the peaks need not have been at one time."""
+        """Return the total memory of all members. Their peaks may have been at different times."""
         usages = [member.read_memory_usage() for member in self.members]
         return MemoryUsage(
             sum(usage.resident for usage in usages),
@@ -135,7 +137,7 @@ class Cluster:
         )
 
     def add_learner(self) -> tuple[int, MemberProcess]:
-        """Have a learner in the configuration, not started yet; its id, and the member."""
+        """Add a learner to the cluster without starting it. Return its ID and the member."""
         learner = self._create_member(f"learner{self._learner_count}")
         self._learner_count += 1
         learner.set_initial_cluster([*self.members, learner], "existing")
@@ -151,7 +153,8 @@ class Cluster:
     def _change_membership(
         self, path: str, request: Message, response_type: type[ResponseT]
     ) -> ResponseT:
-        """A change of the members. etcd refuses one as long as a member was connected too short."""
+        """Send a membership change, with retries. etcd rejects changes until the members have been
+        connected for long enough."""
         deadline = time.perf_counter() + START_TIMEOUT_SECONDS
         while True:
             try:
@@ -165,7 +168,8 @@ class Cluster:
 
 
 def get_member_status(member: MemberProcess) -> pb.StatusResponse:
-    """The member's own view; an empty one if it does not answer yet. LoadError if it has ended."""
+    """Return a member's status, or a placeholder if the member is not responding yet. Raises
+    LoadError if the process has exited."""
     member.raise_if_exited()
     try:
         return run_with_client(
@@ -179,7 +183,7 @@ ResultT = TypeVar("ResultT")
 
 
 def run_with_client(port: int, action: Callable[[GrpcClient], ResultT]) -> ResultT:
-    """Do something on a connection of its own."""
+    """Call ``action`` with a new client, and close the client afterward."""
     client = GrpcClient(port)
     try:
         return action(client)

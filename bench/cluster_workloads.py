@@ -1,4 +1,4 @@
-"""What is compared of clusters of three: throughput, failover, and members that catch up."""
+"""Workloads for three-member clusters: throughput, failover and catch-up."""
 
 from __future__ import annotations
 
@@ -36,35 +36,34 @@ from bench.workloads import (
 from kvorum.common.pb import etcdserverpb as pb
 
 MIN_FAILOVERS: Final = 6
-"""At least so many in all rounds together."""
+"""The minimum number of failovers across all rounds."""
 
 PUT_INTERVAL_SECONDS: Final = 0.01
-"""Seconds between two attempts to put while there is no leader."""
+"""The interval between put attempts while there is no leader."""
 
 FAILOVER_TIMEOUT_SECONDS: Final = 60.0
 MISSED_PUTS: Final = 100_000
 DEFAULT_PUT_RATE: Final = 1_000
-"""Puts/s to the leader while a member catches up, unless told otherwise: well below what either can
-do."""
+"""Puts per second sent to the leader during a catch-up, well below either server's capacity."""
 
 BASELINE_SECONDS: Final = 5.0
 MIN_WINDOW_SECONDS: Final = 1.0
-"""Seconds that count as 'meanwhile' even if the member is there earlier."""
+"""The minimum length of the latency window, even if the member catches up sooner."""
 
 CATCH_UP_TIMEOUT_SECONDS: Final = 600.0
 POLL_INTERVAL_SECONDS: Final = 0.05
-"""Seconds between two looks at the member that catches up, and at the leader's memory."""
+"""The polling interval for the lagging member's revision and the leader's memory."""
 
 BIG_VALUE_BYTES: Final = 5_000
 BIG_VALUES_PER_TXN: Final = 3
-"""Values in one transaction, which just fits one frame."""
+"""The number of big values per transaction, chosen so that the request just fits in one frame."""
 
 KEEP_LOG_FLAG: Final = "--snapshot-count=1000000"
-"""Of the flags that come twice the last one counts."""
+"""Overrides the value in `COMMON_FLAGS`, because the last occurrence of a flag wins."""
 
 KEEP_MEMORY_LOG_FLAG: Final = "--snapshot-catchup-entries=1000000"
-"""Since 3.6 the log in memory, which is what followers get, is cut more often than snapshots are
-taken. Releases before do not know the flag, and do not need it."""
+"""Since 3.6, etcd compacts the in-memory log, which followers catch up from, more often than it
+takes snapshots. Earlier releases neither support nor need this flag."""
 
 PORT_SELECTORS: Final = {
     "leader": select_leader_port,
@@ -74,14 +73,13 @@ PORT_SELECTORS: Final = {
 
 
 class FailoverWorkload:
-    """kill -9 of the leader, and the time until the first put through another member is answered
-    that was sent after it."""
+    """Measures the time from killing the leader to the first successful put on another member."""
 
     name = "cluster-failover"
     title = "kill -9 of the leader until the first put through another member"
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -95,7 +93,7 @@ class FailoverWorkload:
 
 
 def _measure_failover(cluster: Cluster) -> float:
-    """Seconds. The killed member is started again afterwards."""
+    """Kill the leader and return the failover time in seconds. Restart the member afterward."""
     victim = cluster.leader
     loop = EpollLoop()
     clients = [GrpcClient(follower.port) for follower in cluster.followers]
@@ -111,8 +109,8 @@ def _measure_failover(cluster: Cluster) -> float:
 
 
 def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
-    """When the first of many puts was answered with OK. A put that is under way to a dead leader
-    is lost, so there is a new one every few milliseconds."""
+    """Return the time at which the first put succeeded. Puts that are forwarded to a dead leader
+    are lost, so send new ones every few milliseconds."""
     by_channel = {client.channel: client for client in clients}
     calls: list[RpcCall] = []
     due = time.perf_counter()
@@ -130,14 +128,14 @@ def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
             if end_times:
                 return min(end_times)
     raise LoadError(
-        f"no put was answered for {FAILOVER_TIMEOUT_SECONDS:.0f} s after the leader's end"
+        f"no put succeeded within {FAILOVER_TIMEOUT_SECONDS:.0f} s of killing the leader"
     )
 
 
 @dataclass(frozen=True, slots=True)
 class LaggingMember:
-    """A member that has something to catch up with. ``start`` brings it up, ``clean_up`` takes it
-    away again if it does not belong to the cluster."""
+    """A member that needs to catch up. ``start`` launches it, and ``clean_up`` removes it if it was
+    only added temporarily."""
 
     member: MemberProcess
     start: Callable[[], object]
@@ -146,7 +144,7 @@ class LaggingMember:
 
 @contextmanager
 def fast_thread_switching() -> Iterator[None]:
-    """With threads that do not keep one another waiting for long."""
+    """Shorten the interpreter's switch interval, so that threads do not wait long for the GIL."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(0.0002)
     try:
@@ -156,14 +154,14 @@ def fast_thread_switching() -> Iterator[None]:
 
 
 class LagScenario(Protocol):
-    """How a member comes to be behind."""
+    """A way to make a member lag behind the leader."""
 
     def prepare(self, cluster: Cluster) -> None: ...
     def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember: ...
 
 
 class NewLearnerScenario:
-    """A learner joins that has nothing, while the leader has ``megabytes`` in values."""
+    """An empty learner joins a cluster that stores ``megabytes`` of values."""
 
     def __init__(self, megabytes: int) -> None:
         self._puts = megabytes * 10**6 // BIG_VALUE_BYTES
@@ -184,17 +182,17 @@ class NewLearnerScenario:
 
 
 class FollowerOutageScenario:
-    """A follower was down during ``puts`` puts.
+    """A follower is down while the cluster handles ``puts`` puts.
 
-    Each time in a cluster that begins: a member replays its whole log when it is started, and a
-    leader that has sent a snapshot keeps its log for half a minute, and sends no other.
+    Each round uses a fresh cluster, because a member replays its whole log at startup, and because
+    a leader that has sent a snapshot keeps its log for 30 seconds and would not send another one.
     """
 
     def __init__(self, puts: int) -> None:
         self._puts = puts
 
     def prepare(self, cluster: Cluster) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember:
         cluster.wipe_and_restart()
@@ -206,7 +204,7 @@ class FollowerOutageScenario:
 
 @dataclass(frozen=True, slots=True)
 class CatchUpWorkload:
-    """A member that is behind comes up, while puts go to the leader at a fixed rate."""
+    """Starts a lagging member while the leader receives puts at a fixed rate."""
 
     name: str
     title: str
@@ -241,10 +239,10 @@ class CatchUpWorkload:
 
 
 class _CatchUpMonitor:
-    """Looks at the member that catches up and at the leader's memory, while load is offered.
+    """Monitors the lagging member and the leader's memory under load.
 
-    The looking is a thread's, and goes on all the time: a member that is busy with starting takes
-    its time to answer, and the requests must not wait for that.
+    Polling runs in a separate thread, because a member is slow to respond during startup, and
+    waiting for it would delay the load.
     """
 
     def __init__(self, leader: MemberProcess, lagging: MemberProcess) -> None:
@@ -258,7 +256,7 @@ class _CatchUpMonitor:
         self._stopped = threading.Event()
 
     def run(self, load: LoadSession, rate: int, start: Callable[[], object]) -> RequestTimings:
-        """Offer load before, while and after the member catches up."""
+        """Generate load before, during and after the catch-up."""
         poller = threading.Thread(target=self._poll_members)
         load.strict = False
         with gc_disabled(), fast_thread_switching():
@@ -292,14 +290,14 @@ class _CatchUpMonitor:
         return bool(self._ended_at)
 
     def _poll_members(self) -> None:
-        """The thread."""
+        """Poll the leader's memory and the lagging member's revision until stopped."""
         try:
             while not self._stopped.wait(POLL_INTERVAL_SECONDS):
                 self._peak_anonymous = max(
                     self._peak_anonymous, self._leader.read_memory_usage().anonymous
                 )
-                # Looked at before it is started, too, which costs the same.
-                has_started = self._started_at > 0.0  # it may be started while the leader is asked
+                # Poll the leader until the member starts, so the overhead stays constant.
+                has_started = self._started_at > 0.0  # may change during the status request
                 revision = get_member_status(
                     self._lagging if has_started else self._leader
                 ).header.revision
@@ -309,7 +307,7 @@ class _CatchUpMonitor:
             self._error = error
 
     def compute_metrics(self, timings: RequestTimings) -> RoundMetrics:
-        """Latencies of the requests that ended before, and of those that could be delayed."""
+        """Compare the latencies and the leader's memory before and during the catch-up."""
         window_end = max(self._ended_at, self._started_at + MIN_WINDOW_SECONDS)
         rows = list(zip(timings.start_times, timings.latencies, strict=True))
         before = [
@@ -361,8 +359,8 @@ def _make_get_workload(target: str) -> UnaryWorkload:
 
 
 def list_cluster_workloads(megabytes: int, put_rate: int = DEFAULT_PUT_RATE) -> list[Workload]:
-    """The workloads of ``--cluster``; ``megabytes`` is what a learner has to get, and ``put_rate``
-    how many puts/s go on while members catch up."""
+    """Return the workloads for ``--cluster``. ``megabytes`` is the amount of data that a learner
+    must copy, and ``put_rate`` is the number of puts per second during a catch-up."""
     return [
         *(_make_put_workload(1, 1, target) for target in ("leader", "follower")),
         *(
@@ -381,13 +379,13 @@ def list_cluster_workloads(megabytes: int, put_rate: int = DEFAULT_PUT_RATE) -> 
         ),
         CatchUpWorkload(
             "cluster-compacted",
-            f"the same, the entries being compacted, {put_rate:,} puts/s",
+            f"a follower restarted after log compaction, {put_rate:,} puts/s",
             FollowerOutageScenario(MISSED_PUTS),
             put_rate,
         ),
         CatchUpWorkload(
             "cluster-learner",
-            f"a learner gets {megabytes:,} MB, {put_rate:,} puts/s",
+            f"a learner copies {megabytes:,} MB, {put_rate:,} puts/s",
             NewLearnerScenario(megabytes),
             put_rate,
         ),
@@ -395,7 +393,7 @@ def list_cluster_workloads(megabytes: int, put_rate: int = DEFAULT_PUT_RATE) -> 
 
 
 def create_cluster(program: ServerProgram, root: Path, workload: Workload) -> ServerUnderTest:
-    """What the workload is to run on."""
+    """Create a cluster with the flags that the workload needs."""
     if not getattr(workload, "keep_log", False):
         return Cluster(program, root)
     before_3_6 = program.get_major_minor() < (3, 6)

@@ -1,9 +1,9 @@
-"""The client half of one HTTP/2 connection, without I/O: bytes in, finished streams out.
+"""The client side of an HTTP/2 connection, without I/O: bytes in, finished streams out.
 
-Made to be cheap rather than general: a reply costs a struct read and a dictionary look-up per
-frame. Every header block is still judged: blocks whose meaning is known are found by their bytes,
-all others go through an HPACK decoder, and what is known is forgotten when a block changes the
-decoder's dynamic table, on which the meaning of the bytes depends.
+This favors speed over generality: a response costs one struct read and one dictionary lookup per
+frame. Every header block is still validated. Results are cached by the block's bytes, and only new
+blocks go through the HPACK decoder. The cache is cleared whenever the decoder's dynamic table
+changes, because the same bytes may then mean something else.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from bench import frames
 from bench.frames import DATA, END_HEADERS, END_STREAM, HEADERS, MAX_WINDOW
 
 RECEIVE_WINDOW_BYTES: Final = 16 * 2**20
-"""Credit per stream: a unary reply below this needs no window update."""
+"""The flow-control window per stream. Smaller unary responses need no window update."""
 
 INITIAL_HEADERS: Final = -1
-"""A header block that opens a good reply: status 200, gRPC, no grpc-status yet."""
+"""Marks the initial headers of a valid response: status 200, gRPC content, no grpc-status yet."""
 
 NO_STATUS: Final = -2
 
 MAX_CACHED_BLOCKS: Final = 256
-"""Bound of the remembered header blocks; a server uses a handful."""
+"""The size limit of the header cache. A server normally uses only a handful of blocks."""
 
 CANCELLED: Final = 1
 UNKNOWN: Final = 2
@@ -37,12 +37,12 @@ _unpack_frame_header = frames.FRAME_HEADER.unpack_from
 
 
 class ProtocolError(Exception):
-    """The peer sent what HTTP/2 or gRPC forbids; the connection is of no more use."""
+    """Raised when the peer violates HTTP/2 or gRPC. The connection is unusable afterward."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamFailure:
-    """A stream that ended otherwise than with grpc-status 0."""
+    """A stream that did not end with grpc-status 0."""
 
     stream: int
     code: int
@@ -50,13 +50,13 @@ class StreamFailure:
 
 
 class DataSink(Protocol):
-    """Takes the DATA payloads of one stream."""
+    """Receives the DATA payloads of one stream."""
 
     def on_data(self, payload: bytes) -> None: ...
 
 
 class ResponseBody:
-    """A sink that keeps a reply's messages."""
+    """A sink that buffers the messages of a response."""
 
     __slots__ = ("_chunks",)
 
@@ -67,14 +67,14 @@ class ResponseBody:
         self._chunks.append(payload)
 
     def parse_messages(self) -> list[bytes]:
-        """The messages received; raises ValueError when bytes of an unfinished one are left."""
+        """Return the received messages. Raises ValueError if the last one is incomplete."""
         messages, rest = frames.split_grpc_messages(b"".join(self._chunks))
         if rest:
-            raise ValueError(f"{len(rest)} bytes after the last whole message")
+            raise ValueError(f"{len(rest)} bytes after the last complete message")
         return messages
 
     def parse_complete_messages(self) -> list[bytes]:
-        """The messages received so far, without an unfinished one at the end."""
+        """Return the messages received so far, ignoring an incomplete one at the end."""
         return frames.split_grpc_messages(b"".join(self._chunks))[0]
 
 
@@ -90,11 +90,12 @@ class _PendingRequestBody:
 
 
 class Http2Connection:
-    """One connection. The owner sends ``take_output()`` to the peer and feeds what the peer sent.
+    """The state of one connection. The owner sends the result of `take_output` to the peer, and
+    passes received bytes to `feed`.
 
-    ``window`` is the peer's credit for the connection: whoever appends requests to ``out`` without
-    ``open_stream`` subtracts their DATA bytes himself and keeps it above zero. ``failures`` grows
-    until the owner empties it. Streams in ``sinks`` have their payloads passed on.
+    ``window`` is the connection's send window. Code that appends requests directly to ``out`` must
+    subtract their DATA bytes from the window and must not exceed it. ``failures`` grows until the
+    owner clears it. Payloads are only delivered for streams in ``sinks``.
     """
 
     __slots__ = (
@@ -144,7 +145,7 @@ class Http2Connection:
         self._header_cache: dict[bytes, int] = {}
 
     def take_output(self) -> bytes:
-        """The bytes to send, which are forgotten here."""
+        """Return the pending output and clear the buffer."""
         data = b"".join(self.out)
         self.out.clear()
         return data
@@ -152,7 +153,7 @@ class Http2Connection:
     # Sending
 
     def open_stream(self, block: bytes, sink: DataSink | None = None) -> int:
-        """Open a stream; its messages follow with ``send_message``. Returns the stream id."""
+        """Open a stream and return its ID. Use `send_message` to write to it."""
         stream = self.next_stream_id
         self.next_stream_id += 2
         self.out.append(frames.encode_frame(HEADERS, END_HEADERS, stream, block))
@@ -169,7 +170,7 @@ class Http2Connection:
         self._flush_upload(stream, upload)
 
     def try_send_frame(self, stream: int, data: bytes) -> bool:
-        """Send one ready DATA frame of a stream if credit allows; returns whether it did."""
+        """Send a pre-encoded DATA frame if flow control allows. Return whether it was queued."""
         upload = self._uploads[stream]
         size = len(data) - frames.FRAME_HEADER.size
         if upload.unsent or size > upload.credit or size > self.window:
@@ -180,31 +181,31 @@ class Http2Connection:
         return True
 
     def end_request(self, stream: int) -> None:
-        """End the request side of a stream after what was written."""
+        """Half-close a stream once its pending data has been sent."""
         upload = self._uploads[stream]
         upload.end = True
         self._flush_upload(stream, upload)
 
     def send_unary_request(self, block: bytes, message: bytes, sink: DataSink | None = None) -> int:
-        """A whole unary request of any size. Returns the stream id."""
+        """Send a complete unary request of any size, and return the stream ID."""
         stream = self.open_stream(block, sink)
         self.send_message(stream, message, end=True)
         return stream
 
     def reset_stream(self, stream: int) -> None:
-        """Reset a stream; nothing more is reported of it."""
+        """Reset a stream and discard its state."""
         self.discard_stream(stream)
         code = struct.pack(">I", 8)
         self.out.append(frames.encode_frame(frames.RST_STREAM, 0, stream, code))
 
     def discard_stream(self, stream: int) -> None:
-        """Drop what is kept of a stream."""
+        """Discard the state of a stream."""
         self.sinks.pop(stream, None)
         self._uploads.pop(stream, None)
         self._stream_credit.pop(stream, None)
 
     def count_unsent_bytes(self, stream: int) -> int:
-        """Bytes of the stream's request that wait for credit."""
+        """Return the number of request bytes that are blocked by flow control."""
         upload = self._uploads.get(stream)
         return 0 if upload is None else len(upload.unsent)
 
@@ -223,9 +224,9 @@ class Http2Connection:
     # Receiving
 
     def feed(self, data: bytes) -> list[int]:
-        """Take bytes from the peer; returns the streams that ended with grpc-status 0.
+        """Process bytes from the peer, and return the streams that ended with grpc-status 0.
 
-        Raises ProtocolError on bytes that are no HTTP/2 for a client.
+        Raises ProtocolError if the bytes are not valid HTTP/2 from a server.
         """
         if self._tail:
             data = self._tail + data
@@ -241,7 +242,7 @@ class Http2Connection:
                 break
             kind = length_type & 255
             if kind == HEADERS:
-                # Flags 4 and 5 alone: a whole block without padding or priority.
+                # Use the cache only for complete blocks without padding or priority.
                 block = data[position + 9 : frame_end]
                 code = blocks.get(block, NO_STATUS) if flags & ~1 == END_HEADERS else NO_STATUS
                 if code == 0 and flags & END_STREAM:
@@ -263,7 +264,7 @@ class Http2Connection:
         return done
 
     def _replenish_window(self, data_bytes: int) -> None:
-        """Give the connection's window back when half of it is used."""
+        """Send a window update once half of the connection's receive window is used."""
         self.received_bytes += data_bytes
         self._unacknowledged += data_bytes
         if self._unacknowledged > MAX_WINDOW // 2:
@@ -310,16 +311,16 @@ class Http2Connection:
                 code = INTERNAL if status in (INITIAL_HEADERS, NO_STATUS) else status
                 self._fail_stream(stream, code, message or "trailers without grpc-status")
         elif status != INITIAL_HEADERS:
-            self._fail_stream(stream, INTERNAL, message or "a reply that does not begin as gRPC's")
+            self._fail_stream(stream, INTERNAL, message or "invalid initial headers for gRPC")
 
     def _decode_headers(self, block: bytes) -> tuple[int, str]:
-        """What a block says, which is remembered as long as the dynamic table stays as it is."""
+        """Decode and classify a header block. Cache the result until the dynamic table changes."""
         table = self._decoder.header_table
         before = (list(table.dynamic_entries), table.maxsize)
         try:
             fields = {str(name): str(value) for name, value in self._decoder.decode(block)}
         except hpack.HPACKError as error:
-            raise ProtocolError(f"a header block that cannot be decoded: {error}") from error
+            raise ProtocolError(f"cannot decode header block: {error}") from error
         changed = before != (list(table.dynamic_entries), table.maxsize)
         if changed or len(self._header_cache) >= MAX_CACHED_BLOCKS:
             self._header_cache.clear()
@@ -340,7 +341,7 @@ class Http2Connection:
             if not flags & frames.ACK:
                 self._on_settings_frame(payload)
         elif kind == frames.RST_STREAM:
-            # NO_ERROR follows a whole reply that overtook the end of the request (RFC 9113, 8.1).
+            # NO_ERROR means the response finished before the request did (RFC 9113, 8.1).
             if reason := int.from_bytes(payload, "big"):
                 self._fail_stream(
                     stream, UNKNOWN, f"stream reset by the server, HTTP/2 error {reason}"
@@ -351,7 +352,7 @@ class Http2Connection:
         elif kind == frames.CONTINUATION:
             self._on_continuation_frame(stream, flags, payload, done)
         elif kind == frames.PUSH_PROMISE:
-            raise ProtocolError("PUSH_PROMISE, though push is switched off")
+            raise ProtocolError("received PUSH_PROMISE although push is disabled")
 
     def _on_continuation_frame(
         self, stream: int, flags: int, payload: bytes, done: list[int]
@@ -392,7 +393,7 @@ class Http2Connection:
 
 
 def classify_response_headers(fields: dict[str, str]) -> tuple[int, str]:
-    """A decoded block's meaning: a gRPC code, INITIAL_REPLY or NO_STATUS; and what went wrong."""
+    """Return a gRPC code, `INITIAL_HEADERS` or `NO_STATUS`, together with any error message."""
     status = fields.get(":status")
     if status not in (None, "200"):
         return NO_STATUS, f"HTTP status {status}"

@@ -1,8 +1,8 @@
-"""How much a unary call costs: ``python -m bench.engine [calls per read]``.
+"""Measure the cost of a unary call: ``python -m bench.engine [calls per read]``.
 
-Feeds encoded requests to a server connection without a socket, in reads of several calls each, and
-prints microseconds of CPU a call, handler excluded but for its one ``reply``. With ``h2load`` at
-hand it also drives a real server: requests a second, and the server's CPU a request.
+This feeds batches of encoded requests to a server connection without a socket, and prints the CPU
+time per call in microseconds. The handler only sends a fixed response. If ``h2load`` is installed,
+this also measures a real server's throughput and CPU time per request.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ REQUEST_HEADERS = [
 
 
 def encode_requests(calls: int, per_read: int, *, timeouts: bool) -> list[bytes]:
-    """The client's side of a connection as reads; with timeouts, each head is a new one."""
+    """Encode a client's traffic as one chunk per read. With ``timeouts``, the headers vary from
+    request to request."""
     encoder = hpack.Encoder()
     window = 2**31 - 1
     settings = frames.encode_settings({frames.SettingsParameter.INITIAL_WINDOW_SIZE: window})
@@ -63,7 +64,7 @@ def encode_requests(calls: int, per_read: int, *, timeouts: bool) -> list[bytes]
 
 
 def measure_cpu_per_call(reads: list[bytes], calls: int) -> float:
-    """Microseconds of CPU a call."""
+    """Return the CPU time per call, in microseconds."""
     method = GrpcMethod(lambda call, message: call.reply(RESPONSE))
     service = SharedServerContext(
         {METHOD_PATH: method}, DeadlineQueue(lambda when: None), report=log_request_error
@@ -126,7 +127,7 @@ def main() -> None:
     for per_read in sizes:
         untimed = measure_best_of_rounds(100_000, per_read, timeouts=False)
         timed = measure_best_of_rounds(100_000, per_read, timeouts=True)
-        print(f"{per_read:4} calls a read: {untimed:.2f} us a call, {timed:.2f} with a deadline")
+        print(f"{per_read:4} calls/read: {untimed:.2f} us/call, {timed:.2f} with a deadline")
     h2load = shutil.which("h2load")
     if h2load:
         with tempfile.TemporaryDirectory() as directory:

@@ -1,4 +1,4 @@
-"""HTTP/2 frames and gRPC requests as ready-made bytes (RFC 9113; gRPC over HTTP/2)."""
+"""Encoding of HTTP/2 frames and gRPC requests (RFC 9113; gRPC over HTTP/2)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MAX_WINDOW: Final = 2**31 - 1
 MAX_FRAME_BYTES: Final = 16_384
 
 FRAME_HEADER: Final = struct.Struct(">IBI")
-"""A frame's 9 bytes read as (length << 8 | type, flags, stream id)."""
+"""The 9-byte frame header, as (length << 8 | type, flags, stream ID)."""
 
 GRPC_PREFIX: Final = struct.Struct(">BI")
 USER_AGENT: Final = "grpc-kvorum-bench/1.0"
@@ -47,34 +47,34 @@ _STATIC_FIELDS: Final = {(":method", "POST"): b"\x83", (":scheme", "http"): b"\x
 
 
 def encode_frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """One frame; ``payload`` must not be longer than the peer's maximum (16,384 by default)."""
+    """Encode a frame. ``payload`` must not exceed the peer's limit (16,384 bytes by default)."""
     return FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
 def encode_settings(values: dict[int, int]) -> bytes:
-    """A SETTINGS frame."""
+    """Encode a SETTINGS frame."""
     pairs = (struct.pack(">HI", name, value) for name, value in values.items())
     return encode_frame(SETTINGS, 0, 0, b"".join(pairs))
 
 
 def encode_window_update(stream: int, credit: int) -> bytes:
-    """A WINDOW_UPDATE frame; stream 0 is the connection."""
+    """Encode a WINDOW_UPDATE frame. Stream 0 means the whole connection."""
     return encode_frame(WINDOW_UPDATE, 0, stream, credit.to_bytes(4, "big"))
 
 
 def add_grpc_prefix(message: bytes) -> bytes:
-    """The message with gRPC's five bytes (not compressed, length) before it."""
+    """Prepend gRPC's five-byte prefix (compression flag and length) to a message."""
     return GRPC_PREFIX.pack(0, len(message)) + message
 
 
 def split_grpc_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
-    """The whole gRPC messages in ``buffer`` and the bytes of the next, unfinished one."""
+    """Return the complete gRPC messages in ``buffer``, and the remaining bytes."""
     messages = []
     position = 0
     while len(buffer) - position >= 5:
         compressed, size = GRPC_PREFIX.unpack_from(buffer, position)
         if compressed:
-            raise ValueError("a compressed gRPC message, though none was asked for")
+            raise ValueError("unexpected compressed gRPC message")
         if len(buffer) - position - 5 < size:
             break
         messages.append(buffer[position + 5 : position + 5 + size])
@@ -83,7 +83,7 @@ def split_grpc_messages(buffer: bytes) -> tuple[list[bytes], bytes]:
 
 
 def build_request_headers(path: str, authority: str, token: str = "") -> list[tuple[str, str]]:
-    """The header list of a gRPC request as common clients send it."""
+    """Return the headers that a typical gRPC client sends with a request."""
     headers = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -97,7 +97,7 @@ def build_request_headers(path: str, authority: str, token: str = "") -> list[tu
 
 
 def _encode_hpack_integer(value: int, bits: int, flags: int = 0) -> bytes:
-    """An HPACK integer with a prefix of ``bits`` bits (RFC 7541 section 5.1)."""
+    """Encode an HPACK integer with a prefix of ``bits`` bits (RFC 7541 section 5.1)."""
     limit = (1 << bits) - 1
     if value < limit:
         return bytes([flags | value])
@@ -111,7 +111,7 @@ def _encode_hpack_integer(value: int, bits: int, flags: int = 0) -> bytes:
 
 
 def encode_stateless_headers(headers: Sequence[tuple[str, str]]) -> bytes:
-    """An HPACK block that neither reads nor changes the dynamic table: it can be replayed."""
+    """Encode headers without using the HPACK dynamic table, so that the block can be reused."""
     out = []
     for name, value in headers:
         field = _STATIC_FIELDS.get((name, value))
@@ -129,11 +129,11 @@ def encode_stateless_headers(headers: Sequence[tuple[str, str]]) -> bytes:
 
 
 class EncodedHeaders:
-    """The header blocks of one connection: what to send first for each path, and from then on.
+    """The header blocks for the first and for subsequent requests to each path.
 
-    With ``indexed`` the first request of a path puts its fields into the peer's dynamic table and
-    the following ones are a few index bytes, which is what real clients send; otherwise all are
-    stateless. All connections that prime the same paths in the same order share the bytes.
+    With ``indexed``, the first request adds its fields to the peer's dynamic table, and later ones
+    only send indexes, as real clients do. Otherwise, all blocks are stateless. Connections can
+    share the blocks if they prime the same paths in the same order.
     """
 
     __slots__ = ("first", "subsequent")
@@ -154,19 +154,21 @@ class EncodedHeaders:
 
 
 def build_request_template(block: bytes, size: int) -> tuple[bytes, bytes, bytes]:
-    """The bytes before, between and after a unary request's two stream ids, up to the message.
+    """Return the bytes before, between and after a unary request's two stream IDs.
 
-    ``size`` is the message's length; the message must fit one DATA frame.
+    The caller appends the message, which has ``size`` bytes and must fit in one DATA frame.
     """
     if size + 5 > MAX_FRAME_BYTES:
-        raise ValueError(f"a message of {size} bytes does not fit one frame of {MAX_FRAME_BYTES}")
+        raise ValueError(
+            f"a message of {size} bytes does not fit in one frame of {MAX_FRAME_BYTES}"
+        )
     headers = FRAME_HEADER.pack(len(block) << 8 | HEADERS, END_HEADERS, 0)[:5]
     data = FRAME_HEADER.pack(size + 5 << 8 | DATA, END_STREAM, 0)[:5]
     return headers, block + data, GRPC_PREFIX.pack(0, size)
 
 
 def encode_data_frames(stream: int, payload: bytes, *, end: bool) -> bytes:
-    """``payload`` as DATA frames of at most 16,384 bytes, the last with END_STREAM if ``end``."""
+    """Split ``payload`` into DATA frames. If ``end`` is set, the last one has END_STREAM."""
     if not payload:
         return encode_frame(DATA, END_STREAM if end else 0, stream)
     out = []

@@ -1,4 +1,4 @@
-"""Puts and gets as JSON over HTTP/1.1, which the servers' gateways take."""
+"""Load generation for the JSON gateway: puts and gets over HTTP/1.1."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from bench.sources import VALUE
 from bench.wire import READ_SIZE_BYTES, LoadError, ResponseWatchdog
 
 CONNECTION_COUNT: Final = 100
-"""Ten clients with ten requests in flight each. A client of HTTP/1.1 sends no request before it has
-the answer to the last one, and opens another connection instead."""
+"""Equivalent to ten clients with ten requests in flight each, because HTTP/1.1 clients open a
+separate connection for every concurrent request."""
 
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 _OK_STATUS_LINE: Final = b"HTTP/1.1 200 "
@@ -27,12 +27,12 @@ _clock = time.perf_counter
 
 
 def encode_base64(data: bytes) -> str:
-    """Bytes as the gateways have them in JSON."""
+    """Encode bytes for the gateway's JSON."""
     return b64encode(data).decode()
 
 
 def encode_http_request(path: str, body: dict[str, str]) -> bytes:
-    """A whole request, with the headers that common clients send."""
+    """Encode a POST request with the headers that typical clients send."""
     encoded = json.dumps(body).encode()
     lines = (
         f"POST {path} HTTP/1.1",
@@ -46,7 +46,7 @@ def encode_http_request(path: str, body: dict[str, str]) -> bytes:
 
 
 class Http1Connection:
-    """One request after the other."""
+    """An HTTP/1.1 connection with at most one request in flight."""
 
     def __init__(self, port: int) -> None:
         self.sock = socket.create_connection(("127.0.0.1", port), timeout=10)
@@ -59,19 +59,19 @@ class Http1Connection:
         self.sock.sendall(data)
 
     def receive(self) -> bytes | None:
-        """Read once: the body of the answer, None while it is not complete."""
+        """Read from the socket once. Return the response body, or None if it is incomplete."""
         data = self.sock.recv(READ_SIZE_BYTES)
         if not data:
-            raise LoadError("the server has closed a connection")
+            raise LoadError("the server closed the connection")
         self._buffer += data
         headers, separator, body = self._buffer.partition(b"\r\n\r\n")
         if not separator:
             return None
         if not headers.startswith(_OK_STATUS_LINE):
-            raise LoadError(f"an answer was an error: {self._buffer[:300]!r}")
+            raise LoadError(f"error response: {self._buffer[:300]!r}")
         length = _CONTENT_LENGTH.search(headers + b"\r\n")
         if length is None:
-            raise LoadError(f"an answer does not say its length: {headers!r}")
+            raise LoadError(f"response has no Content-Length: {headers!r}")
         if len(body) < int(length[1]):
             return None
         self._buffer = b""
@@ -79,7 +79,7 @@ class Http1Connection:
 
 
 class GatewayLoadGenerator:
-    """A request in flight on each of ``CONNECTION_COUNT``."""
+    """Keeps one request in flight on each of `CONNECTION_COUNT` connections."""
 
     def __init__(
         self, port: int, make_request: Callable[[], bytes], check: Callable[[bytes], None]
@@ -101,7 +101,7 @@ class GatewayLoadGenerator:
         self._epoll.close()
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, wait for what is in flight."""
+        """Warm up, measure, and wait for the outstanding requests."""
         with gc_disabled():
             for connection in self._connections.values():
                 connection.send(self._make_request())
@@ -129,7 +129,7 @@ class GatewayLoadGenerator:
             remaining -= len(self._poll_responses(watchdog))
 
     def _poll_responses(self, watchdog: ResponseWatchdog) -> list[Http1Connection]:
-        """The connections whose answers have come since the last time."""
+        """Return the connections that have received a complete response since the last poll."""
         completed = []
         for fd, _ in self._epoll.poll(1.0):
             connection = self._connections[fd]
@@ -148,7 +148,7 @@ class GatewayLoadGenerator:
 
 
 def make_put_factory(prefix: bytes) -> Callable[[], bytes]:
-    """Makes puts, each of a key of its own."""
+    """Return a function that encodes a put of a new key on each call."""
     numbers = count()
     value = encode_base64(VALUE)
     return lambda: encode_http_request(
@@ -157,17 +157,17 @@ def make_put_factory(prefix: bytes) -> Callable[[], bytes]:
 
 
 def make_get_factory(key: bytes) -> Callable[[], bytes]:
-    """Makes linearizable gets of one key."""
+    """Return a function that produces linearizable gets of one key."""
     request = encode_http_request("/v3/kv/range", {"key": encode_base64(key)})
     return lambda: request
 
 
 def check_put_response(body: bytes) -> None:
     if "revision" not in json.loads(body)["header"]:
-        raise LoadError(f"not the answer to a put: {body!r}")
+        raise LoadError(f"unexpected put response: {body!r}")
 
 
 def check_get_response(body: bytes) -> None:
     values = [pair["value"] for pair in json.loads(body).get("kvs", ())]
     if values != [encode_base64(VALUE)]:
-        raise LoadError(f"not the answer to the get: {body!r}")
+        raise LoadError(f"unexpected get response: {body!r}")

@@ -1,4 +1,4 @@
-"""The two ways to offer load: closed loop (n requests always in flight) and open loop (a rate)."""
+"""Load generators: closed loop (fixed concurrency) and open loop (fixed rate)."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from bench.sources import RequestEncoder, RequestSource
 from bench.wire import Channel, EpollLoop, LoadError, ResponseWatchdog, format_failures
 
 VALIDATE_EVERY_NTH: Final = 1000
-"""Of so many stream ids on a connection, one has its reply looked at."""
+"""On each connection, one in this many responses is decoded and validated."""
 
 FRAME_HEADERS_BYTES: Final = 2 * FRAME_HEADER.size
 
 MAX_PENDING_REQUESTS: Final = 50_000
-"""Bound of the requests an open loop keeps waiting before it gives up."""
+"""An open-loop run fails if more than this many requests are pending."""
 
 _clock = time.perf_counter
 
 
 @dataclass(slots=True)
 class RequestTimings:
-    """What became of the measured requests. ``start_times`` and ``latencies`` are in seconds."""
+    """The start times, latencies and stream IDs of the measured requests. Times are in seconds."""
 
     seconds: float = 0.0
     start_times: list[float] = field(default_factory=list)
@@ -44,7 +44,7 @@ class RequestTimings:
 
 
 class RequestSender:
-    """A wire with the maker of its requests."""
+    """A channel and the function that encodes its requests."""
 
     __slots__ = ("channel", "make_request", "next_sample_id", "sampled_streams")
 
@@ -55,10 +55,10 @@ class RequestSender:
         self.sampled_streams: set[int] = set()
 
     def queue_requests(self, requests: int, started_at: float, size: int) -> int:
-        """Put up to ``requests`` requests into the connection's output, as its window allows.
+        """Queue up to ``requests`` requests as flow control allows, and return their number.
 
-        Each is one HEADERS and one DATA frame, the latter with at most ``size`` bytes. Returns how
-        many. The caller sends.
+        Each request is a HEADERS frame and a DATA frame of at most ``size`` bytes. The caller must
+        flush the channel.
         """
         connection = self.channel.connection
         if connection.window < requests * size:
@@ -80,7 +80,7 @@ class RequestSender:
             append(request)
             start_times[stream] = started_at
             stream += 2
-            # All but the two frame heads and the header block, whose length comes first.
+            # Only DATA payload counts. The first three bytes hold the header block's length.
             data_bytes += len(request) - FRAME_HEADERS_BYTES - from_bytes(request[:3], "big")
         connection.next_stream_id = stream
         connection.window -= data_bytes
@@ -88,11 +88,10 @@ class RequestSender:
 
 
 class LoadSession:
-    """Connections that are ready to send one source's requests.
+    """A set of connections that send requests from one source, and the results so far.
 
-    ``ok_count`` counts all OK replies since the start and ``failures`` keeps the other ones; a caller
-    that does not expect any leaves ``strict``, which turns the first into a LoadError. The wires go
-    to the ``ports`` in turn.
+    ``ok_count`` counts the OK responses, and ``failures`` holds the others. While ``strict`` is
+    set, the first failure raises LoadError. Connections are assigned to ``ports`` round robin.
     """
 
     def __init__(
@@ -140,7 +139,7 @@ class LoadSession:
         blocks: EncodedHeaders,
         priming_requests: Sequence[tuple[str, bytes]],
     ) -> None:
-        """One request per method, waited for, which also fills the peer's header table."""
+        """Complete one request per method, which also fills the peer's HPACK table."""
         connection = channel.connection
         for path, message in priming_requests:
             body = ResponseBody()
@@ -148,7 +147,7 @@ class LoadSession:
             channel.start_times[stream] = _clock()
             self._wait_for_response(channel, stream)
             if len(body.parse_messages()) != 1:
-                raise LoadError(f"{path} was not answered with one message")
+                raise LoadError(f"{path} did not return exactly one message")
             connection.discard_stream(stream)
 
     def _wait_for_response(self, channel: Channel, stream: int) -> None:
@@ -165,11 +164,11 @@ class LoadSession:
 
     @property
     def in_flight(self) -> int:
-        """Requests in flight."""
+        """The number of requests in flight."""
         return sum(len(sender.channel.start_times) for sender in self.senders.values())
 
     def record_completions(self, sender: RequestSender, done: list[int], now: float) -> int:
-        """Note finished requests, good and bad; returns how many."""
+        """Record the completed and failed requests, and return their number."""
         channel = sender.channel
         pop = channel.start_times.pop
         timings = self.timings
@@ -204,11 +203,11 @@ class LoadSession:
             assert isinstance(sink, ResponseBody)
             messages = sink.parse_messages()
             if len(messages) != 1:
-                raise LoadError(f"a reply of {len(messages)} messages to a unary call")
+                raise LoadError(f"received {len(messages)} messages for a unary call")
             self.source.check_response(stream, messages[0])
 
     def verify_received_bytes(self) -> None:
-        """All replies together must have had as many bytes as that number of good ones has."""
+        """Check that the total response size is plausible for the number of OK responses."""
         received = self._received_offset
         received += sum(
             sender.channel.connection.received_bytes for sender in self.senders.values()
@@ -219,7 +218,7 @@ class LoadSession:
 
 @contextmanager
 def gc_disabled() -> Iterator[None]:
-    """Without the garbage collector, whose pauses would be counted as the server's."""
+    """Disable the garbage collector, whose pauses would be counted as server latency."""
     gc.collect()
     gc.disable()
     try:
@@ -239,7 +238,8 @@ class ClosedLoopGenerator:
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
     ) -> RequestTimings:
-        """Warm up, measure, wait for what is in flight. ``mark`` is called at both ends."""
+        """Warm up, measure, and wait for the outstanding requests. ``mark`` is called at the start
+        and end of the measurement."""
         load = self._load
         with gc_disabled():
             self._budget = 2**62
@@ -258,8 +258,8 @@ class ClosedLoopGenerator:
         return timings
 
     def send_requests(self, requests: int, max_seconds: float = math.inf) -> RequestTimings:
-        """Send so many requests as fast as they are answered, and wait for all. No more are sent
-        when it takes too long."""
+        """Send a fixed number of requests as fast as possible, and wait for the responses. Stop
+        sending after ``max_seconds``."""
         load = self._load
         started_at = _clock()
         self._budget = requests
@@ -271,7 +271,7 @@ class ClosedLoopGenerator:
         return timings
 
     def _run_until(self, deadline: float) -> float:
-        """Turn until the deadline; returns the time."""
+        """Generate load until the deadline, and return the current time."""
         watchdog = ResponseWatchdog()
         self._fill_pipelines()
         now = _clock()
@@ -294,7 +294,7 @@ class ClosedLoopGenerator:
             self._load.loop.flush_channel(sender.channel)
 
     def _queue_requests(self, sender: RequestSender, now: float) -> None:
-        """Send as many requests as this lane owes, has budget for and has credit for."""
+        """Queue as many requests as the free slots, the budget and flow control allow."""
         fd = sender.channel.fd
         count = min(self._free_slots[fd], self._budget)
         sent = sender.queue_requests(count, now, self._load.source.max_request_size)
@@ -323,15 +323,15 @@ class ClosedLoopGenerator:
 
 
 class OpenLoopGenerator:
-    """Sends ``rate`` requests a second, evenly, whatever the server does.
+    """Sends ``rate`` evenly spaced requests per second, regardless of how fast the server is.
 
-    A request's latency counts from the moment it was due, so that a stall is seen by all requests
-    that fell into it. ``send_delays`` holds how much later than due each was really sent.
+    Latency is measured from the time a request was due, so a stall affects all requests scheduled
+    during it. ``send_delays`` records how late each request was actually sent.
     """
 
     def __init__(self, load: LoadSession, rate: float) -> None:
         if rate <= 0:
-            raise ValueError("the rate must be above zero")
+            raise ValueError("the rate must be positive")
         self._load = load
         self._rate = rate
         self._senders = list(load.senders.values())
@@ -346,7 +346,7 @@ class OpenLoopGenerator:
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
     ) -> RequestTimings:
-        """Warm up, measure, wait for what is in flight."""
+        """Warm up, measure, and wait for the outstanding requests."""
         with gc_disabled():
             self.start()
             self.run_for(warm_up)
@@ -366,7 +366,7 @@ class OpenLoopGenerator:
         self.run_until(lambda: _clock() >= deadline)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Send and receive until ``is_done`` says so; it is asked at least every millisecond."""
+        """Generate load until ``is_done`` returns true. Check it at least once per millisecond."""
         watchdog = ResponseWatchdog()
         while not is_done():
             self._send_due_requests()
@@ -374,7 +374,7 @@ class OpenLoopGenerator:
         self._send_due_requests()
 
     def drain(self) -> RequestTimings:
-        """Wait for all replies; returns all requests since the start."""
+        """Wait for all responses, and return the timings of all requests since the start."""
         load = self._load
         watchdog = ResponseWatchdog()
         while load.in_flight or self._backlog:
@@ -393,9 +393,7 @@ class OpenLoopGenerator:
             self._backlog.extend(started_at + n / self._rate for n in range(self._due_count, due))
             self._due_count = due
             if len(self._backlog) + self._load.in_flight > MAX_PENDING_REQUESTS:
-                raise LoadError(
-                    f"more than {MAX_PENDING_REQUESTS} requests wait: the server is overloaded"
-                )
+                raise LoadError(f"more than {MAX_PENDING_REQUESTS} pending: server overloaded")
             self._send_backlog(now)
 
     def _send_backlog(self, now: float) -> None:
@@ -434,7 +432,7 @@ class OpenLoopGenerator:
 def filter_by_start_time(
     timings: RequestTimings, started_at: float, ended_at: float
 ) -> RequestTimings:
-    """The part of a record whose requests began in [began, ended)."""
+    """Return the timings of the requests that started in [started_at, ended_at)."""
     rows = zip(timings.start_times, timings.latencies, timings.streams, strict=True)
     selected = [row for row in rows if started_at <= row[0] < ended_at]
     return RequestTimings(

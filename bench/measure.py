@@ -1,4 +1,4 @@
-"""From a run to the numbers of one round: rate, latencies, CPU of the server and of our own."""
+"""The metrics of one round: throughput, latency, and server and load generator CPU time."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from bench.stats import percentile
 from bench.wire import LoadError
 
 RoundMetrics = dict[str, float]
-"""One round's metrics by name; METRICS says what they mean."""
+"""One round's metrics by name. `METRICS` describes them."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricSpec:
-    """How a metric is called and printed; ``better`` is 'higher', 'lower' or empty."""
+    """A metric's title and precision. ``better`` is 'higher', 'lower' or empty."""
 
     title: str
     digits: int
@@ -42,11 +42,11 @@ METRICS: Final = {
     "seconds": MetricSpec("seconds", 2, "lower"),
     "stop_seconds": MetricSpec("stop, s", 2, "lower"),
     "start_seconds": MetricSpec("start to first get, s", 2, "lower"),
-    "restart_mib": MetricSpec("resident after it, MiB", 1, "lower"),
+    "restart_mib": MetricSpec("resident after start, MiB", 1, "lower"),
     "restart_anonymous_mib": MetricSpec("without mapped files, MiB", 1, "lower"),
     "keys": MetricSpec("keys", 0, ""),
     "first_put_seconds": MetricSpec("seconds to first put", 3, "lower"),
-    "first_put_cpu": MetricSpec("CPU seconds until then", 3, "lower"),
+    "first_put_cpu": MetricSpec("CPU seconds to first put", 3, "lower"),
     "before_p99_ms": MetricSpec("p99 ms before", 2, "lower"),
     "during_p99_ms": MetricSpec("p99 ms meanwhile", 2, "lower"),
     "during_read_p99_ms": MetricSpec("gets p99 ms meanwhile", 2, "lower"),
@@ -55,26 +55,26 @@ METRICS: Final = {
     "failover_ms": MetricSpec("median of failovers, ms", 0, "lower"),
     "failover_max_ms": MetricSpec("longest failover, ms", 0, "lower"),
     "growth_mib": MetricSpec("leader's growth, MiB", 1, "lower"),
-    "growth_anonymous_mib": MetricSpec("of it anonymous, MiB", 1, "lower"),
+    "growth_anonymous_mib": MetricSpec("anonymous growth, MiB", 1, "lower"),
     "p99_times": MetricSpec("p99 meanwhile / before", 2, "lower"),
-    "lost": MetricSpec("answered puts lost", 0, "lower"),
+    "lost": MetricSpec("acknowledged puts lost", 0, "lower"),
     "failed": MetricSpec("failed requests", 0, "lower"),
-    "lacking": MetricSpec("puts it lacks at the end", 0, "lower"),
-    "lag_seconds": MetricSpec("seconds until it has them", 2, "lower"),
-    "attacks": MetricSpec("neighbour's rounds", 0, ""),
-    "attacks_refused": MetricSpec("its refused rounds", 0, ""),
+    "lacking": MetricSpec("puts behind at the end", 0, "lower"),
+    "lag_seconds": MetricSpec("seconds to catch up", 2, "lower"),
+    "attacks": MetricSpec("attack rounds", 0, ""),
+    "attacks_refused": MetricSpec("attack rounds rejected", 0, ""),
     "refused": MetricSpec("requests refused", 0, "lower"),
     "database_mib": MetricSpec("database MiB", 1, "lower"),
     "database_before_mib": MetricSpec("database before, MiB", 1, "lower"),
     "generator_us": MetricSpec("generator CPU us/op", 1, ""),
-    "generator_busy": MetricSpec("generator's use of a core", 2, ""),
-    "neighbour_busy": MetricSpec("neighbour's use of a core", 2, ""),
-    "others_busy": MetricSpec("others' use of cores", 2, ""),
+    "generator_busy": MetricSpec("generator CPU, cores", 2, ""),
+    "neighbour_busy": MetricSpec("neighbor CPU, cores", 2, ""),
+    "others_busy": MetricSpec("unrelated CPU, cores", 2, ""),
     "late_p99_ms": MetricSpec("sent late, p99 ms", 3, ""),
 }
 
 GENERATOR_CPU_THRESHOLD: Final = 0.8
-"""Above this share of one core the generator may be what limits the rate."""
+"""If the load generator uses more than this fraction of a core, it may be the bottleneck."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class _CpuReading:
 
 
 class CpuMeter:
-    """Reads the CPU clocks whenever it is called: at the start and the end of a measurement."""
+    """Reads the CPU clocks when called. Call it at the start and end of a measurement."""
 
     def __init__(self, member: ServerUnderTest) -> None:
         self._member = member
@@ -99,7 +99,7 @@ class CpuMeter:
         )
 
     def compute_cpu_metrics(self, operations: int) -> RoundMetrics:
-        """CPU per operation between the two marks, and who else used the machine."""
+        """Return the CPU time per operation and the CPU utilization between the two readings."""
         first, last = self._readings
         elapsed = last.timestamp - first.timestamp
         server, generator = last.server - first.server, last.generator - first.generator
@@ -113,7 +113,7 @@ class CpuMeter:
 
 
 def compute_latency_percentiles(values: Sequence[float], prefix: str = "") -> RoundMetrics:
-    """The percentiles of latencies in seconds, as milliseconds."""
+    """Return p50 and p99 in milliseconds, for latencies given in seconds."""
     ordered = sorted(values)
     return {
         f"{prefix}p50_ms": percentile(ordered, 50) * 1e3,
@@ -122,10 +122,10 @@ def compute_latency_percentiles(values: Sequence[float], prefix: str = "") -> Ro
 
 
 def compute_round_metrics(timings: RequestTimings, meter: CpuMeter) -> RoundMetrics:
-    """The metrics every workload has."""
+    """Compute the metrics that all workloads share."""
     operations = len(timings.latencies)
     if not operations:
-        raise LoadError("no request was answered while it was measured")
+        raise LoadError("no request completed during the measurement")
     return {
         "rate": operations / timings.seconds,
         **compute_latency_percentiles(timings.latencies),

@@ -1,4 +1,4 @@
-"""Server processes: start, wait for the first answer, watch their CPU and memory, end."""
+"""Start and stop server processes, and measure their CPU and memory usage."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ STOP_TIMEOUT_SECONDS: Final = 60.0
 POLL_INTERVAL_SECONDS: Final = 0.002
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 CPU_CLOCK: Final = 2
-"""What clock_getcpuclockid(3) puts beside a process id: all that its threads have used."""
+"""The clock type that clock_getcpuclockid(3) combines with a PID. It covers all threads."""
 
 COMMON_FLAGS: Final = (
     "--snapshot-count=10000",
     "--quota-backend-bytes=8589934592",
     "--log-level=warn",
 )
-"""What both servers get, so that a default that differs between versions is not measured."""
+"""Flags for both servers, so that differing defaults do not affect the results."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerProgram:
-    """A server to measure: the label in the tables and the command before the flags."""
+    """A server to benchmark: its label in the report, and its command without flags."""
 
     label: str
     command: tuple[str, ...]
 
     def get_version(self) -> str:
-        """The first line of ``--version``, or why there is none."""
+        """Return the first line of ``--version``, or "unknown" if the command fails."""
         try:
             result = subprocess.run(
                 [*self.command, "--version"], capture_output=True, text=True, timeout=30
@@ -55,14 +55,14 @@ class ServerProgram:
         return lines[0] if lines else "unknown"
 
     def get_major_minor(self) -> tuple[int, int]:
-        """Major and minor of what ``--version`` says; (0, 0) if it says none."""
+        """Return the major and minor version, or (0, 0) if the version is unknown."""
         match = re.search(r"\b(\d+)\.(\d+)\.", self.get_version())
         return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryUsage:
-    """Resident memory in MiB: now, at its peak, and the part that is not backed by files."""
+    """Resident memory in MiB: current, peak, and anonymous (not backed by files)."""
 
     resident: float
     peak: float
@@ -70,7 +70,7 @@ class MemoryUsage:
 
 
 ReadinessProbe = Callable[[GrpcClient], object]
-"""A request by whose answer a member is known to be up."""
+"""Sends a request that succeeds once the member is ready."""
 
 
 def probe_with_get(client: GrpcClient) -> object:
@@ -82,26 +82,26 @@ def probe_with_put(client: GrpcClient) -> object:
 
 
 class ServerUnderTest(Protocol):
-    """What is measured: one member, or a cluster of them."""
+    """The target of a benchmark: a single member or a cluster."""
 
     @property
     def program(self) -> ServerProgram: ...
 
     @property
     def port(self) -> int:
-        """The client port of the member to speak with."""
+        """The client port to send requests to."""
         ...
 
     @property
     def ports(self) -> Sequence[int]:
-        """Those of all members."""
+        """The client ports of all members."""
         ...
 
     def start(self) -> float: ...
     def stop(self) -> float: ...
 
     def wait_until_stable(self) -> None:
-        """Be as a round should find it."""
+        """Wait until the server is ready for the next round."""
         ...
 
     def stop_and_delete(self) -> None: ...
@@ -110,9 +110,9 @@ class ServerUnderTest(Protocol):
 
 
 class MemberProcess:
-    """One server process with a data directory of its own under ``root``.
+    """A server process with its own data directory under ``root``.
 
-    ``name`` is the member's; a member of a cluster also gets ``--initial-cluster`` by `set_initial_cluster`.
+    It forms a single-member cluster unless `set_initial_cluster` is called.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class MemberProcess:
         self.data_dir = root / "data"
         self.log_path = root / "server.log"
         self.start_timeout = START_TIMEOUT_SECONDS
-        """Seconds for which a start may take."""
+        """The startup timeout, in seconds."""
         self.port: int = free_port()
         self.peer_url = f"http://127.0.0.1:{free_port()}"
         self._initial_cluster = f"{name}={self.peer_url}"
@@ -138,15 +138,15 @@ class MemberProcess:
         return (self.port,)
 
     def wait_until_stable(self) -> None:
-        """A member alone is always ready."""
+        """Do nothing, because a single member has no peers to wait for."""
 
     def set_initial_cluster(self, members: Iterable[MemberProcess], state: str) -> None:
-        """Be one of several; ``state`` is new, or existing for one that comes later."""
+        """Set the cluster's members. ``state`` is "new", or "existing" when joining later."""
         self._initial_cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
         self._cluster_state = state
 
     def build_command(self) -> list[str]:
-        """The whole command line, the same for every program but its first words."""
+        """Build the command line. All server programs get the same flags."""
         client_url = f"http://127.0.0.1:{self.port}"
         peer_url = self.peer_url
         return [
@@ -164,34 +164,34 @@ class MemberProcess:
         ]
 
     def start(self, probe: ReadinessProbe = probe_with_get) -> float:
-        """Start the process; returns the seconds to the first answer."""
+        """Start the process, and return the seconds until its first response."""
         started_at = time.perf_counter()
         self.spawn()
         self.wait_until_ready(probe)
         return time.perf_counter() - started_at
 
     def spawn(self) -> None:
-        """Start the process and do not wait."""
+        """Start the process without waiting for it to become ready."""
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 self.build_command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     def wait_until_ready(self, probe: ReadinessProbe = probe_with_get) -> None:
-        """Wait for the first answer."""
+        """Wait until the probe succeeds."""
         deadline = time.perf_counter() + self.start_timeout
         while not self._is_responding(probe):
             self.raise_if_exited()
             if time.perf_counter() > deadline:
                 self.stop()
-                raise LoadError(f"{self.program.label} did not answer: {self.read_log_tail()}")
+                raise LoadError(f"{self.program.label} did not respond: {self.read_log_tail()}")
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def raise_if_exited(self) -> None:
-        """Raises LoadError when the process has ended by itself."""
+        """Raise LoadError if the process has exited unexpectedly."""
         code = None if self._process is None else self._process.poll()
         if code is not None:
-            raise LoadError(f"{self.program.label} ended with {code}: {self.read_log_tail()}")
+            raise LoadError(f"{self.program.label} exited with {code}: {self.read_log_tail()}")
 
     def _is_responding(self, probe: ReadinessProbe) -> bool:
         try:
@@ -207,7 +207,7 @@ class MemberProcess:
         return True
 
     def read_log_tail(self) -> str:
-        """The end of the log, on one line."""
+        """Return the last lines of the log, joined into one line."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
         return " | ".join(text.strip().splitlines()[-3:])[-1000:]
 
@@ -221,11 +221,11 @@ class MemberProcess:
         return self._process is not None and self._process.poll() is None
 
     def stop(self) -> float:
-        """SIGTERM and wait, SIGKILL when that takes too long. Returns the seconds."""
+        """Send SIGTERM, followed by SIGKILL after a timeout. Return the elapsed seconds."""
         return self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL, as a crash."""
+        """Send SIGKILL to simulate a crash."""
         self._signal_and_wait(signal.SIGKILL)
 
     def _signal_and_wait(self, signum: signal.Signals) -> float:
@@ -242,7 +242,7 @@ class MemberProcess:
         return time.perf_counter() - started_at
 
     def stop_and_delete(self) -> None:
-        """Stop and delete the data."""
+        """Stop the process and delete its data."""
         self.stop()
         shutil.rmtree(self.root, ignore_errors=True)
 
@@ -250,11 +250,11 @@ class MemberProcess:
         return get_process_cpu_seconds(self.pid)
 
     def reset_peak_memory(self) -> None:
-        """Begin the peak of `read_memory_usage` anew."""
+        """Reset the kernel's record of the peak resident memory."""
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
 
     def read_memory_usage(self) -> MemoryUsage:
-        """Resident memory as the kernel counts it. LoadError if the process has ended by itself."""
+        """Read the memory usage from /proc. Raises LoadError if the process has exited."""
         self.raise_if_exited()
         lines = _read_proc_file(f"/proc/{self.pid}/status").splitlines()
         sizes = {line.split(":")[0]: line.split()[1] for line in lines if line.endswith(" kB")}
@@ -263,7 +263,7 @@ class MemberProcess:
 
 
 class TlsMember(MemberProcess):
-    """It can be spoken to by TLS, too: at the one port of ``ports``."""
+    """A member that also serves TLS. ``ports`` contains only the TLS port."""
 
     def __init__(self, program: ServerProgram, root: Path) -> None:
         super().__init__(program, root)
@@ -288,7 +288,7 @@ def _read_proc_file(path: str) -> str:
 
 
 def get_process_cpu_seconds(pid: int) -> float:
-    """User and system time of all threads of a process, of those that have ended, too."""
+    """Return the user and system time of a process, including threads that have exited."""
     try:
         return time.clock_gettime(~pid << 3 | CPU_CLOCK)
     except OSError as error:
@@ -296,7 +296,7 @@ def get_process_cpu_seconds(pid: int) -> float:
 
 
 def get_machine_cpu_seconds() -> float:
-    """CPU time that anybody on this machine has used since it started, all cores added up."""
+    """Return the machine's non-idle CPU time since boot, summed over all cores."""
     fields = [int(field) for field in _read_proc_file("/proc/stat").split("\n", 1)[0].split()[1:9]]
     idle = fields[3] + fields[4]
     return (sum(fields) - idle) / TICKS_PER_SECOND

@@ -1,4 +1,4 @@
-"""A large store: filling, memory, restarts, and puts while it is compacted and defragmented."""
+"""Benchmark a large store: fill rate, memory, restarts, compaction and defragmentation."""
 
 from __future__ import annotations
 
@@ -32,34 +32,34 @@ from kvorum.common.pb import etcdserverpb as pb
 
 KEY_PREFIX: Final = b"million/"
 REQUEST_RATE: Final = 1_000
-"""Requests/s while a maintenance call runs: well below what either server can do."""
+"""Requests per second during a maintenance call, well below either server's capacity."""
 
 BASELINE_SECONDS: Final = 2.0
-"""Rest before memory is read, and load before and after a maintenance call."""
+"""The idle time before reading memory usage, and the duration of load before a maintenance call."""
 
 MIN_WINDOW_SECONDS: Final = 1.0
-"""Seconds that count as 'meanwhile' even if the maintenance call is over earlier."""
+"""The minimum length of the latency window, even if the maintenance call finishes sooner."""
 
 MAINTENANCE_TIMEOUT_SECONDS: Final = 600.0
 START_TIMEOUT_SECONDS: Final = 900.0
-"""A server that reads all keys first needs minutes for some ten million."""
+"""A server that reads all keys at startup takes minutes for tens of millions of keys."""
 FILL_CONNECTIONS: Final = 4
 FILL_DEPTH: Final = 4
 MAX_FILL_SECONDS: Final = 600.0
-"""With what etcd has after this time, the other steps are done."""
+"""Filling stops after this time, and the remaining steps use the keys written so far."""
 MAX_KEYS_FOR_MAINTENANCE: Final = 2_000_000
-"""Stores of more keys are not overwritten, compacted and defragmented: that would take hours."""
+"""Larger stores skip overwriting, compaction and defragmentation, which would take hours."""
 PUTS_AFTER_FILL: Final = 20_000
-"""Puts that follow. Both servers keep the last thousands of entries of the log in memory, and those
-of the filling are 50 times as large as usual."""
+"""The number of single puts after the fill. Both servers keep several thousand recent log entries
+in memory, and these puts displace the fill's entries, which are 50 times larger."""
 QUOTA_BYTES_PER_KEY: Final = 1024
-"""Bytes of the quota for each key."""
+"""The backend quota to allow for each key."""
 
 STEP_TITLES: Final = {
     "fill": f"filling with 256 B values, {MAX_FILL_SECONDS / 60:.0f} minutes at most",
-    "memory": "at rest after that",
+    "memory": "idle after filling",
     "restart": "restart after SIGTERM",
-    "cold": "the same, with none of its files in memory",
+    "cold": "restart with an empty page cache",
     "crash": "restart after kill -9",
     "compaction": f"compaction, with {REQUEST_RATE:,} puts/s",
     "defragmentation": f"defragmentation, with {REQUEST_RATE:,} puts and gets/s",
@@ -67,16 +67,16 @@ STEP_TITLES: Final = {
 
 
 class LargeStoreBenchmark:
-    """The steps on one member, in the order of TITLES."""
+    """The benchmark steps for one member, which run in the order of `STEP_TITLES`."""
 
     def __init__(self, member: MemberProcess, keys: int, settings: BenchmarkSettings) -> None:
         self._member = member
-        # Whole transactions only.
+        # Round down to a whole number of transactions.
         self._keys = keys // BULK_PUTS_PER_TXN * BULK_PUTS_PER_TXN
         self._indexed = settings.indexed
         self._extra_keys = 0
         self._key_count_file = member.root / "filled"
-        """Says how many keys an earlier run has put there."""
+        """Records how many keys an earlier run wrote."""
 
     def list_steps(self) -> dict[str, Callable[[], RoundMetrics]]:
         steps = {
@@ -91,8 +91,8 @@ class LargeStoreBenchmark:
         return steps
 
     def measure_fill(self) -> RoundMetrics:
-        """All keys once, in transactions, and of a smaller store the first half again; or what an
-        earlier run has left."""
+        """Write all keys in transactions, and overwrite the first half unless the store is very
+        large. Reuse the data from an earlier run if there is any."""
         self._member.start()
         if self._key_count_file.exists():
             self._keys = int(self._key_count_file.read_text())
@@ -110,7 +110,7 @@ class LargeStoreBenchmark:
         return {"rate": rate, "seconds": seconds, "keys": self._keys}
 
     def _bulk_put(self, keys: int) -> tuple[int, float]:
-        """Put the first keys. Returns how many, and the seconds."""
+        """Put the first ``keys`` keys. Return the number written and the elapsed seconds."""
         with open_load_session(
             self._member, sources.BulkPutSource(KEY_PREFIX, VALUE), FILL_CONNECTIONS, self._indexed
         ) as load:
@@ -120,14 +120,14 @@ class LargeStoreBenchmark:
         return len(timings.latencies) * BULK_PUTS_PER_TXN, timings.seconds
 
     def _put_new_keys(self, prefix: bytes, puts: int) -> None:
-        """Put new keys, one with each request."""
+        """Put new keys, one per request."""
         with open_load_session(
             self._member, sources.make_put_source(KEY_PREFIX + prefix), 10, self._indexed
         ) as load:
             self._extra_keys += len(ClosedLoopGenerator(load, 10).send_requests(puts).latencies)
 
     def _check_key_count(self, uncertain: int = 0) -> None:
-        """All keys that were put must be there; those of ``uncertain`` failed puts may be."""
+        """Check that all written keys exist, allowing ``uncertain`` extra keys from failed puts."""
         actual = self._count_keys()
         expected = self._keys + self._extra_keys
         if not expected <= actual <= expected + uncertain:
@@ -163,7 +163,7 @@ class LargeStoreBenchmark:
         return {"stop_seconds": stop_seconds, **self._measure_startup()}
 
     def _measure_startup(self) -> RoundMetrics:
-        """Seconds to the first answered get, and memory then: before anybody has counted keys."""
+        """Measure the time to the first get, and the memory usage before any keys are scanned."""
         seconds, memory = self._member.start(), self._member.read_memory_usage()
         return {
             "start_seconds": seconds,
@@ -172,7 +172,7 @@ class LargeStoreBenchmark:
         }
 
     def measure_cold_restart(self) -> RoundMetrics:
-        """As after a start of the machine, but for the program itself."""
+        """Restart with the data files evicted from the page cache, as after a reboot."""
         self._member.stop()
         os.sync()
         drop_page_cache(self._member.data_dir)
@@ -181,12 +181,12 @@ class LargeStoreBenchmark:
         return sample
 
     def measure_crash_restart(self) -> RoundMetrics:
-        """Some puts more, then SIGKILL: what was answered must be there afterwards.
+        """Put more keys, kill and restart the server, and count the acknowledged puts it lost.
 
-        What is missing is a result, not an end of the run: etcd 3.5.0 to 3.5.2 are known to lose
-        entries when they are killed under load.
+        Lost puts are reported as a metric rather than an error, because etcd 3.5.0 to 3.5.2 are
+        known to lose entries when killed under load.
         """
-        # The store may be that of an earlier run, which has put such keys, too.
+        # Use a unique prefix, because a reused store has keys from this step in earlier runs.
         self._put_new_keys(b"crash/%d/" % self._extra_keys, 5_000)
         self._member.kill()
         sample = self._measure_startup()
@@ -219,7 +219,7 @@ class LargeStoreBenchmark:
     def _measure_call_under_load(
         self, source: RequestSource, path: str, request: Message, response_type: type[Message]
     ) -> RoundMetrics:
-        """Offer load before, during and after one maintenance call."""
+        """Generate load before, during and after a maintenance call."""
         maintenance = GrpcClient(self._member.port)
         with open_load_session(self._member, source, 10, self._indexed) as load, gc_disabled():
             load.strict = False
@@ -244,7 +244,7 @@ class LargeStoreBenchmark:
 
 
 def drop_page_cache(directory: Path) -> None:
-    """Have the system drop what it has in memory of the files in a folder."""
+    """Evict all files in a directory from the page cache."""
     for path in directory.rglob("*"):
         if path.is_file():
             with path.open("rb") as file:
@@ -252,7 +252,7 @@ def drop_page_cache(directory: Path) -> None:
 
 
 def has_call_finished(call: RpcCall) -> bool:
-    """Whether a call is over; raises LoadError when it takes too long."""
+    """Return whether a call has finished. Raises LoadError if it has timed out."""
     if (
         call.ended_at is None
         and time.perf_counter() - call.started_at > MAINTENANCE_TIMEOUT_SECONDS
@@ -264,7 +264,7 @@ def has_call_finished(call: RpcCall) -> bool:
 def compute_latency_impact(
     source: RequestSource, timings: RequestTimings, call: RpcCall
 ) -> RoundMetrics:
-    """Latencies of the requests that were over before the call, and of those it could delay."""
+    """Compare the latencies of the requests before and during a maintenance call."""
     assert call.ended_at is not None
     window_end = max(call.ended_at, call.started_at + MIN_WINDOW_SECONDS)
     rows = list(zip(timings.start_times, timings.latencies, timings.streams, strict=True))
@@ -294,7 +294,7 @@ def compute_p99_ms(values: Sequence[float]) -> float:
 def open_load_session(
     member: MemberProcess, source: RequestSource, connections: int, indexed: bool
 ) -> Iterator[LoadSession]:
-    """A load with a loop of its own, closed afterwards."""
+    """Yield a load session with its own loop, and close the loop afterward."""
     loop = EpollLoop()
     try:
         yield LoadSession(loop, [member.port], connections, source, indexed)
@@ -311,8 +311,8 @@ def compare_large_stores(
     keep: bool,
     log: ProgressLogger,
 ) -> list[WorkloadResult]:
-    """All steps on both servers, one server after the other, ``settings.rounds`` times. What is to
-    be kept is used by the next run."""
+    """Run all steps ``settings.rounds`` times on each server, one server at a time. With ``keep``,
+    leave the data in place for the next run."""
     results = {
         name: WorkloadResult(f"large-{name}", f"{keys:,} keys: {STEP_TITLES[name]}")
         for name in STEP_TITLES
@@ -339,7 +339,7 @@ def _run_steps(
     results: dict[str, WorkloadResult],
     log: ProgressLogger,
 ) -> None:
-    """One server's steps; after one that fails the others cannot be done."""
+    """Run the steps on one server, and stop at the first failure."""
     for name, step in benchmark.list_steps().items():
         started_at = time.perf_counter()
         try:

@@ -1,5 +1,5 @@
-"""What others notice of a neighbour from hell: puts and gets of a few modest clients, while another
-client does one of the `attacks` over and over."""
+"""Measure the put and get latency of well-behaved clients while another client repeats an
+attack."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ from kvorum.common.pb import etcdserverpb as pb
 DEFAULT_KEY_COUNT: Final = 200_000
 CLIENT_COUNT: Final = 4
 THINK_TIME_SECONDS: Final = 0.005
-"""Seconds between an answer and the client's next request. Without a rest thousands of quick
+"""The delay between a response and the client's next request. Without it, thousands of fast
 requests would hide a stall, which each client sees only once."""
 
 POLL_INTERVAL_SECONDS: Final = 0.01
 MAX_OVERTIME_SECONDS: Final = 6.0
-"""Seconds that a measurement is longer, at most, so that the neighbour's first round is over."""
+"""How long a measurement may be extended to let the neighbor finish its first round."""
 
 IDLE_CPU_THRESHOLD: Final = 0.1
-"""Of a core: what a server uses that has nothing to do."""
+"""A server that uses less than this fraction of a core is considered idle."""
 
 IDLE_TIMEOUT_SECONDS: Final = 20.0
 
 P99_LIMIT_MS: Final = 50.0
 MAX_LATENCY_MS: Final = 250.0
-"""What Kvorum promises for puts beside any neighbour."""
+"""Kvorum's latency limits for well-behaved clients, under any attack."""
 
 _clock = time.perf_counter
 
 
 class WellBehavedClients:
-    """Clients that put a key and get it, in turn, one request at a time."""
+    """Clients that alternate between putting a key and getting it, one request at a time."""
 
     def __init__(self, port: int, prefix: bytes) -> None:
         self.puts: list[RpcCall] = []
@@ -72,7 +72,7 @@ class WellBehavedClients:
         self._loop.close()
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Go on until ``is_done`` says so."""
+        """Send requests until ``is_done`` returns true."""
         watchdog = ResponseWatchdog()
         while not is_done():
             while self._idle and self._idle[0][0] <= _clock():
@@ -86,7 +86,7 @@ class WellBehavedClients:
         self.run_until(lambda: _clock() >= deadline)
 
     def drain(self) -> None:
-        """Wait for what is open."""
+        """Wait for the outstanding requests."""
         watchdog = ResponseWatchdog()
         while self._in_flight:
             self._receive_responses(watchdog)
@@ -104,7 +104,7 @@ class WellBehavedClients:
     def _receive_responses(self, watchdog: ResponseWatchdog) -> None:
         due = self._idle[0][0] - _clock() if self._idle else POLL_INTERVAL_SECONDS
         if not self._loop.wait_readable(min(due, POLL_INTERVAL_SECONDS)):
-            watchdog.raise_if_expired(lambda: f"{len(self._in_flight)} of the modest clients wait")
+            watchdog.raise_if_expired(lambda: f"{len(self._in_flight)} clients are waiting")
             return
         watchdog.reset()
         for channel, done in self._loop.poll(0):
@@ -118,12 +118,12 @@ class WellBehavedClients:
                 self._loop.flush_channel(channel)
 
     def reset_measurements(self) -> None:
-        """Measure from now on."""
+        """Discard the calls recorded so far."""
         self.puts.clear()
         self.gets.clear()
 
     def verify_puts(self, client: GrpcClient) -> None:
-        """Every good put must have left its key, and been seen by the get after it."""
+        """Check that every successful put created its key and was visible to the following get."""
         failed = len(self.list_failures())
         count = client.count_keys(self._prefix)
         if not self._put_count - failed <= count <= self._put_count:
@@ -133,7 +133,7 @@ class WellBehavedClients:
         successful = [call for call in self.gets if call.failure is None]
         unseen = sum(not call.parse_response(pb.RangeResponse).kvs for call in successful)
         if unseen > failed:
-            raise LoadError(f"{unseen} gets did not find what had been put")
+            raise LoadError(f"{unseen} gets did not find the key that was just written")
 
     def list_failures(self) -> list[StreamFailure]:
         return [call.failure for call in (*self.puts, *self.gets) if call.failure is not None]
@@ -149,13 +149,13 @@ class WellBehavedClients:
 
 
 def _get_call_latencies(calls: Sequence[RpcCall]) -> list[float]:
-    """Seconds; a call that failed has waited, too."""
+    """Return the latencies in seconds, including those of failed calls."""
     return [call.ended_at - call.started_at for call in calls if call.ended_at is not None]
 
 
 @dataclass(frozen=True, slots=True)
 class NoisyNeighborWorkload:
-    """Modest clients beside one attack."""
+    """Measures well-behaved clients during one kind of attack."""
 
     name: str
     title: str
@@ -197,7 +197,8 @@ class NoisyNeighborWorkload:
         neighbor: NoisyNeighbor,
         seconds: float,
     ) -> RoundMetrics:
-        """All at once, for so long; returns who else used the machine."""
+        """Run the clients and the attack together. Return the CPU usage of the neighbor and of
+        unrelated processes."""
         meter = CpuMeter(member)
         meter()
         started_at, before = _clock(), neighbor.cpu_seconds()
@@ -211,22 +212,22 @@ class NoisyNeighborWorkload:
     def _log_failures(
         self, member: ServerUnderTest, clients: WellBehavedClients, neighbor: NoisyNeighbor
     ) -> None:
-        """Why requests failed."""
+        """Log why requests failed or were rejected."""
         label = f"{self.name}: {member.program.label}"
         failures = clients.list_failures()
         if failures:
-            self.log(f"{label}: {len(failures)} requests failed, the first: {failures[0].message}")
+            self.log(f"{label}: {len(failures)} requests failed, first: {failures[0].message}")
         if neighbor.rejected:
-            self.log(f"{label}: the neighbour was refused: {neighbor.last_error}")
+            self.log(f"{label}: the attack was rejected: {neighbor.last_error}")
 
 
 def _can_stop_measuring(neighbor: NoisyNeighbor, overtime: float) -> bool:
-    """Whether it was measured for so many seconds longer than needed that it can end."""
+    """Return whether time is up, allowing overtime for the neighbor's first round."""
     return overtime >= (0 if neighbor.poll_finished_rounds() else MAX_OVERTIME_SECONDS)
 
 
 def _wait_until_idle(member: ServerUnderTest) -> None:
-    """Wait until a server is done with what the neighbour left, so that the next is alone."""
+    """Wait until the server is idle, so that leftover work does not affect the next measurement."""
     deadline = _clock() + IDLE_TIMEOUT_SECONDS
     sampled_at, used = _clock(), member.cpu_seconds()
     while _clock() < deadline:
@@ -238,14 +239,14 @@ def _wait_until_idle(member: ServerUnderTest) -> None:
 
 
 def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
-    """The workloads of ``--neighbour`` with a store of so many keys, the quiet one first."""
+    """Return the workloads for ``--neighbour``, starting with the baseline without an attack."""
     dataset = AttackDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
     ranges = (
         f"{attacks.CONCURRENT_RANGES} ranges at once, sorting {dataset.sorted_key_count:,} keys"
     )
     txn = f"a transaction that sorts {dataset.keys:,} keys {attacks.SORTS_PER_TXN} times"
     cases: tuple[tuple[str, str, Attack], ...] = (
-        ("quiet", "nobody else", attacks.stay_idle),
+        ("quiet", "no attack", attacks.stay_idle),
         ("ranges", ranges, attacks.send_sorted_ranges),
         ("watches", f"{dataset.watch_count:,} watches on one stream", attacks.create_many_watches),
         ("txn", txn, attacks.send_sorted_txn),
@@ -260,7 +261,7 @@ def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
         ("history", f"a watch that begins {dataset.keys:,} events ago", attacks.watch_full_history),
         (
             "snapshots",
-            f"{attacks.CONCURRENT_SNAPSHOTS} backups that nobody reads",
+            f"{attacks.CONCURRENT_SNAPSHOTS} unread snapshot streams",
             attacks.stall_snapshot_streams,
         ),
         (
@@ -285,12 +286,12 @@ class ReusableMember(MemberProcess):
         return 0.0
 
     def stop_and_delete(self) -> None:
-        """That is for `reusable_member_factory` to do."""
+        """Do nothing. `reusable_member_factory` deletes the member at the end."""
 
 
 @contextmanager
 def reusable_member_factory() -> Iterator[ServerFactory]:
-    """Makes one member of each program, for all workloads."""
+    """Yield a factory that reuses one member per server program for all workloads."""
     members: dict[str, ReusableMember] = {}
 
     def get_or_create_member(
@@ -308,11 +309,11 @@ def reusable_member_factory() -> Iterator[ServerFactory]:
 
 
 def format_latency_table(results: Sequence[WorkloadResult], labels: Sequence[str]) -> str:
-    """Puts beside each neighbour, and whether the second server keeps its promise."""
+    """Format the latencies under each attack, and whether the second server met its limits."""
     width = max(len(result.title) for result in results)
     lines = [
-        f"ms: p50 and p99 of puts, worst of all; {labels[1]} promises a p99 of {P99_LIMIT_MS:.0f} "
-        f"and a worst of {MAX_LATENCY_MS:.0f}",
+        f"ms: p50 and p99 of puts, overall max; {labels[1]} targets a p99 of {P99_LIMIT_MS:.0f} "
+        f"and a max of {MAX_LATENCY_MS:.0f}",
         "  ".join([" " * width, *(label.rjust(24) for label in labels)]),
     ]
     for result in results:
@@ -332,9 +333,9 @@ def _format_latency_cells(result: WorkloadResult, label: str) -> str:
 
 
 def check_latency_limits(result: WorkloadResult, label: str) -> str:
-    """Whether both bounds hold: the p99's median, and the longest wait of all rounds."""
+    """Check the median p99 and the worst latency of all rounds against their limits."""
     summary = result.summarize_metrics(label)
     if not summary or label in result.errors:
         return "FAILED"
     passed = summary["p99_ms"].median <= P99_LIMIT_MS and summary["max_ms"].high <= MAX_LATENCY_MS
-    return "holds" if passed else "TOO SLOW"
+    return "ok" if passed else "TOO SLOW"

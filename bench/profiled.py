@@ -1,7 +1,7 @@
-"""``python profiled.py OUTPUT SCRIPT [ARGUMENT...]``: run a script under cProfile.
+"""``python cprofile_wrapper.py OUTPUT SCRIPT [ARGUMENT...]``: run a script under cProfile.
 
-As ``python -m cProfile``, but the profile is also written when the script ends by sending itself a
-signal, as a server does that wants its parent to see why it ended.
+Unlike ``python -m cProfile``, this also writes the profile if the script exits by sending itself a
+signal. The server does that so that its parent can see why it exited.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import sys
 
 
 def profile_script(output: str, script: str) -> None:
-    """Run the script as the main module, with what is left of ``sys.argv``."""
+    """Run the script as the main module, with the remaining arguments in ``sys.argv``."""
     profiler = cProfile.Profile()
     kill = os.kill
 

@@ -1,4 +1,4 @@
-"""One workload with the Kvorum member under cProfile."""
+"""Run one workload against a Kvorum member under cProfile."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from bench.runner import create_single_member
 from bench.wire import LoadError
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, Workload
 
-WRAPPER_SCRIPT: Final = Path(__file__).with_name("profiled.py")
+WRAPPER_SCRIPT: Final = Path(__file__).with_name("cprofile_wrapper.py")
 REPORT_LINES: Final = 40
 PROFILED_RATE: Final = 2_000
-"""Puts/s offered to a profiled member, which is several times slower than usual."""
+"""Puts per second sent to a profiled member, which runs several times slower than usual."""
 
 
 def profile_workload(
@@ -28,10 +28,10 @@ def profile_workload(
     root: Path,
     output: Path,
 ) -> str:
-    """The functions that took most of the event loop's time; ``output`` gets the raw profile.
+    """Return a report of the most expensive functions, and write the raw profile to ``output``.
 
-    Only the main thread is profiled, which holds the event loop. The program must be a Python
-    script. Raises LoadError when it left no profile.
+    Only the main thread, which runs the event loop, is profiled. The program must be a Python
+    script. Raises LoadError if no profile was written.
     """
     if isinstance(workload, FixedRatePutWorkload):
         workload.rate = PROFILED_RATE

@@ -1,4 +1,4 @@
-"""The table on the terminal and the JSON file."""
+"""Format benchmark results as terminal tables and as JSON."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HIDDEN_METRICS: Final = (
     "late_p99_ms",
     "anonymous_mib",
 )
-"""Metrics about the measurement rather than the servers; in JSON and in the notes."""
+"""Diagnostic metrics that appear only in the JSON report and in warnings."""
 
 OTHER_CPU_WARNING_CORES: Final = 0.15
 SEND_DELAY_WARNING_MS: Final = 1.0
@@ -46,14 +46,14 @@ def _format_summary_cell(summary: MetricSummary | None, metric: MetricSpec) -> s
 
 
 def _classify_ratio(value: float, metric: MetricSpec) -> str:
-    """Whether a ratio is good for the second server, with 5 % left to chance."""
+    """Return "better" or "worse" for the second server. Differences within 5% count as noise."""
     if not metric.better or math.isnan(value) or 0.95 <= value <= 1.05:
         return ""
     return "better" if (value > 1) == (metric.better == "higher") else "worse"
 
 
 def build_metric_rows(result: WorkloadResult, labels: Sequence[str]) -> list[list[str]]:
-    """The table rows of one workload: metric, each server, ratio of the medians, verdict."""
+    """Return one row per metric: its title, each server's value, the ratio and its rating."""
     summaries = [result.summarize_metrics(label) for label in labels]
     ratios = result.compute_ratios(labels)
     table = []
@@ -69,7 +69,7 @@ def build_metric_rows(result: WorkloadResult, labels: Sequence[str]) -> list[lis
 
 
 def collect_warnings(result: WorkloadResult, labels: Sequence[str]) -> list[str]:
-    """What a reader must know before believing the numbers."""
+    """Return warnings about errors and about conditions that may distort the results."""
     warnings = [f"{label} FAILED: {error}" for label, error in result.errors.items()]
     for label in labels:
         summary = result.summarize_metrics(label)
@@ -82,7 +82,7 @@ def collect_warnings(result: WorkloadResult, labels: Sequence[str]) -> list[str]
             )
         refused = summary.get("refused")
         if refused is not None and refused.median > 0:
-            warnings.append(f"{label}: refused requests ({refused.median:,.0f}) have no latency")
+            warnings.append(f"{label}: refused requests ({refused.median:,.0f}) were not timed")
         busy = summary.get("generator_busy")
         if busy is not None and busy.median > GENERATOR_CPU_THRESHOLD:
             warnings.append(
@@ -98,7 +98,7 @@ def collect_warnings(result: WorkloadResult, labels: Sequence[str]) -> list[str]
 
 
 def format_workload_table(result: WorkloadResult, labels: Sequence[str]) -> str:
-    """One workload as text."""
+    """Format the results of one workload as a table."""
     header = ["", *labels, _format_ratio_heading(labels), ""]
     table = [header, *build_metric_rows(result, labels)]
     widths = [max(len(row[column]) for row in table) for column in range(len(header))]
@@ -112,7 +112,7 @@ def format_workload_table(result: WorkloadResult, labels: Sequence[str]) -> str:
 
 
 def _format_ratio_heading(labels: Sequence[str]) -> str:
-    """What the ratios are of."""
+    """Return the heading of the ratio column, such as "kvorum/etcd"."""
     return f"{labels[-1]}/{labels[0] if len(labels) == 2 else 'best'}"
 
 
@@ -121,9 +121,9 @@ def format_overview(
     labels: Sequence[str],
     columns: Sequence[str] = OVERVIEW_METRICS,
 ) -> str:
-    """One line per workload: the ratios of the medians that matter most."""
+    """Format one line per workload, with the ratios of the main metrics."""
     lines = [
-        f"{_format_ratio_heading(labels)}, ratios of medians (more is better for operations/s only)"
+        f"{_format_ratio_heading(labels)}, ratios of medians (higher is better for operations/s only)"
     ]
     lines.append("  " + "".rjust(18) + "".join(METRICS[name].title.rjust(18) for name in columns))
     for result in results:
@@ -136,7 +136,7 @@ def format_overview(
 
 
 def format_generator_cpu(results: Sequence[WorkloadResult], labels: Sequence[str]) -> str:
-    """What the load generator itself cost."""
+    """Summarize the CPU usage of the load generator itself."""
     costs = [
         (summary["generator_us"].median, summary["generator_busy"].median)
         for result in results
@@ -154,7 +154,7 @@ def format_generator_cpu(results: Sequence[WorkloadResult], labels: Sequence[str
 
 
 def get_filesystem_type(path: Path) -> str:
-    """The type of the filesystem that holds ``path``."""
+    """Return the type of the file system that contains ``path``."""
     path = path.resolve()
     longest_mount, fs_type = "", "unknown"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
@@ -167,7 +167,7 @@ def get_filesystem_type(path: Path) -> str:
 
 
 def measure_fsync_ms(root: Path, iterations: int = 200) -> float:
-    """The median time of appending 4 KiB and fdatasync, to tell what the disk allows."""
+    """Return the median time to append and fdatasync 4 KiB, as a measure of disk speed."""
     path = root / "fsync-probe"
     durations = []
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600)
@@ -184,7 +184,7 @@ def measure_fsync_ms(root: Path, iterations: int = 200) -> float:
 
 
 def collect_machine_info(root: Path) -> dict[str, Any]:
-    """The machine, as far as it matters for the numbers."""
+    """Return the properties of this machine that affect the results."""
     return {
         "time": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         "cores": os.cpu_count(),
@@ -200,7 +200,7 @@ def collect_machine_info(root: Path) -> dict[str, Any]:
 def build_json_report(
     results: Sequence[WorkloadResult], labels: Sequence[str], context: dict[str, Any]
 ) -> dict[str, Any]:
-    """All samples, summaries and ratios."""
+    """Build a JSON document with all samples, summaries and ratios."""
     return {
         "context": context,
         "servers": list(labels),
@@ -231,6 +231,6 @@ def _replace_nan_with_none(values: dict[str, float]) -> dict[str, float | None]:
 
 
 def write_json(path: Path, document: dict[str, Any]) -> None:
-    """Write the report, making its folder."""
+    """Write the report, creating its directory if necessary."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(document, indent=1) + "\n")

@@ -1,4 +1,4 @@
-"""Runs a workload on both servers in turn, and keeps what came out."""
+"""Run a workload on both servers in alternating rounds, and collect the results."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorklo
 ProgressLogger = Callable[[str], None]
 
 EXPECTED_ERRORS: Final = (LoadError, RpcError, OSError, ValueError)
-"""What a server that misbehaves or is missing raises; anything else is a fault of ours."""
+"""Errors caused by a misbehaving or missing server. Any other error is a bug in the benchmark."""
 MIN_PROBE_SECONDS: Final = 1.0
-"""Seconds in which the first server's rate is found. In fewer, one slow sync could be all."""
+"""The minimum time for measuring the baseline rate. One slow sync could dominate a shorter run."""
 
 
 @dataclass(slots=True)
 class WorkloadResult:
-    """A workload's samples by server label, and why a server has none or too few."""
+    """A workload's samples and errors, by server label."""
 
     name: str
     title: str
@@ -35,7 +35,7 @@ class WorkloadResult:
     errors: dict[str, str] = field(default_factory=dict)
 
     def summarize_metrics(self, label: str) -> dict[str, MetricSummary]:
-        """Every metric's summary over the rounds."""
+        """Summarize each metric over all rounds."""
         samples = self.samples.get(label, [])
         names = {name: None for sample in samples for name in sample}
         return {
@@ -44,7 +44,7 @@ class WorkloadResult:
         }
 
     def compute_ratios(self, labels: Sequence[str]) -> dict[str, float]:
-        """The last one's median over the best of the others, for what they have."""
+        """Return, for each metric, the last label's median divided by the best of the others."""
         *others, last = (self.summarize_metrics(label) for label in labels)
         ratios = {}
         for name in last:
@@ -56,7 +56,7 @@ class WorkloadResult:
 
 
 def get_server_order(round_number: int) -> tuple[int, int]:
-    """Who goes first: A B, B A, A B ... so that neither has the better place."""
+    """Alternate which server goes first (A B, B A, ...), so that neither has an advantage."""
     return (0, 1) if round_number % 2 == 0 else (1, 0)
 
 
@@ -64,14 +64,14 @@ ServerFactory = Callable[[ServerProgram, Path, Workload], ServerUnderTest]
 
 
 def create_single_member(program: ServerProgram, root: Path, workload: Workload) -> MemberProcess:
-    """A cluster of one, of the kind that the end of the workload's name asks for."""
+    """Create a single member, with TLS or auth if the workload's name ends in -tls or -token."""
     classes = {"tls": TlsMember, "token": AuthEnabledMember}
     return classes.get(workload.name.rpartition("-")[2], MemberProcess)(program, root)
 
 
 class WorkloadRunner:
-    """Compares two programs. ``root`` is where data directories are made, and deleted again;
-    ``make_server`` makes what is measured."""
+    """Compares two server programs. ``make_server`` creates the servers, with temporary data
+    directories under ``root``."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class WorkloadRunner:
         self._max_put_rates: dict[str, float] = {}
 
     def run(self, workload: Workload) -> WorkloadResult:
-        """All rounds of one workload, each server on a fresh data directory."""
+        """Run all rounds of a workload, giving each server a fresh data directory."""
         started_at = time.perf_counter()
         if isinstance(workload, FixedRatePutWorkload):
             workload.rate = workload.fraction * self._get_baseline_rate()
@@ -126,7 +126,7 @@ class WorkloadRunner:
         result: WorkloadResult,
         step: Callable[[ServerUnderTest], None],
     ) -> None:
-        """One step on one server; after its first error a server is left out."""
+        """Run a step on one server and record any error. Skip servers that have already failed."""
         label = member.program.label
         if label in result.errors:
             return
@@ -145,7 +145,7 @@ class WorkloadRunner:
         self, workload: Workload, member: ServerUnderTest, result: WorkloadResult
     ) -> None:
         samples = result.samples.setdefault(member.program.label, [])
-        os.sync()  # nobody waits for the disk because of what another wrote
+        os.sync()  # flush earlier writes, so that they do not slow down this round
         member.wait_until_stable()
         samples.append(workload.run_round(member, len(samples), self.settings))
 
@@ -161,7 +161,7 @@ class WorkloadRunner:
             self._max_put_rates[baseline] = result.summarize_metrics(baseline)["rate"].median
 
     def _get_baseline_rate(self) -> float:
-        """Puts/s of the first server, 10 x 10; measured now if that workload was left out."""
+        """Return the first server's put-10x10 rate. Measure it now if that workload was skipped."""
         program = self.programs[0]
         if program.label not in self._max_put_rates:
             from bench.workloads import list_standard_workloads

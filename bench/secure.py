@@ -1,4 +1,4 @@
-"""Connections of the load by TLS, and in the name of a user."""
+"""TLS and token authentication for the load generator's connections."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import ssl
 
 
 class PortWithCredentials(int):
-    """A port of 127.0.0.1, and how it is to be spoken to: by TLS if there is a ``context``, as a
-    user if there is a ``token``."""
+    """A port on 127.0.0.1 with connection settings. Clients use TLS if ``context`` is set, and
+    authenticate if ``token`` is set."""
 
     context: ssl.SSLContext | None = None
     token = ""
@@ -19,8 +19,8 @@ def get_auth_token(port: int) -> str:
 
 
 class TlsSocket:
-    """A plain socket's few methods, with all that has been decrypted in one piece: epoll knows
-    nothing of what OpenSSL has read already."""
+    """A minimal socket wrapper for TLS. `recv` returns all available data, because epoll cannot see
+    data that OpenSSL has already buffered."""
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         self._sock = context.wrap_socket(sock, server_hostname="127.0.0.1")

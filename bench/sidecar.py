@@ -1,8 +1,8 @@
-"""``python -m bench.sidecar``: whether clients notice a sidecar that is stopped, dead or looping.
+"""``python -m bench.sidecar``: measure how a faulty sidecar affects clients.
 
-A few clients put keys at a steady pace, alone and next to noisy neighbors, while the sidecar is in
-one of the `SIDECAR_STATES`. The states alternate, and each measurement starts the member again on the same
-data.
+A few clients put keys at a steady rate, with and without noisy neighbors, while the sidecar is in
+one of the `SIDECAR_STATES`. The states alternate, and each measurement restarts the member on the
+same data.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def run_member_with_sidecar_state(root: Path, state: str) -> Iterator[MemberProc
         member.start()
         if has_sidecar:
             pid = wait_for_sidecar_pid(member)
-            os.kill(pid, signal.SIGPROF)  # skip its head start
+            os.kill(pid, signal.SIGPROF)  # make the sidecar lower its priority right away
             if state in SIGNAL_BY_STATE:
                 os.kill(pid, SIGNAL_BY_STATE[state])
         elif state == "other loop":
@@ -95,7 +95,7 @@ def run_member_with_sidecar_state(root: Path, state: str) -> Iterator[MemberProc
             )
         yield member
     finally:
-        member.kill()  # the sidecar exits with it
+        member.kill()  # the sidecar exits with the member
         if busy_process is not None:
             busy_process.kill()
             busy_process.wait()
@@ -124,7 +124,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.sidecar", description=__doc__)
     parser.add_argument("--only", action="append", metavar="PATTERN", help="neighbors to run")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of a measurement")
     parser.add_argument("--keys", type=int, default=20_000, help="the size of the store")
     options = parser.parse_args()
     workloads = filter_workloads(

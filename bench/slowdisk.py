@@ -1,8 +1,8 @@
-"""Three members whose disks are slow: syncs that take as long as a number says, or stand still.
+"""Benchmark a three-member cluster whose disk syncs are delayed or stalled.
 
-A file system of our own (``slowfs.c``, by FUSE) delays all syncs below it: those of etcd, which
-makes its system calls itself, and those that Kvorum leaves to the kernel. The files themselves are
-in memory, so that nothing but the number counts.
+A custom FUSE file system (``slowfs.c``) adds the delay. This works both for etcd, which bypasses
+libc, and for syncs that Kvorum delegates to the kernel. The files are stored in memory, so only the
+configured delay affects the results.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ SLOWFS_SOURCE: Final = Path(__file__).with_name("slowfs.c")
 BUILD_DIR: Final = Path(__file__).resolve().parent.parent / "build"
 TMPFS_DIR: Final = Path("/dev/shm")
 STALL_INTERVAL_MS: Final = 8_000
-"""Milliseconds from one standstill, of 3 s, to the next."""
+"""The interval between stalls. Each stall lasts 3 seconds."""
 CATCH_UP_TIMEOUT_SECONDS: Final = 120.0
 
 SLOW_TARGETS: Final = ("follower", "leader", "all")
 
 
 class SlowDisk:
-    """A folder, ``path``, below which syncs are slow from when `set_sync_delay` is called until `clear_sync_delay`."""
+    """A file system mounted at ``path``, with an adjustable sync delay."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -48,25 +48,25 @@ class SlowDisk:
         files = self._backing_dir / "files"
         files.mkdir()
         path.mkdir(parents=True)
-        # It goes on in the background once the folder is there, and ends with `unmount`.
+        # slowfs daemonizes once it is mounted, and exits after `unmount`.
         subprocess.run([build_slowfs(), files, self._delay_file, path], check=True)
 
     def set_sync_delay(self, sync_ms: int, stall_interval_ms: int = 0) -> None:
-        """``sync_ms`` sync takes so many milliseconds, and ``stall_interval_ms`` so many the disk stands still."""
+        """Delay each sync by ``sync_ms``, and stall every ``stall_interval_ms`` (0 for never)."""
         self._delay_file.write_text(f"{sync_ms:6} {stall_interval_ms:6}")
 
     def clear_sync_delay(self) -> None:
         self.set_sync_delay(0)
 
     def unmount(self) -> None:
-        """The folder is gone at once; who still has a file open there keeps it."""
+        """Unmount lazily, so that open files remain usable, and delete the data."""
         subprocess.run(["fusermount3", "-u", "-z", self.path], check=True)
         shutil.rmtree(self._backing_dir)
 
 
 @cache
 def build_slowfs() -> Path:
-    """The program, compiled now. LoadError says what is missing."""
+    """Compile slowfs and return its path. Raises LoadError if a build dependency is missing."""
     program = BUILD_DIR / "slowfs"
     BUILD_DIR.mkdir(exist_ok=True)
     try:
@@ -85,7 +85,7 @@ def build_slowfs() -> Path:
 
 
 class SlowDiskCluster(Cluster):
-    """Each member has a disk of its own."""
+    """A cluster in which each member has its own `SlowDisk`."""
 
     def __init__(self, program: ServerProgram, root: Path) -> None:
         self._disks: dict[str, SlowDisk] = {}
@@ -96,7 +96,7 @@ class SlowDiskCluster(Cluster):
         return MemberProcess(self.program, disk.path / "member", self._flags, name)
 
     def select_disks(self, target: str) -> list[SlowDisk]:
-        """Those of one of `SLOW_TARGETS`."""
+        """Return the disks of the members selected by one of the `SLOW_TARGETS`."""
         return [self._disks[member.name] for member in self.select_members(target)]
 
     def select_members(self, target: str) -> list[MemberProcess]:
@@ -115,7 +115,7 @@ class SlowDiskCluster(Cluster):
 
 @dataclass(frozen=True, slots=True)
 class SlowDiskWorkload:
-    """Puts at a fixed rate to the leader, while syncs take ``sync_ms`` milliseconds."""
+    """Sends puts to the leader at a fixed rate while each sync takes ``sync_ms``."""
 
     target: str
     sync_ms: int
@@ -129,20 +129,20 @@ class SlowDiskWorkload:
     @property
     def title(self) -> str:
         stalls = (
-            f", and stand still for 3 s every {self.stall_interval_ms / 1000:.0f} s"
+            f", 3 s stall every {self.stall_interval_ms / 1000:.0f} s"
             if self.stall_interval_ms
             else ""
         )
         return f"put 256 B at {self.rate}/s; syncs of {self.sync_ms} ms{stalls}: {self.target}"
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
     ) -> RoundMetrics:
         assert isinstance(server, SlowDiskCluster)
-        # A whole period: every such round then meets one standstill, whenever it begins.
+        # Run for a full stall interval, so that every round includes a stall.
         settings = replace(settings, seconds=max(settings.seconds, self.stall_interval_ms / 1000))
         slow_members, disks = server.select_members(self.target), server.select_disks(self.target)
         for disk in disks:
@@ -173,27 +173,25 @@ class SlowDiskWorkload:
         finally:
             loop.close()
         lag = measure_replication_lag(cluster, slow_members)
-        if not load.failures:  # else some that failed may have been done
+        if not load.failures:  # failed puts may still have been applied
             run_with_client(cluster, lambda client: verify_puts(client, prefix, load.ok_count))
         return {**compute_round_metrics(timings, meter), **lag, "failed": float(len(load.failures))}
 
 
 def measure_replication_lag(cluster: Cluster, members: Sequence[MemberProcess]) -> RoundMetrics:
-    """What the slowest of ``members`` lacks now, and how long it takes to get there."""
+    """Measure how far the slowest of ``members`` is behind, and how long it takes to catch up."""
     started_at = time.perf_counter()
     target = max(get_member_status(member).header.revision for member in cluster.members)
     missing = target - min(get_member_status(member).header.revision for member in members)
     while min(get_member_status(member).header.revision for member in members) < target:
         if time.perf_counter() - started_at > CATCH_UP_TIMEOUT_SECONDS:
-            raise LoadError(
-                f"a member with a slow disk lacks puts after {CATCH_UP_TIMEOUT_SECONDS:.0f} s"
-            )
+            raise LoadError(f"a slow member is still behind after {CATCH_UP_TIMEOUT_SECONDS:.0f} s")
         time.sleep(POLL_INTERVAL_SECONDS)
     return {"lacking": float(missing), "lag_seconds": time.perf_counter() - started_at}
 
 
 def list_slow_disk_workloads() -> list[Workload]:
-    """The workloads of ``--slow-disk``."""
+    """Return the workloads for ``--slow-disk``."""
     profiles = ((1, 0, 900), (5, 0, 900), (20, 0, 200), (300, 0, 200), (1, STALL_INTERVAL_MS, 200))
     return [SlowDiskWorkload(target, *profile) for profile in profiles for target in SLOW_TARGETS]
 
@@ -201,5 +199,5 @@ def list_slow_disk_workloads() -> list[Workload]:
 def create_slow_disk_cluster(
     program: ServerProgram, root: Path, workload: Workload
 ) -> ServerUnderTest:
-    """What the workloads run on."""
+    """Create the cluster for a slow-disk workload."""
     return SlowDiskCluster(program, root)

@@ -1,4 +1,4 @@
-"""``python -m bench.soak --minutes 10``: does one member stay level, prompt and right?"""
+"""``python -m bench.soak --minutes 10``: check that a member stays fast, correct and small."""
 
 from __future__ import annotations
 
@@ -49,10 +49,11 @@ SERVER_FLAGS: Final = (
     "--max-wals=2",
     "--max-snapshots=2",
 )
-"""Set so that what must level off can do so within minutes."""
+"""Short retention settings, so that disk and memory usage level off within minutes."""
 
 LONG_RUN_SECONDS: Final = 300.0
-"""Seconds from which on all maintenance must have been seen and sizes must hold their level."""
+"""Runs of at least this length must include all kinds of maintenance and show stable resource
+usage."""
 
 LEASE_SECONDS: Final = (2, 3, 4)
 LEASE_RENEWALS: Final = 4
@@ -63,7 +64,7 @@ _clock = time.perf_counter
 
 
 class SoakTest:
-    """One run on a started member."""
+    """One soak test run against a running member."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class SoakTest:
         self.stats = SoakStats(seconds=seconds)
 
     async def run(self) -> SoakStats:
-        """Everything at once until the time is over. Raises LoadError when the server is gone."""
+        """Run all workloads concurrently until time is up. Raises LoadError if the server dies."""
         try:
             await self._run_workloads()
         finally:
@@ -141,7 +142,7 @@ class SoakTest:
     def _create_periodic_tasks(
         self, watch_client: AsyncGrpcClient, trackers: list[WatchEventTracker]
     ) -> list[Coroutine[None, None, None]]:
-        """What goes on beside the traffic, each at its own pace."""
+        """Return the periodic tasks that run alongside the main traffic."""
         base_interval = self._seconds / 120
         groups = range(KEY_GROUPS)
 
@@ -168,7 +169,7 @@ class SoakTest:
         ]
 
     async def _run_periodically(self, interval: float, step: Callable[[], Awaitable[None]]) -> None:
-        """Do a step again and again; a failure is a finding, not the end."""
+        """Run a step repeatedly. Record failed requests as violations and continue."""
         while True:
             await asyncio.sleep(interval)
             try:
@@ -202,7 +203,7 @@ class SoakTest:
             self.stats.record_violation("failed request", f"lease: {error or 'timed out'}")
 
     async def _drain_leases_and_events(self, trackers: list[WatchEventTracker]) -> None:
-        """Let the leases end and the last events come."""
+        """Wait for the remaining leases to end and for the outstanding events to arrive."""
         if self._lease_tasks:
             await asyncio.wait(self._lease_tasks, timeout=60)
         for _ in range(int(EVENT_TIMEOUT_SECONDS / TICK_SECONDS)):
@@ -213,11 +214,11 @@ class SoakTest:
             tracker.report_overdue(float("inf"))
 
     async def _record_resource_usage(self) -> None:
-        """Take a point and print it."""
+        """Record and print the server's current resource usage."""
         usage = sample_resource_usage(self._member, _clock() - self._started_at)
         self.stats.samples.append(usage)
         latencies, self._traffic.recent_latencies = sorted(self._traffic.recent_latencies), []
-        summary = "none answered"
+        summary = "no responses"
         if latencies:
             summary = (
                 f"p99 {percentile(latencies, 99) * 1e3:6.1f} worst {latencies[-1] * 1e3:7.1f} ms"
@@ -229,7 +230,7 @@ class SoakTest:
 
 
 def sample_resource_usage(member: MemberProcess, elapsed: float) -> ResourceSample:
-    """The server's memory, files and handles."""
+    """Measure the server's memory, file sizes, file descriptors and threads."""
     memory = member.read_memory_usage()
     process = Path(f"/proc/{member.pid}")
     member_dir = member.data_dir / "member"
@@ -247,7 +248,7 @@ def sample_resource_usage(member: MemberProcess, elapsed: float) -> ResourceSamp
 
 
 def get_file_size(path: Path) -> int:
-    """A file's size; zero when it has just been removed."""
+    """Return the size of a file, or zero if it has just been deleted."""
     try:
         return path.stat().st_size
     except FileNotFoundError:
@@ -255,19 +256,19 @@ def get_file_size(path: Path) -> int:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the command-line parser."""
     parser = argparse.ArgumentParser(
-        prog="python -m bench.soak", description="A long run on one member, with a verdict."
+        prog="python -m bench.soak", description="Run a soak test against one member."
     )
     add = parser.add_argument
     defaults = SoakLimits()
     add("--minutes", type=float, default=10.0)
     add("--rate", type=float, default=1000.0, help="requests/s (1000)")
-    add("--keys", type=int, default=20_000, help="how many keys are used again and again")
+    add("--keys", type=int, default=20_000, help="number of keys in the working set")
     add("--seed", type=int, default=1)
-    add("--kvorum", metavar="PATH", help="the server (kvorum of this environment); etcd works too")
-    add("--data-root", type=Path, metavar="DIR", help="where data goes, on a real disk (build/)")
-    add("--json", type=Path, metavar="FILE", help="write the verdict there, too")
+    add("--kvorum", metavar="PATH", help="kvorum or etcd binary (default: the installed kvorum)")
+    add("--data-root", type=Path, metavar="DIR", help="data directory, on a real disk (build/)")
+    add("--json", type=Path, metavar="FILE", help="also write the results to this file")
     add("--max-p99", type=float, default=defaults.latency_p99, help="seconds")
     add("--max-worst", type=float, default=defaults.latency_worst, help="seconds")
     add(
@@ -277,7 +278,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run it; returns 0 when every rule holds."""
+    """Run the soak test. Return 0 if all checks pass."""
     options = build_parser().parse_args(arguments)
     limits = SoakLimits(
         latency_p99=options.max_p99,
@@ -308,7 +309,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 async def run_soak_test(
     member: MemberProcess, limits: SoakLimits, options: argparse.Namespace
 ) -> tuple[list[CheckResult], list[str]]:
-    """Start the member, soak it, apply the rules."""
+    """Start the member and run the test. Return the check results and example violations."""
     seconds = options.minutes * 60
     await asyncio.to_thread(member.start)
     print_progress(

@@ -1,4 +1,4 @@
-"""Who does what to the server during a soak, and what each of them checks."""
+"""The workloads of the soak test, and the correctness checks that they perform."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from kvorum.common.pb import mvccpb
 KEY_GROUPS: Final = 16
 VALUE_BYTES: Final = 512
 TIMESTAMP_BYTES: Final = 20
-"""Bytes of a value that tell when it was sent."""
+"""The length of the send timestamp at the start of each value."""
 
 MAX_IN_FLIGHT: Final = 5_000
 TICK_SECONDS: Final = 0.005
 EVENT_TIMEOUT_SECONDS: Final = 10.0
-"""Seconds after which an event that has not come is lost."""
+"""An event is considered lost if it has not arrived after this time."""
 
 DRAIN_TIMEOUT_SECONDS: Final = 60.0
-"""Seconds that the last replies may take."""
+"""How long to wait for the final responses."""
 
 MAX_TRACKED_COMPACTIONS: Final = 1_000
 
@@ -41,9 +41,9 @@ def get_group_prefix(group: int) -> bytes:
 
 
 class WatchEventTracker:
-    """Compares what was done in one group of keys with the events that come of it.
+    """Matches the writes to one group of keys with their watch events.
 
-    ``due`` holds revisions whose event has not come, ``early`` events whose reply has not.
+    An event may arrive before or after the response to the write that caused it.
     """
 
     def __init__(self, stats: SoakStats) -> None:
@@ -53,7 +53,7 @@ class WatchEventTracker:
         self._last_revision = 0
 
     def record_write(self, revision: int, sent_at: float) -> None:
-        """A change got ``revision``."""
+        """Record that a write was acknowledged at ``revision``."""
         arrived_at = self._awaiting_response.pop(revision, None)
         if arrived_at is None:
             self._awaiting_event[revision] = sent_at
@@ -61,7 +61,7 @@ class WatchEventTracker:
             self._stats.watch_delay.add(max(0.0, arrived_at - sent_at))
 
     def record_event(self, revision: int, now: float) -> None:
-        """The watch delivered the change of ``revision``."""
+        """Record that the watch delivered the event for ``revision``."""
         self._stats.events += 1
         if revision <= self._last_revision:
             text = f"revision {revision} after {self._last_revision}"
@@ -76,11 +76,11 @@ class WatchEventTracker:
 
     @property
     def unmatched_count(self) -> int:
-        """Changes whose reply or event has not come."""
+        """The number of writes whose response or event has not arrived yet."""
         return len(self._awaiting_event) + len(self._awaiting_response)
 
     def report_overdue(self, now: float) -> None:
-        """Report what has been missing for too long, once."""
+        """Report each write or event that has been unmatched for too long, and stop tracking it."""
         for kind, pending in (
             ("event lost", self._awaiting_event),
             ("event nobody caused", self._awaiting_response),
@@ -92,7 +92,7 @@ class WatchEventTracker:
 
 
 class KvTrafficGenerator:
-    """Puts, deletes and linearizable gets at a rate, one request at a time per key."""
+    """Sends puts, deletes and linearizable gets at a fixed rate, one request per key at a time."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class KvTrafficGenerator:
         self._trackers = trackers
         self._random = random.Random(seed)
         self._keys = keys
-        # Per key the revision of its last put, 0 when it is deleted; absent when not known.
+        # Each key's last put revision: 0 if the key is deleted, absent if its state is unknown.
         self._mod_revisions: dict[int, int] = dict.fromkeys(range(keys), 0)
         self._busy_keys: set[int] = set()
         self._request_count = 0
@@ -116,7 +116,7 @@ class KvTrafficGenerator:
         self.recent_latencies: list[float] = []
 
     async def run(self, rate: float, deadline: float) -> None:
-        """Send at ``rate`` requests/s until the clock says ``deadline``, then wait for replies."""
+        """Send ``rate`` requests per second until the deadline, then wait for the responses."""
         started_at = _clock()
         scheduled = 0
         while (now := _clock()) < deadline:
@@ -191,7 +191,7 @@ class KvTrafficGenerator:
             response = pb.DeleteRangeResponse.FromString(payload)
             before = self._mod_revisions.get(key_index)
             if before is not None and response.deleted != (before > 0):
-                text = f"{response.deleted} keys deleted where revision {before} was"
+                text = f"{response.deleted} keys deleted, revision {before} was the latest"
                 self._stats.record_violation("stale read", text)
             self._mod_revisions[key_index] = 0
             if response.deleted:
@@ -212,17 +212,17 @@ class KvTrafficGenerator:
             expected = self._mod_revisions.setdefault(key_index, actual)
             self._stats.reads += 1
             if actual != expected:
-                text = f"revision {actual} read, {expected} was the last"
+                text = f"revision {actual} read, {expected} expected"
                 self._stats.record_violation("stale read", text)
 
         self._send_request(key_index, api.RANGE, request.SerializeToString(), on_success)
 
 
 class PrefixWatcher:
-    """Watches a range on a stream of its own; every event goes to ``on_event``.
+    """Watches a prefix on its own stream, and passes every event to ``on_event``.
 
-    ``first_event`` is set by the first event and, as all others, when the server ends the watch, for
-    instance because the start has been compacted; ``compact_revision`` then has the revision.
+    If the server cancels the watch, ``created``, ``first_event`` and ``canceled`` are all set. If
+    the reason is compaction, ``compact_revision`` holds the compacted revision.
     """
 
     def __init__(
@@ -260,7 +260,7 @@ class PrefixWatcher:
                 signal.set()
 
     def cancel(self) -> None:
-        """Ask the server to end the watch; ``canceled`` is set when it says it has."""
+        """Ask the server to cancel the watch. ``canceled`` is set when the server confirms."""
         cancel = pb.WatchCancelRequest(watch_id=self._id)
         self._stream.write(pb.WatchRequest(cancel_request=cancel))
 
@@ -270,7 +270,7 @@ class PrefixWatcher:
 
 
 async def wait_for_all_events(events: Iterable[asyncio.Event], limit_seconds: float = 30.0) -> None:
-    """Wait for all events; raises TimeoutError after ``limit_seconds`` seconds."""
+    """Wait until all events are set. Raises TimeoutError after ``limit_seconds``."""
     async with asyncio.timeout(limit_seconds):
         for event in events:
             await event.wait()
@@ -279,7 +279,7 @@ async def wait_for_all_events(events: Iterable[asyncio.Event], limit_seconds: fl
 async def check_watch_catch_up(
     client: AsyncGrpcClient, stats: SoakStats, group: int, revisions_back: int
 ) -> None:
-    """A new watch from ``revisions_back`` revisions ago must bring them in order, then end when asked."""
+    """Check that a watch from a past revision delivers events in order and can be canceled."""
     status = await client.call(api.STATUS, pb.StatusRequest(), pb.StatusResponse)
     start = max(1, status.header.revision - revisions_back)
     last = start - 1
@@ -288,7 +288,7 @@ async def check_watch_catch_up(
         nonlocal last
         revision = event.kv.mod_revision
         if revision <= last:
-            text = f"revision {revision} after {last} on catching up"
+            text = f"revision {revision} after {last} during catch-up"
             stats.record_violation("event repeated or out of order", text)
         last = revision
 
@@ -301,8 +301,8 @@ async def check_watch_catch_up(
 
 
 class LeaseLifecycleTester:
-    """Lease lives: granted with a key each, some kept alive for a while, some revoked, the others
-    left to expire, whose keys must then be deleted neither early nor late."""
+    """Grants leases with one key each, and then renews them, revokes them or lets them expire.
+    Checks that the keys are deleted neither early nor late."""
 
     PREFIX: Final = b"lease/"
 
@@ -318,13 +318,13 @@ class LeaseLifecycleTester:
         self._lease_count = 0
 
     def on_event(self, event: mvccpb.Event, now: float) -> None:
-        """Takes the events of the watch on PREFIX."""
+        """Handle an event from the watch on `PREFIX`."""
         waiting = self._deleted.get(event.kv.key)
         if event.type == mvccpb.Event.DELETE and waiting is not None and not waiting.done():
             waiting.set_result(now)
 
     async def run_lease_lifecycle(self, ttl: int, renewals: int, *, revoke: bool) -> None:
-        """One lease from grant to end."""
+        """Grant a lease, renew it ``renewals`` times, and then revoke it or let it expire."""
         request = pb.LeaseGrantRequest(TTL=ttl)
         sent_at = _clock()
         lease = await self._client.call(api.LEASE_GRANT, request, pb.LeaseGrantResponse)
@@ -340,7 +340,7 @@ class LeaseLifecycleTester:
                 requested_at = _clock()
                 remaining = await self._renew_lease(lease.ID)
                 if remaining <= 0:
-                    # Fair when we or the server were held up for longer than the lease lives.
+                    # This is valid if the client or the server stalled for longer than the TTL.
                     self._check_early_expiry(lease.ID, lease.TTL, sent_at, _clock())
                     break
                 sent_at, acked_at = requested_at, _clock()
@@ -352,7 +352,7 @@ class LeaseLifecycleTester:
             del self._deleted[key]
 
     async def _renew_lease(self, lease: int) -> int:
-        """Returns the lease's new time to live, 0 when it is gone."""
+        """Renew a lease and return its new TTL, or 0 if it has expired."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._pending_renewals.setdefault(lease, deque()).append(future)
         self._keepalive_stream.write(pb.LeaseKeepAliveRequest(ID=lease))
@@ -360,7 +360,7 @@ class LeaseLifecycleTester:
             return await future
 
     def _check_early_expiry(self, lease: int, ttl: int, sent_at: float, expired_at: float) -> None:
-        """A lease may not be gone before its time, counted from the last renewal's sending."""
+        """Check that a lease lasted for its full TTL after the last renewal was sent."""
         early = sent_at + ttl - expired_at
         if early > self._limits.early_expiry:
             text = f"lease {lease:x} of {ttl} s {early * 1e3:.0f} ms early"
@@ -385,7 +385,8 @@ class LeaseLifecycleTester:
         *,
         revoke: bool,
     ) -> None:
-        """Wait for the key's deletion; ``renewed`` is when the last renewal was sent, answered."""
+        """Optionally revoke the lease, and wait for its key to be deleted. ``renewed`` holds the
+        times at which the last renewal was sent and acknowledged."""
         if revoke:
             request = pb.LeaseRevokeRequest(ID=lease)
             await self._client.call(api.LEASE_REVOKE, request, pb.LeaseRevokeResponse)
@@ -405,7 +406,7 @@ class LeaseLifecycleTester:
 
 
 class MaintenanceRunner:
-    """Compactions and defragmentations, and a look at what the server compacted by itself."""
+    """Runs compactions and defragmentations, and detects the server's automatic compactions."""
 
     def __init__(self, client: AsyncGrpcClient, stats: SoakStats) -> None:
         self._client = client
@@ -414,7 +415,7 @@ class MaintenanceRunner:
         self._compacted = 0
 
     async def poll_compact_revision(self) -> int:
-        """The compacted revision: a watch from revision 1 is refused with it."""
+        """Return the compacted revision, which is reported when a watch from revision 1 fails."""
         watcher = PrefixWatcher(self._client, b"soak/", lambda event, now: None, start=1)
         await wait_for_all_events([watcher.first_event])
         compacted = watcher.compact_revision
@@ -426,7 +427,7 @@ class MaintenanceRunner:
         return compacted
 
     async def compact(self) -> None:
-        """Compact a tenth of the history, so that the server's own turn has work left."""
+        """Compact only a tenth of the history, to leave some work for auto-compaction."""
         compacted = await self.poll_compact_revision()
         status = await self._client.call(api.STATUS, pb.StatusRequest(), pb.StatusResponse)
         target = compacted + (status.header.revision - compacted) // 10
@@ -437,7 +438,7 @@ class MaintenanceRunner:
         try:
             await self._client.call(api.COMPACT, request, pb.CompactionResponse)
         except RpcError as error:
-            # The server's own compaction may have come in between.
+            # Auto-compaction may have passed the target in the meantime.
             if "compacted" not in error.message:
                 raise
             return

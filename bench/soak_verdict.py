@@ -1,4 +1,4 @@
-"""What a soak run has seen, and whether that is good enough. Pure: no clock, no socket."""
+"""The statistics of a soak test and their pass/fail checks. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MIB: Final = 2**20
 
 @dataclass(frozen=True, slots=True)
 class SoakLimits:
-    """The stated bounds. Seconds, MiB and shares."""
+    """The thresholds for passing. Times are in seconds, sizes in MiB, and shares are fractions."""
 
     latency_p99: float = 0.1
     latency_worst: float = 3.0
@@ -33,7 +33,7 @@ class SoakLimits:
 
 @dataclass(frozen=True, slots=True)
 class ResourceSample:
-    """The server as seen at one moment: MiB, counts, and seconds since the start."""
+    """The server's resource usage ``at`` seconds after the start. Sizes are in MiB."""
 
     at: float
     resident: float
@@ -47,7 +47,7 @@ class ResourceSample:
 
 @dataclass(slots=True)
 class SoakStats:
-    """Everything that was counted."""
+    """The counters, histograms and violations collected during a run."""
 
     seconds: float = 0.0
     scheduled: int = 0
@@ -70,7 +70,7 @@ class SoakStats:
     examples: list[str] = field(default_factory=list)
 
     def record_violation(self, kind: str, example: str) -> None:
-        """Count something that must never happen; the first few are told in words."""
+        """Count a violation, and keep the descriptions of the first few."""
         self.violations[kind] = self.violations.get(kind, 0) + 1
         if len(self.examples) < MAX_VIOLATION_EXAMPLES:
             self.examples.append(f"{kind}: {example}")
@@ -78,7 +78,7 @@ class SoakStats:
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """One line of the verdict."""
+    """The result of one check, shown as one line of the report."""
 
     name: str
     value: str
@@ -99,7 +99,7 @@ VIOLATION_KINDS: Final = (
 
 
 def run_soak_checks(stats: SoakStats, limits: SoakLimits, *, long_run: bool) -> list[CheckResult]:
-    """All rules; only a ``long_run`` must have seen maintenance and have levelled off."""
+    """Run all checks. Maintenance and resource growth are only checked for a ``long_run``."""
     checks = [_check_zero(kind, stats.violations.get(kind, 0)) for kind in VIOLATION_KINDS]
     checks += [
         _check_zero(kind, count)
@@ -152,8 +152,8 @@ def _check_maintenance_ran(stats: SoakStats) -> list[CheckResult]:
     return [
         _check_at_least("leases kept alive", stats.kept_alive, 1),
         _check_at_least("leases revoked", stats.revoked, 1),
-        _check_at_least("compactions by hand", stats.manual_compactions, 1),
-        _check_at_least("compactions by themselves", stats.auto_compactions, 1),
+        _check_at_least("manual compactions", stats.manual_compactions, 1),
+        _check_at_least("automatic compactions", stats.auto_compactions, 1),
         _check_at_least("defragmentations", stats.defragmentations, 1),
     ]
 
@@ -161,7 +161,7 @@ def _check_maintenance_ran(stats: SoakStats) -> list[CheckResult]:
 def check_resource_growth(
     samples: Sequence[ResourceSample], limits: SoakLimits
 ) -> list[CheckResult]:
-    """Memory, files and handles must not grow over the later half of the run."""
+    """Check that memory, files and handles do not grow during the second half of the run."""
     second_half = samples[len(samples) // 2 :]
     if len(second_half) < 3:
         return [CheckResult("samples", str(len(samples)), ">= 5", False)]
@@ -187,7 +187,7 @@ def check_resource_growth(
 def estimate_growth(
     samples: Sequence[ResourceSample], get_value: Callable[[ResourceSample], float]
 ) -> float:
-    """The trend of a value times the time the points span."""
+    """Estimate a value's growth as its slope multiplied by the time span of the samples."""
     trend = theil_sen_slope([(sample.at, get_value(sample)) for sample in samples])
     return trend * (samples[-1].at - samples[0].at)
 
@@ -198,7 +198,7 @@ def _check_size_growth(
     get_value: Callable[[ResourceSample], float],
     limits: SoakLimits,
 ) -> CheckResult:
-    """Growth up to a share of the level, or a few MiB, is not told from noise."""
+    """Check that a size is stable. Growth of a few percent or a few MiB counts as noise."""
     highest = max(get_value(sample) for sample in samples)
     bound = max(limits.growth_mib, limits.growth_share * highest)
     check = _check_at_most(f"{name}, growth", estimate_growth(samples, get_value), bound, "MiB")
@@ -206,7 +206,7 @@ def _check_size_growth(
 
 
 def format_check_results(checks: Sequence[CheckResult]) -> str:
-    """The verdict as text."""
+    """Format the check results as a table."""
     columns = ("name", "value")
     widths = [max(len(getattr(check, column)) for check in checks) for column in columns]
     return "\n".join(

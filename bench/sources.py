@@ -1,6 +1,7 @@
-"""Where a run's requests come from: methods encoded beforehand, with slots to patch.
+"""Request sources, which fill in pre-encoded request templates.
 
-A source makes one request in well under a microsecond; protobuf and HPACK are used at set-up only.
+A source produces a request in well under a microsecond, because protobuf and HPACK encoding only
+happen during setup.
 """
 
 from __future__ import annotations
@@ -16,46 +17,46 @@ from bench.wire import LoadError
 from kvorum.common.pb import etcdserverpb as pb
 
 BULK_PUTS_PER_TXN: Final = 50
-"""Puts of 256 bytes in one transaction, so that the request fits a frame of 16,384 bytes."""
+"""The number of 256-byte puts per transaction, chosen to fit in a 16,384-byte frame."""
 
 RequestEncoder = Callable[[int], bytes]
-"""Takes a stream id, gives the whole request of that stream."""
+"""Takes a stream ID and returns the complete encoded request for that stream."""
 
 KEY_DIGITS: Final = 12
 PLACEHOLDER: Final = b"0" * KEY_DIGITS
-"""What a number in a key looks like before it is patched in."""
+"""Marks the position in a template where the key's number is inserted."""
 
 VALUE: Final = bytes(Random(1).choices(range(32, 127), k=256))
-"""256 bytes that do not look like the next ones."""
+"""A value of 256 pseudorandom printable bytes."""
 
 
 class RequestSource(Protocol):
-    """The requests of one workload.
+    """Produces the requests of one workload.
 
-    ``max_request_size`` is an upper bound of the DATA bytes of one request, ``min_response_size`` a lower bound of those
-    of a good reply.
+    ``max_request_size`` and ``min_response_size`` count DATA bytes. The latter applies to
+    successful responses.
     """
 
     max_request_size: int
     min_response_size: int
 
     def get_priming_requests(self) -> Sequence[tuple[str, bytes]]:
-        """(path, message) of one harmless request per method, sent first on every connection."""
+        """Return a harmless (path, message) per method, to send first on every connection."""
         ...
 
     def create_encoder(
         self, channel_index: int, blocks: EncodedHeaders, first_stream: int
     ) -> RequestEncoder:
-        """The maker for wire number ``channel_index``, whose next stream id is ``first_stream``."""
+        """Return the request encoder for a connection whose next stream ID is ``first_stream``."""
         ...
 
     def check_response(self, stream: int, message: bytes) -> None:
-        """Look at the reply to one request; raises LoadError when it is not as it should be."""
+        """Validate a response. Raises LoadError if it is wrong."""
         ...
 
 
 class TemplateRequestSource:
-    """Requests that differ by the 12 digits of ``key_numbers`` in place of ``PLACEHOLDER`` in the message."""
+    """Produces requests by replacing `PLACEHOLDER` in a message with each of ``key_numbers``."""
 
     def __init__(
         self,
@@ -68,7 +69,7 @@ class TemplateRequestSource:
         min_response_size: int = 5,
     ) -> None:
         if message.count(PLACEHOLDER) != 1:
-            raise ValueError("the message must have exactly one slot")
+            raise ValueError("the message must have exactly one placeholder")
         self.path = path
         self.max_request_size = len(message) + 5
         self.min_response_size = min_response_size
@@ -101,7 +102,7 @@ class TemplateRequestSource:
 
 
 class ConstantRequestSource:
-    """The same request again and again."""
+    """Produces the same request every time."""
 
     def __init__(
         self,
@@ -139,9 +140,9 @@ class ConstantRequestSource:
 
 
 class MixedReadWriteSource:
-    """Of every ``period`` requests of a connection the last is a write, the others are reads.
+    """Produces one write in every ``period`` requests on a connection. The others are reads.
 
-    ``write_count`` counts the writes that were made.
+    ``write_count`` is the number of writes produced so far.
     """
 
     def __init__(self, reads: RequestSource, writes: RequestSource, period: int) -> None:
@@ -179,7 +180,8 @@ class MixedReadWriteSource:
 
 
 class BulkPutSource:
-    """Transactions of ``puts`` puts of distinct keys, which must fit one frame, to fill a store."""
+    """Produces transactions that put ``puts`` new keys each. A transaction must fit in one
+    frame."""
 
     def __init__(
         self, prefix: bytes, value: bytes, puts: int = BULK_PUTS_PER_TXN, *, lease: int = 0
@@ -215,14 +217,14 @@ class BulkPutSource:
 
     def check_response(self, stream: int, message: bytes) -> None:
         if len(pb.TxnResponse.FromString(message).responses) != self._puts:
-            raise LoadError(f"a transaction of {self._puts} puts has another number of replies")
+            raise LoadError(f"a transaction of {self._puts} puts has the wrong response count")
 
 
 class CompareAndSwapSource:
-    """Transactions 'if key has version n, put it', each key's versions one after the other.
+    """Produces transactions that put a key if it has the expected version.
 
-    A connection goes round ``keys`` keys, many more than it has requests in flight, so that a
-    key's last swap is answered before its next one is sent, and all must succeed.
+    Each connection cycles through many more keys than it has requests in flight. A key's previous
+    swap is therefore complete before the next one is sent, so every swap must succeed.
     """
 
     def __init__(self, prefix: bytes, value: bytes, *, keys: int = 200) -> None:
@@ -270,7 +272,7 @@ class CompareAndSwapSource:
 
     def check_response(self, stream: int, message: bytes) -> None:
         if not pb.TxnResponse.FromString(message).succeeded:
-            raise LoadError("a compare-and-swap that had to succeed did not")
+            raise LoadError("a compare-and-swap failed unexpectedly")
 
 
 def _encode_varint(value: int) -> bytes:
@@ -283,7 +285,7 @@ def _encode_varint(value: int) -> bytes:
 
 
 def _build_cas_template(compare: bytes, success: bytes, version_size: int) -> tuple[bytes, bytes]:
-    """What comes before and after the version, of ``version_size`` bytes, in a TxnRequest.
+    """Return the bytes of a TxnRequest before and after a version of ``version_size`` bytes.
 
     Compare.version (field 4) is the last field of the compare.
     """
@@ -292,12 +294,12 @@ def _build_cas_template(compare: bytes, success: bytes, version_size: int) -> tu
 
 
 def sequential_key_numbers(start: int = 0) -> Iterator[bytes]:
-    """Slots that never repeat."""
+    """Return an endless sequence of increasing 12-digit numbers."""
     return map(b"%012d".__mod__, count(start))
 
 
 def shuffled_key_numbers(keys: int) -> Iterator[bytes]:
-    """Slots of ``keys`` keys in a random order, again and again."""
+    """Cycle through the first ``keys`` 12-digit numbers in a random order."""
     order = [b"%012d" % number for number in range(keys)]
     Random(2).shuffle(order)
     return cycle(order)
@@ -306,7 +308,7 @@ def shuffled_key_numbers(keys: int) -> Iterator[bytes]:
 def make_put_source(
     prefix: bytes, value: bytes = VALUE, key_numbers: Iterator[bytes] | None = None
 ) -> TemplateRequestSource:
-    """Puts of distinct keys ``prefix`` + 12 digits."""
+    """Return a source of puts to distinct keys, each made of ``prefix`` and 12 digits."""
     message = pb.PutRequest(key=prefix + PLACEHOLDER, value=value).SerializeToString()
     priming_message = pb.PutRequest(key=b"prime", value=value).SerializeToString()
     key_numbers = key_numbers or sequential_key_numbers()
@@ -316,7 +318,7 @@ def make_put_source(
 
 
 def make_random_get_source(prefix: bytes, keys: int, size: int) -> TemplateRequestSource:
-    """Linearizable gets of ``keys`` keys ``prefix`` + 12 digits with values of ``size`` bytes."""
+    """Return a source of linearizable gets of ``keys`` numbered keys with ``size``-byte values."""
     message = pb.RangeRequest(key=prefix + PLACEHOLDER).SerializeToString()
     priming_message = pb.RangeRequest(key=prefix + b"%012d" % 0).SerializeToString()
     return TemplateRequestSource(
@@ -332,7 +334,7 @@ def make_random_get_source(prefix: bytes, keys: int, size: int) -> TemplateReque
 def make_single_key_get_source(
     key: bytes, size: int, *, serializable: bool
 ) -> ConstantRequestSource:
-    """Gets of one key with a value of ``size`` bytes."""
+    """Return a source of gets of one key, whose value has ``size`` bytes."""
     message = pb.RangeRequest(key=key, serializable=serializable).SerializeToString()
     return ConstantRequestSource(
         client.RANGE, message, check=make_range_checker(1, size), min_response_size=size
@@ -340,7 +342,7 @@ def make_single_key_get_source(
 
 
 def make_range_source(prefix: bytes, keys: int, size: int) -> ConstantRequestSource:
-    """Ranges over all ``keys`` keys of a prefix."""
+    """Return a source of range requests for all ``keys`` keys under a prefix."""
     request = pb.RangeRequest(key=prefix, range_end=client.prefix_range_end(prefix))
     check = make_range_checker(keys, size)
     return ConstantRequestSource(
@@ -349,26 +351,26 @@ def make_range_source(prefix: bytes, keys: int, size: int) -> ConstantRequestSou
 
 
 def make_lease_grant_source(seconds: int) -> ConstantRequestSource:
-    """Grants of leases whose ids the server chooses."""
+    """Return a source of lease grants with server-assigned IDs."""
     message = pb.LeaseGrantRequest(TTL=seconds).SerializeToString()
     return ConstantRequestSource(client.LEASE_GRANT, message, check=check_grant_response)
 
 
 def check_put_response(message: bytes) -> None:
     if pb.PutResponse.FromString(message).header.revision < 1:
-        raise LoadError("a put was answered without a revision")
+        raise LoadError("a put response has no revision")
 
 
 def make_range_checker(keys: int, size: int) -> Callable[[bytes], None]:
-    """A check that a reply has ``keys`` keys with values of ``size`` bytes."""
+    """Return a function that checks a response for ``keys`` values of ``size`` bytes each."""
 
     def check_range_response(message: bytes) -> None:
         response = pb.RangeResponse.FromString(message)
         if len(response.kvs) != keys or response.count < keys:
-            raise LoadError(f"{len(response.kvs)} keys in a reply that must have {keys}")
+            raise LoadError(f"{len(response.kvs)} keys in the response, expected {keys}")
         wrong_sizes = {len(kv.value) for kv in response.kvs} - {size}
         if wrong_sizes:
-            raise LoadError(f"values of {wrong_sizes} bytes in a reply, not {size}")
+            raise LoadError(f"values of {wrong_sizes} bytes in the response, expected {size}")
 
     return check_range_response
 

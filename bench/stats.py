@@ -1,4 +1,4 @@
-"""The few statistics the reports need."""
+"""Statistics for the benchmark reports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from statistics import median
 
 @dataclass(frozen=True, slots=True)
 class MetricSummary:
-    """Smallest, middle and largest of a metric's values over the rounds."""
+    """The minimum, median and maximum of a metric over all rounds."""
 
     low: float
     median: float
@@ -18,31 +18,30 @@ class MetricSummary:
 
 
 def summarize(values: Sequence[float]) -> MetricSummary:
-    """The summary of at least one value."""
+    """Return the minimum, median and maximum of a non-empty sequence."""
     if not values:
         raise ValueError("nothing to summarize")
     return MetricSummary(min(values), median(values), max(values))
 
 
 def percentile(ordered: Sequence[float], percent: float) -> float:
-    """The smallest value that at least ``percent`` % of the ascending values do not exceed."""
+    """Return the nearest-rank percentile of values sorted in ascending order."""
     if not ordered:
-        raise ValueError("a percentile of nothing")
+        raise ValueError("cannot compute a percentile without values")
     if not 0 <= percent <= 100:
-        raise ValueError(f"a percentile of {percent} %")
+        raise ValueError(f"percentile out of range: {percent} %")
     return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 
 
 def ratio(value: float, base: float) -> float:
-    """``value / base``; not a number when the base is zero."""
+    """Return ``value / base``, or NaN if the base is zero."""
     return value / base if base else math.nan
 
 
 def theil_sen_slope(points: Sequence[tuple[float, float]]) -> float:
-    """The median of the slopes between all pairs of (x, y) points (Theil-Sen).
+    """Return the median slope between all pairs of (x, y) points, or 0 if there is no pair.
 
-    Unlike least squares it is not moved by a few outliers, such as one garbage collection. Zero
-    for fewer than two points.
+    Unlike least squares, this is robust against outliers such as a single garbage collection.
     """
     slopes = [
         (later[1] - earlier[1]) / (later[0] - earlier[0])
@@ -54,7 +53,7 @@ def theil_sen_slope(points: Sequence[tuple[float, float]]) -> float:
 
 
 class Histogram:
-    """Counts of positive values in buckets 2 % wide: bounded memory however many values come."""
+    """Counts positive values in buckets that are 2% wide, which keeps memory usage bounded."""
 
     __slots__ = ("_buckets", "count", "largest")
 
@@ -66,14 +65,14 @@ class Histogram:
         self.largest = 0.0
 
     def add(self, value: float) -> None:
-        """Count a value; those below a nanosecond count as one."""
+        """Record a value. Values below one nanosecond are rounded up."""
         bucket = math.ceil(math.log(max(value, 1e-9)) / self._LOG_BUCKET_WIDTH)
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         self.count += 1
         self.largest = max(self.largest, value)
 
     def percentile(self, percent: float) -> float:
-        """As the function ``percentile``, up to 2 % more; zero when there are no values."""
+        """Return a percentile, overestimated by at most 2%, or zero if there are no values."""
         remaining = max(1, math.ceil(self.count * percent / 100))
         for bucket in sorted(self._buckets):
             remaining -= self._buckets[bucket]

@@ -1,4 +1,4 @@
-"""Loads on streaming methods: watches that get events, leases that are kept alive."""
+"""Load generators for streaming methods: watches and lease keepalives."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ _clock = time.perf_counter
 
 
 class TaggedPutSource:
-    """Puts whose values carry a mark and their number, by which their events are known again."""
+    """Produces puts whose values contain a marker and a sequence number, to identify their
+    events."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._keys = keys
@@ -75,7 +76,7 @@ class TaggedPutSource:
 
 
 class _WatchEventScanner:
-    """Finds marked events in what a watch stream receives."""
+    """Finds tagged events in the raw data of a watch stream."""
 
     __slots__ = ("_carry", "_on_events")
 
@@ -84,7 +85,7 @@ class _WatchEventScanner:
         self._carry = b""
 
     def on_data(self, payload: bytes) -> None:
-        # A match cannot lie in the carried bytes as a whole, so none is counted twice.
+        # The carried bytes are shorter than a full match, so no event is counted twice.
         chunk = self._carry + payload
         self._carry = chunk[-_CARRY_BYTES:]
         numbers = _EVENT_PATTERN.findall(chunk)
@@ -93,10 +94,10 @@ class _WatchEventScanner:
 
 
 class WatchFanOutLoad:
-    """Every put of one of ``keys`` goes to ``watchers`` watchers of that key.
+    """Writes to ``keys``, each of which has ``watchers`` watchers.
 
-    At most ``window`` puts are out whose events have not all come. Latency is from the sending of
-    a put to the arrival of its event, one value per event.
+    At most ``window`` puts may have undelivered events. Latency is recorded for every event, from
+    sending the put to receiving the event.
     """
 
     def __init__(
@@ -122,7 +123,7 @@ class WatchFanOutLoad:
     def _create_watches(
         self, keys: Sequence[bytes], connections: int = 4, streams: int = 4
     ) -> None:
-        """Create the watches, spread over ``connections`` connections with ``streams`` streams each."""
+        """Create the watches, spread over several connections with ``streams`` streams each."""
         for number in range(connections):
             channel = Channel(self._port)
             self.loop.add([channel])
@@ -159,7 +160,7 @@ class WatchFanOutLoad:
             if channel.connection.failures:
                 raise LoadError(format_failures(channel.connection.failures))
             self.loop.flush_channel(channel)
-        watchdog.raise_if_expired(lambda: "while watches were created")
+        watchdog.raise_if_expired(lambda: "while creating watches")
 
     def _on_events(self, numbers: list[bytes]) -> None:
         now = _clock()
@@ -168,7 +169,7 @@ class WatchFanOutLoad:
         self._latencies += [now - send_times[number] for number in numbers]
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, wait for all events; each must come exactly once per watcher."""
+        """Warm up, measure, and wait for all events. Each must arrive exactly once per watcher."""
         with gc_disabled():
             self._run_until(_clock() + warm_up)
             self._latencies.clear()
@@ -225,12 +226,12 @@ class WatchFanOutLoad:
         while self._load.in_flight or self._count_missing_events() > 0:
             self._poll_responses(watchdog)
         if self._count_missing_events():
-            raise LoadError(f"{-self._count_missing_events()} events came more than once")
+            raise LoadError(f"{-self._count_missing_events()} events arrived more than once")
         self._load.timings = RequestTimings()
 
 
 class LeaseKeepAliveLoad:
-    """One LeaseKeepAlive stream per connection; each of its leases has one request in flight."""
+    """Renews leases on one stream per connection, with one request in flight per lease."""
 
     def __init__(self, port: int, leases: Sequence[Sequence[int]]) -> None:
         self.loop = EpollLoop()
@@ -248,7 +249,7 @@ class LeaseKeepAliveLoad:
         self.loop.close()
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, wait for what is in flight."""
+        """Warm up, measure, and wait for the outstanding requests."""
         with gc_disabled():
             for stream in self._streams.values():
                 stream.queue_renewals()
@@ -288,7 +289,7 @@ class LeaseKeepAliveLoad:
 
 
 class _KeepAliveStream:
-    """One stream; ``channel.starts`` maps lease ids to when they were sent."""
+    """One keepalive stream. ``channel.start_times`` is keyed by lease ID instead of stream ID."""
 
     def __init__(self, channel: Channel, block: bytes, leases: Sequence[int]) -> None:
         self.channel = channel
@@ -308,14 +309,14 @@ class _KeepAliveStream:
         self._received += messages
 
     def queue_renewals(self) -> None:
-        """Queue the requests that are owed, as far as flow control allows."""
+        """Queue as many unsent renewals as flow control allows."""
         append = self.channel.connection.try_send_frame
         now = _clock()
         while self._unsent and append(self._stream, self._requests[self._unsent[-1]]):
             self.channel.start_times[self._unsent.pop()] = now
 
     def process_responses(self, *, resend: bool) -> list[float]:
-        """The latencies of the replies that came; with ``resend`` each is sent anew."""
+        """Return the latencies of the new responses. With ``resend``, renew those leases again."""
         now = _clock()
         latencies = []
         for message in self._received:

@@ -1,4 +1,4 @@
-"""A member with users."""
+"""A member with authentication enabled."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _AUTH_SETUP_REQUESTS: Final = (
 
 
 class AuthEnabledMember(MemberProcess):
-    """It checks users. Its port is spoken to as one who has a permission for every key, with a
-    token that outlives the run."""
+    """A member that requires authentication. Its ``port`` carries a long-lived token for a user who
+    can access all keys."""
 
     def __init__(self, program: ServerProgram, root: Path) -> None:
         super().__init__(program, root, ("--auth-token-ttl=86400",))
@@ -41,9 +41,8 @@ class AuthEnabledMember(MemberProcess):
         client = GrpcClient(self.port)
         try:
             for method, request in _AUTH_SETUP_REQUESTS:
-                client.call(
-                    AUTH_SERVICE + method, request, pb.AuthEnableResponse
-                )  # all have a header
+                # All of these responses contain only a header, so one type fits them all.
+                client.call(AUTH_SERVICE + method, request, pb.AuthEnableResponse)
             response = client.call(
                 AUTH_SERVICE + "Authenticate", LOGIN_REQUEST, pb.AuthenticateResponse
             )

@@ -1,7 +1,7 @@
-"""What one put costs three members besides time: wake-ups, CPU and system calls.
+"""Measure the wake-ups, CPU time and system calls per put in a three-member cluster.
 
-``python -m bench.wakeups`` counts them for one client that waits for each answer. Unlike rates they
-hardly depend on what else the machine does, so that a change can be judged while others work.
+``python -m bench.wakeups`` uses one client that waits for each response. Unlike throughput, these
+numbers barely depend on other load, so they can be used to evaluate a change on a busy machine.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from bench.members import MemberProcess, ServerProgram
 from kvorum.common.pb import etcdserverpb as pb
 
 WARM_UP_PUTS: Final = 50
-"""Puts before anything is counted."""
+"""The number of puts to send before counting starts."""
 MAX_SYSCALLS_SHOWN: Final = 9
-"""System calls that are named for each member, the most frequent first."""
+"""How many of the most frequent system calls to list for each member."""
 _SYSCALL_PATTERN: Final = re.compile(r"^(?:\[?(?:pid +)?\d+\]? +)?(\w+)\(", re.MULTILINE)
 
 
 class ProcessUsage(NamedTuple):
-    """What a process has used so far. It wakes up as often as it has gone to sleep."""
+    """A process's usage so far. Wake-ups are counted as voluntary context switches."""
 
     wakeups: int
     cpu_seconds: float
 
 
 def read_process_usage(member: MemberProcess) -> ProcessUsage:
-    """Of all threads together."""
+    """Return the combined usage of all of a member's threads."""
     statuses = [path.read_text() for path in Path(f"/proc/{member.pid}/task").glob("*/status")]
     matches = [
         re.search(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE) for status in statuses
@@ -45,7 +45,7 @@ def read_process_usage(member: MemberProcess) -> ProcessUsage:
 
 
 def send_sequential_puts(port: int, count: int) -> None:
-    """One put after the other."""
+    """Send ``count`` puts, one at a time."""
     client = GrpcClient(port)
     request = pb.PutRequest(key=b"wakeups", value=b"v" * 256)
     try:
@@ -56,14 +56,15 @@ def send_sequential_puts(port: int, count: int) -> None:
 
 
 def count_syscalls(members: Sequence[MemberProcess], port: int, puts: int, root: Path) -> list[str]:
-    """The system calls of each member, as text. Everything is several times slower meanwhile."""
+    """Return a summary of each member's system calls. Tracing makes members several times
+    slower."""
     outputs = [root / f"{member.name}.calls" for member in members]
     tracers = [
         subprocess.Popen(["strace", "-f", "-qq", "-o", out, "-p", str(member.pid)])
         for member, out in zip(members, outputs, strict=True)
     ]
     try:
-        send_sequential_puts(port, WARM_UP_PUTS)  # until the tracers are there
+        send_sequential_puts(port, WARM_UP_PUTS)  # give strace time to attach
         for out in outputs:
             out.write_bytes(b"")
         send_sequential_puts(port, puts)
@@ -82,10 +83,10 @@ def _format_syscall_counts(trace: str, puts: int) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.wakeups", description=__doc__)
-    parser.add_argument("--program", default="kvorum", help="the server, kvorum or an etcd")
+    parser.add_argument("--program", default="kvorum", help="the kvorum or etcd binary")
     parser.add_argument("--puts", type=int, default=500)
     parser.add_argument("--follower", action="store_true", help="put through a follower")
-    parser.add_argument("--calls", action="store_true", help="count system calls, too, by strace")
+    parser.add_argument("--calls", action="store_true", help="also count system calls (strace)")
     options = parser.parse_args()
     program = ServerProgram("the server", (shutil.which(options.program) or options.program,))
     with tempfile.TemporaryDirectory(prefix="wakeups-") as root:
@@ -101,7 +102,7 @@ def main() -> None:
 def report_cost_per_put(
     cluster: Cluster, puts: int, root: Path, options: argparse.Namespace
 ) -> None:
-    """Print a line for each member, the leader first."""
+    """Print one line per member, starting with the leader."""
     members = [cluster.leader, *cluster.followers]
     port = members[1 if options.follower else 0].port
     send_sequential_puts(port, WARM_UP_PUTS)

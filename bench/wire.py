@@ -1,4 +1,4 @@
-"""Sockets under the sans-I/O connections, and the epoll loop that turns them."""
+"""Sockets for the sans-I/O connections, and the epoll loop that drives them."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from bench.secure import PortWithCredentials, TlsSocket
 
 READ_SIZE_BYTES: Final = 65_536
 RESPONSE_TIMEOUT_SECONDS: Final = 30.0
-"""Seconds without one reply, while some are awaited, after which a run is given up."""
+"""A run fails if requests are pending and no response arrives for this long."""
 
 
 class LoadError(Exception):
-    """The run is worthless: replies were errors, missing or wrong. The text says which."""
+    """Raised when failed, missing or incorrect responses invalidate a run."""
 
 
 class Channel:
-    """A socket with its connection, and when each request in flight was started.
+    """A socket, its HTTP/2 connection state, and the start times of the requests in flight.
 
-    ``start_times`` maps stream ids to ``time.perf_counter()`` seconds.
+    ``start_times`` maps stream IDs to ``time.perf_counter()`` values.
     """
 
     __slots__ = ("awaiting_writable", "backlog", "connection", "fd", "sock", "start_times")
@@ -44,7 +44,7 @@ class Channel:
         self.sock.close()
 
     def receive(self) -> list[int]:
-        """Read once; returns the streams that ended well. Raises LoadError at end of file."""
+        """Read once, and return the streams that ended successfully. Raises LoadError at EOF."""
         try:
             data = self.sock.recv(READ_SIZE_BYTES)
         except BlockingIOError:
@@ -56,10 +56,10 @@ class Channel:
         try:
             return self.connection.feed(data)
         except ProtocolError as error:
-            raise LoadError(f"the server broke the protocol: {error}") from error
+            raise LoadError(f"the server violated the protocol: {error}") from error
 
     def flush(self) -> None:
-        """Send what the connection has to send, as far as the socket takes it."""
+        """Send as much pending output as the socket accepts."""
         out = self.connection.out
         if self.backlog:
             out.insert(0, self.backlog)
@@ -80,7 +80,7 @@ class Channel:
 
 
 class EpollLoop:
-    """Waits for many wires at once."""
+    """Waits for I/O on many channels at once."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -92,25 +92,25 @@ class EpollLoop:
             self._epoll.register(channel.fd, select.EPOLLIN)
 
     def remove(self, channel: Channel) -> None:
-        """Forget a wire; the owner closes it."""
+        """Unregister a channel without closing it."""
         if self.channels.pop(channel.fd, None) is not None:
             self._epoll.unregister(channel.fd)
 
     def close(self) -> None:
-        """Close the loop and all its wires."""
+        """Close the loop and all its channels."""
         for channel in self.channels.values():
             channel.close()
         self.channels.clear()
         self._epoll.close()
 
     def wait_readable(self, seconds: float) -> bool:
-        """Wait until a wire is readable or the time is over; finer than epoll's milliseconds."""
+        """Wait until a channel is ready or time is up. Uses select for sub-millisecond timeouts."""
         return bool(select.select([self._epoll], [], [], max(0.0, seconds))[0])
 
     def poll(self, timeout: float) -> list[tuple[Channel, list[int]]]:
-        """Wait at most ``timeout`` seconds, read; the wires read with their finished streams.
+        """Wait up to ``timeout`` seconds, and read from the channels that are ready.
 
-        The caller transmits on the returned wires.
+        Return those channels with their finished streams. The caller must flush them.
         """
         ready = []
         channels = self.channels
@@ -124,7 +124,7 @@ class EpollLoop:
         return ready
 
     def update_write_interest(self, channel: Channel) -> None:
-        """Ask for writability while a wire has a backlog; call after a transmit that left one."""
+        """Poll a channel for writability only while it has a backlog. Call this after a flush."""
         has_backlog = bool(channel.backlog)
         if has_backlog != channel.awaiting_writable:
             channel.awaiting_writable = has_backlog
@@ -132,14 +132,14 @@ class EpollLoop:
             self._epoll.modify(channel.fd, mask)
 
     def flush_channel(self, channel: Channel) -> None:
-        """Transmit and see to the rest."""
+        """Flush a channel, and arrange to send any backlog when the socket becomes writable."""
         channel.flush()
         if channel.backlog or channel.awaiting_writable:
             self.update_write_interest(channel)
 
 
 class ResponseWatchdog:
-    """Raises LoadError when nothing has come for ``RESPONSE_TIMEOUT_SECONDS`` seconds."""
+    """Raises LoadError if no response has arrived for `RESPONSE_TIMEOUT_SECONDS`."""
 
     __slots__ = ("_last_progress",)
 
@@ -155,6 +155,6 @@ class ResponseWatchdog:
 
 
 def format_failures(failures: list[StreamFailure]) -> str:
-    """Failed replies in one line: how many, and the first."""
+    """Return a one-line summary with the number of failures and the first error."""
     first = failures[0]
     return f"{len(failures)} replies were errors, the first: code {first.code} {first.message!r}"

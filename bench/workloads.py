@@ -1,4 +1,4 @@
-"""What is compared: each workload prepares a fresh member once and then measures round by round."""
+"""The standard workloads. Each prepares a fresh member once, and then measures several rounds."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ MIXED_KEYS: Final = 10_000
 RANGE_KEYS: Final = 1_000
 READS_PER_WRITE: Final = 4
 STARTS_PER_ROUND: Final = 3
-"""In one round, whose figures are their medians."""
+"""The number of server starts per round. The round reports their median."""
 
 CONCURRENT_LOGINS: Final = 10
 BACKGROUND_PUT_RATE: Final = 500
 
 PUTS_IN_LOG: Final = 1_000
-"""Puts that a member finds in its log when it starts again."""
+"""The number of puts in a member's log when it restarts."""
 
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkSettings:
-    """How long, how often and how the headers go."""
+    """The number and duration of rounds, and whether headers use the HPACK dynamic table."""
 
     rounds: int = 3
     seconds: float = 2.0
@@ -47,7 +47,7 @@ class BenchmarkSettings:
 
 
 class Workload(Protocol):
-    """One comparison. ``name`` is for --only, ``title`` for the table."""
+    """One benchmark. ``name`` is matched by --only, and ``title`` is shown in the report."""
 
     @property
     def name(self) -> str: ...
@@ -56,46 +56,46 @@ class Workload(Protocol):
     def title(self) -> str: ...
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Fill a fresh member."""
+        """Write the initial data to a fresh server."""
         ...
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
     ) -> RoundMetrics:
-        """One measurement; ``round_number`` is new for each on this member."""
+        """Run one measurement. ``round_number`` is unique for this server."""
         ...
 
 
 def skip_fill(client: GrpcClient) -> None:
-    """For workloads that begin with an empty store."""
+    """Do nothing, for workloads that start with an empty store."""
 
 
 def skip_verification(client: GrpcClient, prefix: bytes, changes: int) -> None:
-    """For reads, which leave nothing behind that could be counted."""
+    """Do nothing, for read-only workloads, which leave no data to verify."""
 
 
 def verify_puts(client: GrpcClient, prefix: bytes, ok_count: int) -> None:
-    """Every good put must have left its key."""
+    """Check that every successful put created its key."""
     actual = client.count_keys(prefix)
     if actual != ok_count:
-        raise LoadError(f"{ok_count} puts were answered with OK, but there are {actual} keys")
+        raise LoadError(f"{ok_count} puts were acknowledged, but there are {actual} keys")
 
 
 def verify_swaps(client: GrpcClient, prefix: bytes, ok_count: int) -> None:
-    """A key's version counts its swaps."""
+    """Check that the key versions add up to the number of successful swaps."""
     request = pb.RangeRequest(key=prefix, range_end=prefix_range_end(prefix), keys_only=True)
     response = client.call(api.RANGE, request, pb.RangeResponse)
     swaps = sum(kv.version for kv in response.kvs)
     if swaps != ok_count:
-        raise LoadError(f"{ok_count} swaps were answered with OK, but {swaps} took place")
+        raise LoadError(f"{ok_count} swaps were acknowledged, but {swaps} took place")
 
 
 PortSelector = Callable[[ServerUnderTest], Sequence[int]]
-"""The members that connections go to, in turn."""
+"""Selects the client ports that connections are distributed across."""
 
 
 def select_leader_port(server: ServerUnderTest) -> Sequence[int]:
-    """The leader, or the one member there is."""
+    """Return the port of the leader, or of the only member."""
     return [server.port]
 
 
@@ -104,13 +104,13 @@ def select_all_ports(server: ServerUnderTest) -> Sequence[int]:
 
 
 def select_follower_port(server: ServerUnderTest) -> Sequence[int]:
-    """One of them."""
+    """Return the port of one follower."""
     return server.ports[1:2]
 
 
 @dataclass(frozen=True, slots=True)
 class UnaryWorkload:
-    """Closed loop on a unary method: ``connections`` with ``depth`` requests in flight each."""
+    """Calls a unary method in a closed loop, with ``depth`` requests in flight per connection."""
 
     name: str
     title: str
@@ -140,7 +140,7 @@ class UnaryWorkload:
             )
         finally:
             loop.close()
-        # All were answered and none failed, so what was written is what was made.
+        # Every request succeeded, so all generated writes were applied.
         writes = (
             source.write_count
             if isinstance(source, sources.MixedReadWriteSource)
@@ -154,7 +154,7 @@ class UnaryWorkload:
 
 
 def split_read_write_latencies(source: RequestSource, timings: RequestTimings) -> RoundMetrics:
-    """Reads and writes apart, for a mixed source."""
+    """Return separate read and write latencies if the source is mixed."""
     if not isinstance(source, sources.MixedReadWriteSource):
         return {}
     reads: list[float] = []
@@ -168,7 +168,7 @@ def split_read_write_latencies(source: RequestSource, timings: RequestTimings) -
 
 
 def run_with_client(server: ServerUnderTest, action: Callable[[GrpcClient], None]) -> None:
-    """Do something on a connection of its own."""
+    """Call ``action`` with a new client, and close the client afterward."""
     client = GrpcClient(server.port)
     try:
         action(client)
@@ -177,7 +177,7 @@ def run_with_client(server: ServerUnderTest, action: Callable[[GrpcClient], None
 
 
 def count_overload_rejections(failures: list[StreamFailure]) -> int:
-    """How many failures say that the server has too much to do; any other is a LoadError."""
+    """Count the "too many requests" failures. Raises LoadError if there are any others."""
     unexpected = [failure for failure in failures if "too many requests" not in failure.message]
     if unexpected:
         raise LoadError(format_failures(unexpected))
@@ -185,7 +185,7 @@ def count_overload_rejections(failures: list[StreamFailure]) -> int:
 
 
 class FixedRatePutWorkload:
-    """Puts at a fixed rate: a share of what the first server reached in the closed loop."""
+    """Sends puts at a fixed fraction of the first server's closed-loop rate."""
 
     def __init__(self, fraction: float) -> None:
         self.fraction = fraction
@@ -198,7 +198,7 @@ class FixedRatePutWorkload:
         return f"put 256 B at {rate}{self.fraction:.0%} of the first server's rate"
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -226,7 +226,7 @@ class FixedRatePutWorkload:
 
 @dataclass(frozen=True, slots=True)
 class WatchWorkload:
-    """Events: ``keys`` keys with ``watchers`` watchers each."""
+    """Measures event delivery for ``keys`` keys with ``watchers`` watchers each."""
 
     name: str
     title: str
@@ -235,7 +235,7 @@ class WatchWorkload:
     window: int
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -258,7 +258,7 @@ class WatchWorkload:
 
 @dataclass(frozen=True, slots=True)
 class KeepAliveWorkload:
-    """Lease renewals on ``streams`` streams with ``depth`` leases each."""
+    """Measures lease renewals on ``streams`` streams with ``depth`` leases each."""
 
     name: str
     title: str
@@ -266,7 +266,7 @@ class KeepAliveWorkload:
     depth: int
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Leases are granted per round."""
+        """No setup is needed, because each round grants its own leases."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -291,8 +291,8 @@ class KeepAliveWorkload:
 
 @dataclass(frozen=True, slots=True)
 class GatewayWorkload:
-    """Requests as JSON over HTTP/1.1. ``make_factory`` makes those of a round, whose keys are below a
-    prefix; ``check`` looks at some answers."""
+    """Sends JSON requests over HTTP/1.1. ``make_factory`` takes a round's key prefix and returns
+    its request factory. ``check`` validates a sample of the responses."""
 
     name: str
     title: str
@@ -319,13 +319,13 @@ class GatewayWorkload:
 
 
 class LeaseGrantWorkload:
-    """Lease grants; the leases that exist are counted before and after."""
+    """Measures lease grants, and verifies them by counting the leases before and after."""
 
     name = "lease-grant"
     title = "lease grant, 10 x 10"
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -341,7 +341,7 @@ class LeaseGrantWorkload:
             verify=lambda client, prefix, count: ok_counts.append(count),
         )
         sample = unary.run_round(server, round_number, settings)
-        # The first request of every connection grants one more, which is not counted as load.
+        # Each connection's priming request grants an extra lease that is not counted as load.
         expected = before + ok_counts[0] + unary.connections
         actual = count_leases(server)
         if actual != expected:
@@ -351,8 +351,8 @@ class LeaseGrantWorkload:
 
 @dataclass(frozen=True, slots=True)
 class StartupWorkload:
-    """One member, from the command to its first answered put. ``puts_in_log`` is how many puts it finds
-    in its data directory; without any the directory is new each time."""
+    """Measures the time from launching a member to its first successful put. If ``puts_in_log`` is
+    0, every start uses a new data directory."""
 
     name: str
     title: str
@@ -387,7 +387,7 @@ def send_requests(
     connections: int = 10,
     depth: int = 10,
 ) -> None:
-    """As fast as they are answered."""
+    """Send a fixed number of requests as fast as the server handles them."""
     loop = EpollLoop()
     try:
         load = LoadSession(loop, [server.port], connections, source, indexed=False)
@@ -397,7 +397,7 @@ def send_requests(
 
 
 def count_leases(server: ServerUnderTest) -> int:
-    """How many leases a member has."""
+    """Return the number of leases on a server."""
     client = GrpcClient(server.port)
     try:
         response = client.call(api.LEASE_LIST, pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
@@ -407,19 +407,19 @@ def count_leases(server: ServerUnderTest) -> int:
 
 
 def make_token_variant(workload: UnaryWorkload) -> UnaryWorkload:
-    """The same in the name of a user. Members of ``-token`` workloads check users."""
+    """Label a workload as authenticated. The ``-token`` suffix enables auth on the member."""
     assert workload.name.endswith("-token"), workload.name
     return replace(workload, title=f"{workload.title}, with a token")
 
 
 class LoginWorkload:
-    """Logins, as many as the server can do, and puts beside them, whose latencies are taken."""
+    """Measures the maximum login rate, and the latency of puts that run at the same time."""
 
     name = "login-token"
-    title = f"logins, {CONCURRENT_LOGINS} at a time, beside {BACKGROUND_PUT_RATE} puts/s"
+    title = f"logins, {CONCURRENT_LOGINS} at a time, with {BACKGROUND_PUT_RATE} puts/s"
 
     def prepare(self, server: ServerUnderTest) -> None:
-        """Nothing to fill."""
+        """No setup is needed."""
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -452,7 +452,7 @@ class LoginWorkload:
 
 
 class LoginLoadGenerator:
-    """Each logs in, over and over. ``end_times`` has the times of the answers."""
+    """Clients that log in repeatedly. ``end_times`` records when each login completed."""
 
     def __init__(self, port: int, loop: EpollLoop) -> None:
         self.end_times: list[float] = []
@@ -475,7 +475,7 @@ class LoginLoadGenerator:
         client.complete_calls(done)
         if call.ended_at is not None:
             if not call.parse_response(pb.AuthenticateResponse).token:
-                raise LoadError("a login without a token")
+                raise LoadError("a login returned no token")
             self.end_times.append(call.ended_at)
             self._log_in(client)
 
@@ -488,9 +488,9 @@ def _make_put_workload(name: str, connections: int, depth: int) -> UnaryWorkload
 
 
 def make_tls_variant(workload: UnaryWorkload) -> UnaryWorkload:
-    """The same over encrypted connections. Only members of ``-tls`` workloads take such."""
+    """Make a workload connect over TLS. The ``-tls`` suffix enables TLS on the member."""
     assert workload.name.endswith("-tls"), workload.name
-    return replace(workload, title=f"{workload.title}, by TLS", select_ports=select_all_ports)
+    return replace(workload, title=f"{workload.title}, over TLS", select_ports=select_all_ports)
 
 
 def put_single_key(client: GrpcClient) -> None:
@@ -514,7 +514,7 @@ def _make_mixed_source(prefix: bytes) -> RequestSource:
 
 
 def list_standard_workloads() -> list[Workload]:
-    """The workloads of a run without --million, in their order."""
+    """Return the default workloads, in the order in which they run."""
     return [
         _make_put_workload("put-1x1", 1, 1),
         _make_put_workload("put-10x10", 10, 10),

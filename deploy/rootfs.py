@@ -1,4 +1,4 @@
-"""Assembles the file system of the container image: ``python rootfs.py DIRECTORY``.
+"""Assembles the file system of the container image: ``python build_rootfs.py DIRECTORY``.
 
 Run this as root on Debian, with the Python of the virtual environment in which Kvorum is installed.
 It copies that environment, Python, a shell, and the libraries that they need, under the same paths.
@@ -20,7 +20,7 @@ from typing import Final
 USER_ID: Final = 65532
 PACKAGE_DIR: Final = Path(sysconfig.get_path("platlib"), "kvorum")
 SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/sleep")
-"""What the start script in kubernetes.yaml and in the Helm chart runs."""
+"""Programs used by the startup script in kubernetes.yaml and in the Helm chart."""
 SYSTEM_FILES: Final = (
     "/etc/ld.so.cache",  # tells the loader about libraries in /usr/local
     "/etc/ssl/certs/ca-certificates.crt",  # for backups to a cloud
@@ -45,7 +45,7 @@ UNUSED_IN_PACKAGES: Final = (
 
 
 class RootfsBuilder:
-    """A directory that receives files from this system."""
+    """Copies files from this system into the image's root directory."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -53,7 +53,7 @@ class RootfsBuilder:
         """The real paths of the files that were copied."""
 
     def prepare_path(self, path: Path) -> Path:
-        """Return where a path of this system is in the image, and create its directory."""
+        """Map a system path to its path in the image, and create the parent directory."""
         destination = self.root / path.relative_to("/")
         destination.parent.mkdir(parents=True, exist_ok=True)
         return destination
@@ -69,7 +69,7 @@ class RootfsBuilder:
                 return
         if path not in self.files and not path.is_dir():
             self.files.add(path)
-            # Keep the modification time, because Python compares it with that in the bytecode.
+            # Preserve the modification time, which Python uses to validate cached bytecode.
             shutil.copy2(path, self.prepare_path(path))
 
 
@@ -100,7 +100,7 @@ def main(root: Path) -> None:
 
 
 def _walk_files(directory: Path, exclude: str) -> Iterator[Path]:
-    """Yield the files and links in a directory tree, except where a name matches a pattern."""
+    """Yield the files and links in a directory tree, skipping names that match `exclude`."""
     for path in sorted(directory.iterdir()):
         if any(map(path.match, exclude.split())):
             continue
@@ -136,7 +136,7 @@ def _strip_binaries(image: RootfsBuilder) -> None:
 def _find_shared_libraries(binaries: list[Path]) -> set[Path]:
     """Return the libraries that these files load. Exits if one is not installed."""
     output = _run_command("ldd", *binaries)
-    # A library in a wheel finds the others there only through the module that loads it.
+    # Libraries bundled in a wheel only find each other through the module that loads them.
     missing = set(re.findall(r"(\S+) => not found", output)) - {path.name for path in binaries}
     if missing:
         sys.exit(f"these libraries are not installed: {', '.join(sorted(missing))}")

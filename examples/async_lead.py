@@ -1,4 +1,4 @@
-"""Work that is cancelled if the leadership is lost."""
+"""Run a task as the leader, and cancel it if leadership is lost."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ async def main() -> None:
     async with AsyncClient() as db:
         try:
             async with db.lead("scheduler", value="host-7"):
-                await schedule_forever()  # cancelled if the leadership is lost
+                await schedule_forever()  # canceled if leadership is lost
         except LeaseLost:
             print("another host leads")
 

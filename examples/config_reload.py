@@ -2,7 +2,7 @@
 
     python config_reload.py config/web/ /etc/web.json systemctl reload web
 
-The file contains every key with the prefix as JSON, all as they were at one moment. While etcd
+The file contains a consistent JSON snapshot of all keys with the prefix. While etcd
 cannot be reached, the file does not change.
 """
 
@@ -17,7 +17,7 @@ from kvorum import Client, Entry
 
 
 def write_if_changed(path: Path, settings: Mapping[str, Entry]) -> bool:
-    """Return whether the file had to change. Readers see either the old or the new file."""
+    """Write the settings atomically if they differ from the file. Return whether they did."""
     text = json.dumps({key: entry.text for key, entry in settings.items()}, indent=2)
     if path.exists() and path.read_text() == text:
         return False

@@ -1,4 +1,4 @@
-"""Scheduling on one of several hosts, until Ctrl-C. Start this twice, then stop the first one."""
+"""Run a scheduler on one host at a time. To see a failover, start this twice and stop the first."""
 
 import time
 

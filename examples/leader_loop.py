@@ -18,7 +18,7 @@ async def run_command(command: list[str]) -> None:
     try:
         await process.wait()
     finally:
-        if process.returncode is None:  # cancelled, because another host leads
+        if process.returncode is None:  # canceled because leadership was lost
             process.terminate()
             await process.wait()
 

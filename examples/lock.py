@@ -10,7 +10,7 @@ def run_job(fence: int) -> None:
 with Client() as db:
     try:
         with db.lock("jobs/nightly", timeout=60) as lock:
-            db.put("jobs/running", "host-7", lease=lock)  # deleted when the lock ends
+            db.put("jobs/running", "host-7", lease=lock)  # deleted when the lock is released
             run_job(fence=lock.token)  # grows each time the lock changes hands
             db.commit(Put("jobs/last", "done"), when=lock)
     except WaitTimeout:

@@ -1,4 +1,4 @@
-"""Common mistakes, and what the client says about them. Type checkers find most of them earlier."""
+"""Common mistakes and the errors they raise. A type checker catches most of them."""
 
 from collections.abc import Callable
 

@@ -1,8 +1,8 @@
-"""A rate limit for all hosts together: run a command, unless it has run too often recently.
+"""A rate limit shared by all hosts: run a command, unless it has run too often recently.
 
     python rate_limit.py mails 100 3600 sendmail ada@example.com
 
-This allows 100 commands per hour for the name "mails", on all hosts together. Beyond that, it exits
+This allows 100 commands per hour for the name "mails", across all hosts. Beyond that, it exits
 with code 75 ("try again later") without running the command. The hosts' clocks must agree.
 """
 

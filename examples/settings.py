@@ -1,4 +1,4 @@
-"""All settings of a client in one URL, for a file or an environment variable."""
+"""Configure a client with a single URL, which suits a config file or an environment variable."""
 
 import os
 

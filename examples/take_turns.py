@@ -1,4 +1,4 @@
-"""One or a few at a time, for threads, processes and hosts."""
+"""Limit concurrency across threads, processes and hosts with a lock and a semaphore."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -23,5 +23,5 @@ with Client() as db:
     hits = db.get("hits", default="0")
     db.commit(Put("hits", str(int(hits.text) + 1)), when=hits)  # only if nobody has changed it
 
-    # runs again if another program has changed one of the accounts
+    # runs again if another client has changed one of the accounts
     db.transact(transfer, "account/ada", "account/bob", 10)

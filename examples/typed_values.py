@@ -1,4 +1,4 @@
-"""Values that are objects in the program, and JSON on the server."""
+"""Read and write typed objects, which are stored as JSON."""
 
 from dataclasses import dataclass, replace
 

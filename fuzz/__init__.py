@@ -1,1 +1,1 @@
-"""Requests that nobody thought of, put to a real etcd and to Kvorum: see README.md."""
+"""A fuzzer that sends generated requests to Kvorum and to a real etcd. See README.md."""

@@ -1,4 +1,4 @@
-"""``python -m fuzz``: made-up requests at every door. ``--help`` tells the options."""
+"""``python -m fuzz``: send generated requests to every fuzz target. See ``--help`` for options."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ MAX_SEED: Final = 1_000_000
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for; the exit code is 1 when anything was found."""
+    """Run the fuzzer. Return exit code 1 if there are any findings."""
     options = build_parser().parse_args(arguments)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the servers end, too
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind, to stop the servers
     seed = random.SystemRandom().randrange(MAX_SEED) if options.seed is None else options.seed
     etcd_path = options.etcd or ensure_etcd37()[0]
-    print(f"seed {seed}, compared with {etcd_path or 'nothing: there is no etcd 3.7'}", flush=True)
+    print(f"seed {seed}, compared with {etcd_path or 'nothing (etcd 3.7 not found)'}", flush=True)
     config = FixtureConfig(ForkServerClient(), etcd_path)
     with tempfile.TemporaryDirectory(prefix="fuzz-") as directory:
         try:
             if options.bugs is not None:
-                from fuzz.bugs import run_mutation_tests  # it knows the insides of a member
+                from fuzz.bugs import run_mutation_tests  # deferred: imports server internals
 
                 return run_mutation_tests(options.bugs, options.seed, config, Path(directory))
             return fuzz_targets(options, seed, config, Path(directory))
@@ -43,7 +43,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def fuzz_targets(
     options: argparse.Namespace, seed: int, config: FixtureConfig, directory: Path
 ) -> int:
-    """Each has the same share of the time; one after the other, so that none waits for another."""
+    """Fuzz each target for an equal share of the time, sequentially so that they do not
+    interfere."""
     findings: list[Finding] = []
     names = options.door or list(TARGETS)
     for name in names:
@@ -64,15 +65,15 @@ def fuzz_targets(
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the command-line parser."""
     parser = argparse.ArgumentParser(prog="python -m fuzz", description=__doc__)
     add = parser.add_argument
-    add("--seconds", type=float, default=60, metavar="N", help="for how long, all doors together")
-    add("--count", type=int, default=UNLIMITED, metavar="N", help="requests at each door at most")
-    add("--seed", type=int, metavar="N", help="what decides everything (a random one)")
-    add("--door", action="append", choices=list(TARGETS), help="only this one; may be repeated")
-    add("--bugs", nargs="*", metavar="NAME", help="plant faults, and tell how soon they are found")
-    add("--etcd", type=Path, metavar="PATH", help="the etcd 3.7 to compare with")
+    add("--seconds", type=float, default=60, metavar="N", help="total duration for all targets")
+    add("--count", type=int, default=UNLIMITED, metavar="N", help="maximum requests per target")
+    add("--seed", type=int, metavar="N", help="seed for the run (default: random)")
+    add("--door", action="append", choices=list(TARGETS), help="fuzz only this target (repeatable)")
+    add("--bugs", nargs="*", metavar="NAME", help="inject bugs and report how soon they are found")
+    add("--etcd", type=Path, metavar="PATH", help="etcd 3.7 binary to compare with")
     return parser
 
 

@@ -1,4 +1,4 @@
-"""Plants faults, and tells how soon each is found."""
+"""Injects bugs (mutations) into Kvorum and reports how quickly the fuzzer detects each one."""
 
 from __future__ import annotations
 
@@ -16,20 +16,22 @@ from fuzz.world import FixtureConfig, FixtureManager, FuzzFixture
 from kvorum.testing.processes import ForkServerClient
 
 DETECTION_TIMEOUT_SECONDS: Final = 60.0
-"""Seconds in which each has to be found."""
+"""Time limit for detecting each mutation."""
 MAX_REQUESTS: Final = 20_000
 REPO_ROOT: Final = Path(__file__).parents[1]
 
 
 class _MutationDetected(Exception):
-    """Once is enough."""
+    """Raised to stop fuzzing at the first confirmed finding."""
 
 
 def run_mutation_tests(
     names: Sequence[str], seed: int | None, config: FixtureConfig, directory: Path
 ) -> int:
-    """Look for each with the ``seed``, or with its own if that is None. Returns 1 if one gets
-    away."""
+    """Fuzz each mutation with `seed`, or with its own seed if `seed` is None.
+
+    Return 1 if any mutation is not detected in time.
+    """
     missed = 0
     for name in names or MUTATIONS:
         mutation = MUTATIONS[name]
@@ -54,12 +56,14 @@ def detect_mutation(
     *,
     seconds: float = DETECTION_TIMEOUT_SECONDS,
 ) -> tuple[Finding | None, float]:
-    """Return what shows the fault, and the seconds until it was first seen, which excludes its
-    confirmation on fresh members. There is nothing if time is over, or after `MAX_REQUESTS` requests. What
-    members without the fault do as well does not count."""
+    """Return the finding that exposes a mutation, and the seconds until it was first seen.
+
+    The time excludes confirmation on fresh members. The finding is None if time runs out or
+    `MAX_REQUESTS` is reached. Findings that also occur without the mutation are ignored.
+    """
     target = TARGETS[mutation.target]
     clean = FixtureManager(target.create_fixture, directory / "clean", config)
-    clean.create_fresh()  # files that take long to prepare are there from now on
+    clean.create_fresh()  # build the cached files before timing starts
     forkserver = _start_mutated_forkserver(mutation)
     mutated = FixtureManager(
         target.create_fixture,
@@ -88,7 +92,8 @@ def detect_mutation(
 
 
 def _start_mutated_forkserver(mutation: Mutation) -> ForkServerClient:
-    """It runs from source: what is compiled cannot be changed."""
+    """Start a fork server with the mutation. It runs from source, as compiled code cannot be
+    patched."""
     saved_environ = dict(os.environ)
     paths = (str(REPO_ROOT), os.environ.get("PYTHONPATH", ""))
     os.environ.update(PYTHONPATH=os.pathsep.join(filter(None, paths)), KVORUM_PLAIN="1")

@@ -1,4 +1,4 @@
-"""What every made-up request can do, whichever door it is for."""
+"""The interface of generated test cases, and the violations that they can expose."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from fuzz.servers import Server
 
-CANARY_DELAYED: Final = "an honest client waits"
-RESPONSES_DIFFER: Final = "another answer"
-CANARY_REJECTED: Final = "an honest client is refused"
-MEMBER_UNRESPONSIVE: Final = "a member does not answer"
+CANARY_DELAYED: Final = "a well-behaved client is delayed"
+RESPONSES_DIFFER: Final = "responses differ"
+CANARY_REJECTED: Final = "a well-behaved client is rejected"
+MEMBER_UNRESPONSIVE: Final = "a member does not respond"
 
 
 _PATH_PATTERN: Final = re.compile(r"/[\w./]+")
 
 
 class Violation(NamedTuple):
-    """Something that must not be. Two of the same ``kind`` and ``signature`` count as one fault."""
+    """Incorrect behavior. Violations with the same `kind` and `signature` count as one bug."""
 
     kind: str
     signature: str
@@ -26,36 +26,38 @@ class Violation(NamedTuple):
 
 
 def get_request_path(case: FuzzCase) -> str:
-    """Return the method or the page that a case is about; empty if there is none. The same fault at
-    two of them counts as two."""
+    """Return the gRPC or HTTP path of a case, or "" if it has none.
+
+    The path serves as a signature, so the same violation is reported once per path.
+    """
     match = _PATH_PATTERN.search(case.description)
     return match[0] if match else ""
 
 
 class FuzzCase(Protocol):
-    """One request, or whatever else a client can do with a connection."""
+    """A request, or any other client behavior on a connection."""
 
     @property
     def description(self) -> str:
-        """In a few words."""
+        """A short description of the case."""
         ...
 
     def run(self, server: Server) -> Any:
-        """Do it, and return what is to be compared."""
+        """Run the case against a server and return the result to compare."""
         ...
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """How our answer differs from etcd's in a way that nobody wants; empty if it does not."""
+        """Describe any unintended difference between etcd's result and Kvorum's, or return ""."""
         ...
 
     def format_reproducer(self) -> str:
-        """The same as a program, for a test or a shell."""
+        """Return code that reproduces the case, for use in a test or a shell."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MultiStepCase:
-    """What a client does, one thing after the other."""
+    """Several cases that run in sequence."""
 
     steps: tuple[FuzzCase, ...]
 

@@ -1,8 +1,8 @@
-"""Where everything that is made up comes from: a row of small numbers.
+"""The source of all random choices in a case: a recorded sequence of small integers.
 
-A seed draws them, and they are remembered. Given again, they make the same request; some of them
-left out or made smaller, they make a simpler one. So every door's requests are shrunk in the same
-way, and none has to know how. Whoever draws sees to it that 0 stands for the simplest.
+Replaying a sequence generates the same request, and removing or reducing its numbers generates a
+simpler one. A single shrinker therefore works for all targets. Generators must make 0 the simplest
+choice.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from fuzz.interesting import FILLER_PATTERNS, LENGTHS, NUMBER_PLACEHOLDER
 T = TypeVar("T")
 
 MAX_DRAWS: Final = 20_000
-"""Numbers in a row. After them come zeros, so that whatever is made ends."""
+"""Maximum number of random draws per case. Later draws return 0, so that generation terminates."""
 
 MAX_FILLER_BYTES: Final = 3 << 20
-"""Bytes that mean nothing, in one request."""
+"""Maximum total size of the long names and values in one request."""
 
 
 class ChoiceSource:
-    """Draws by ``rng``, or gives ``replay`` and then zeros."""
+    """Draws numbers from `rng`, or returns those in `replay` followed by zeros."""
 
     def __init__(self, rng: random.Random | None = None, replay: Sequence[int] = ()) -> None:
         self._rng = rng
@@ -33,7 +33,7 @@ class ChoiceSource:
         self.drawn: list[int] = []
 
     def int_below(self, limit: int) -> int:
-        """A number from 0 to ``limit`` - 1."""
+        """Draw an integer from 0 to `limit` - 1."""
         position = len(self.drawn)
         if self._rng is not None and position < MAX_DRAWS:
             number = self._rng.randrange(limit)
@@ -43,16 +43,19 @@ class ChoiceSource:
         return number
 
     def percent_chance(self, percent: int) -> bool:
-        """Whether something is done that happens so often."""
+        """Return True with a probability of `percent` percent."""
         return self.int_below(100) >= 100 - percent
 
     def pick(self, options: Sequence[T]) -> T:
-        """One of them; the first is the simplest."""
+        """Pick one of `options`. The first must be the simplest."""
         return options[self.int_below(len(options))]
 
     def long_bytes(self) -> bytes:
-        """A long name or value, unless the request grows too large. In a burst each call has its
-        own, which differs from the others at the beginning or the end."""
+        """Generate a long name or value, within the request's size budget.
+
+        It starts or ends with a placeholder, which each call in a burst replaces with its own
+        number.
+        """
         size = min(self.pick(LENGTHS), self._filler_budget)
         self._filler_budget -= size
         pattern = self.pick(FILLER_PATTERNS)
@@ -62,7 +65,7 @@ class ChoiceSource:
         )
 
     def split_randomly(self, data: bytes, max_pieces: int) -> tuple[bytes, ...]:
-        """The same bytes in up to ``max_pieces`` pieces."""
+        """Split `data` at random offsets into at most `max_pieces` pieces."""
         offsets = sorted(self.int_below(len(data) + 1) for _ in range(self.int_below(max_pieces)))
         edges = [0, *offsets, len(data)]
         pieces = (data[a:b] for a, b in pairwise(edges))

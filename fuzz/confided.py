@@ -1,4 +1,4 @@
-"""A cluster of `kvorum up` that knows secrets, and a guest who must not learn them."""
+"""A `kvorum up` cluster that holds secrets, with a guest user who must not be able to see them."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ WRITER_USER: Final = "olga"
 WRITER_ADDRESS: Final = "127.0.0.7"
 HIDDEN_KEY: Final = "b/hidden-4711"
 ARCHIVE_NAME: Final = "archive-4711"
-SEARCH_LOCATIONS: Final = ("logs", "revisions", "used")
+SEARCH_LOCATIONS: Final = ("logs", "revisions", "reusable_token")
 BASE64_PATTERN: Final = re.compile(rb"[A-Za-z0-9+/]{4,}={0,2}")
-"""JSON has keys and values in Base64."""
+"""Matches the Base64-encoded keys and values in JSON responses."""
 
 
 @dataclass(frozen=True, slots=True)
 class SecretSearchCase:
-    """A look at a place where secrets may have been left, by somebody who can read all of it."""
+    """Searches a location where secrets might be left behind, with full read access."""
 
     location: str
 
@@ -38,7 +38,7 @@ class SecretSearchCase:
         return f"a search of /{self.location}"
 
     def run(self, server: Any) -> bytes:
-        return bytes(getattr(server, self.location)())
+        return bytes(getattr(server, "read_" + self.location)())
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
         return ""
@@ -48,8 +48,10 @@ class SecretSearchCase:
 
 
 class SecretLeakFixture:
-    """Two members, the second of which joined by a token. The guest may read the key ``a``, which
-    somebody else has written. The requests go to the second member."""
+    """Two members, the second of which joined with a token and receives the requests.
+
+    The guest may read the key ``a``, which another user wrote.
+    """
 
     def __init__(self, directory: Path, config: FixtureConfig) -> None:
         self._machines = SimulatedHostFactory(directory, config.build_command("kvorum"))
@@ -59,7 +61,7 @@ class SecretLeakFixture:
         self._second.wait_for_line("is ready at")
         with Path(self._second.member_dir.config_file).open("a") as settings:
             settings.write(f"backup-to: file://{directory}/{ARCHIVE_NAME}\n")
-        self._second.stop()  # and again, as a supervisor would
+        self._second.stop()  # restart with the same token, as a supervisor would
         self._second.spawn_kvorum_up("--join", token)
         self._second.wait_for_line("is ready at")
         self._used_token = parse_join_token(token)
@@ -73,13 +75,13 @@ class SecretLeakFixture:
             "a join token": token,
             "the secret of a join token": token.rpartition(".")[2],
             "a password": PASSWORD,
-            "the password of root": root.password,
+            "the root password": root.password,
         }
         self._secret_from_guests = self._always_secret | {
-            "who wrote a key": WRITER_USER,
-            "the address of who wrote a key": WRITER_ADDRESS,
+            "the name of a key's writer": WRITER_USER,
+            "the address of a key's writer": WRITER_ADDRESS,
             "a key that the guest may not read": HIDDEN_KEY,
-            "where the backups are": ARCHIVE_NAME,
+            "the backup location": ARCHIVE_NAME,
         }
 
     def _create_users_and_keys(self) -> None:
@@ -107,7 +109,7 @@ class SecretLeakFixture:
         return response
 
     def run_case(self, case: FuzzCase) -> Violation | None:
-        """Look for secrets in what the guest is told, or in what was found at a place."""
+        """Check for secrets in the response to the guest, or in the searched location."""
         server: Any = self
         content = extract_searchable_bytes(case.run(server))
         secrets = (
@@ -117,18 +119,18 @@ class SecretLeakFixture:
             before, match, after = content.partition(secret.encode())
             if match:
                 context = before[-200:] + match + after[:200]
-                return Violation(f"{label} is told", get_request_path(case), repr(context))
+                return Violation(f"{label} is leaked", get_request_path(case), repr(context))
         return None
 
     def read_logs(self) -> bytes:
-        """All that the members have logged."""
+        """Return the contents of both members' logs."""
         files = (
             Path(machine.member_dir.path).glob("*.log") for machine in (self._first, self._second)
         )
         return b"".join(file.read_bytes() for paths in files for file in paths)
 
     def read_revisions(self) -> bytes:
-        """All values that keys ever had."""
+        """Return the values of all keys at every revision."""
         with self._first.make_client() as root:
             revisions = range(1, root.get("a").mod_revision + 1)
             entries = [
@@ -139,7 +141,7 @@ class SecretLeakFixture:
         return b"\n".join(entry.raw for entry in entries)
 
     def read_reusable_token(self) -> bytes:
-        """The join token, if it still opens anything after its use."""
+        """Return the used join token if it can still authenticate, or else empty bytes."""
         return (
             str(self._used_token).encode()
             if self._login(self._used_token.user, self._used_token.password)
@@ -155,7 +157,7 @@ class SecretLeakFixture:
 
 
 def extract_searchable_bytes(response: Any) -> bytes:
-    """All that an answer says, also what is encoded in it."""
+    """Return a response's content, followed by its decoded Base64 strings."""
     content = (
         response.body + response.details.encode()
         if isinstance(response, RpcResult)

@@ -1,4 +1,4 @@
-"""What every way in has."""
+"""The interface that every fuzz target implements."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fuzz.world import FixtureConfig, FuzzFixture
 
 
 class FuzzTarget(Protocol):
-    """A way in: makes up requests for a world of its own kind."""
+    """An entry point to fuzz. It generates cases and creates the fixture that they run against."""
 
     name: str
 

@@ -1,4 +1,4 @@
-"""A member as ordinary days leave it: much is stored, it has run for a while, and has users."""
+"""A member in a realistic state, with a large database, users and a history of requests."""
 
 from __future__ import annotations
 
@@ -23,12 +23,14 @@ SPACE: Final = "/insightpb.Insight/Space"
 SMALL_KEY_COUNT: Final = 60_000
 LARGE_VALUE_COUNT: Final = 100
 WARMUP_REQUESTS: Final = 1_000
-"""Requests since the member has started: it remembers some of each kind."""
+"""Number of requests sent after startup to fill the member's request history."""
 
 
 class PopulatedMemberFixture(ServerPairFixture):
-    """There is no etcd beside it: what counts is whether others are served meanwhile. Every request
-    counts as slow, so that it is logged."""
+    """Runs without etcd, and only checks that other clients are still served.
+
+    The slow-request threshold is so low that every request is logged.
+    """
 
     def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
         shutil.copytree(_build_populated_data_dir() / "data", directory / "kvorum" / "data")
@@ -41,22 +43,22 @@ class PopulatedMemberFixture(ServerPairFixture):
         )
         log_in_users(self.kvorum)
         token = [("token", self.kvorum.tokens["root"])]
-        # Ten keys and more at once are an event to remember, if they are below another name.
+        # Writing ten or more keys at once is recorded as a separate event for each prefix.
         warmup = [
             txn
             for number in range(WARMUP_REQUESTS)
             for txn in build_put_txns(b"%d/" % number, 10, 10)
         ]
         self.kvorum.client.call_concurrently(TXN, warmup, metadata=token)
-        # A member counts what it stores some seconds after its start, or when it is asked.
-        wait_for(lambda: self._fetch_space_usage(token).counted, "the first count")
+        # A member measures its space usage a few seconds after startup, or on request.
+        wait_for(lambda: self._fetch_space_usage(token).counted, "the first space measurement")
 
     def _fetch_space_usage(self, token: list[tuple[str, str]]) -> insightpb.SpaceResponse:
         reply = self.kvorum.client.call_raw(SPACE, b"", metadata=token)
         return insightpb.SpaceResponse.FromString(reply.body)
 
     def run_case(self, case: FuzzCase) -> Violation | None:
-        """Do one step after the other."""
+        """Run the steps in order and return the first violation."""
         assert isinstance(case, MultiStepCase)
         for step in case.steps:
             violation = super().run_case(step)
@@ -70,14 +72,14 @@ class PopulatedMemberFixture(ServerPairFixture):
 
 @cache_directory
 def _build_populated_data_dir(directory: Path) -> None:
-    """Fill a database."""
+    """Populate a database with keys and users."""
     with run_member(directory, "--snapshot-count=100") as client:
         for requests in (
             build_put_txns(MANY_PREFIX, SMALL_KEY_COUNT, PUTS_PER_TXN),
             build_put_txns(LARGE_PREFIX, LARGE_VALUE_COUNT, 1, b"v" * 1_000_000),
         ):
             assert all(reply.ok for reply in client.call_concurrently(TXN, list(requests)))
-        # A compaction also writes the index, which the copies then need not make again.
+        # Compaction also flushes the index, so copies of the directory need not rebuild it.
         request = pb.CompactionRequest(revision=2, physical=True)
         assert client.call_raw(COMPACT, request.SerializeToString()).ok
         set_up_auth(client)

@@ -1,4 +1,5 @@
-"""A filled member, alone or behind a proxy, whose memory and responsiveness are measured."""
+"""Measures the memory use and latency of a populated member during floods, with or without a
+proxy."""
 
 from __future__ import annotations
 
@@ -23,28 +24,28 @@ from tests.harness.ports import free_port
 from tests.harness.rpc import GrpcClient
 
 SLACK_BYTES: Final = 100_000_000
-"""How far a process may grow beyond its budget during a flood, and stay grown after it."""
+"""How far a process may exceed its memory budget during a flood, or its baseline afterward."""
 RELEASE_TIMEOUT_SECONDS: Final = 10.0
-"""How long it may take to return the rest."""
+"""How long a process may take to release memory after a flood."""
 FEW_CONNECTIONS: Final = 3
 MANY_CONNECTIONS_LATENCY_FACTOR: Final = 8
-"""Clients take turns, so beside more connections, one may wait this many times as long."""
+"""Multiplies the latency limit above `FEW_CONNECTIONS`, because clients are served round robin."""
 SAMPLE_INTERVAL_SECONDS: Final = 0.01
 LOGIN_INTERVAL_SECONDS: Final = 0.1
 """The time between two logins of a well-behaved user."""
 LOGIN_TIMEOUT_SECONDS: Final = 5.0
-"""Seconds for such a login. It may have to wait for one of each other connection."""
+"""Timeout for the well-behaved user's login, which may queue behind one login per connection."""
 UNTIMED_LOGIN_TIMEOUT_SECONDS: Final = 120.0
-"""The same, in a run that does not judge waiting times because the machine is busy."""
+"""The login timeout for runs that do not check latency because the machine is busy."""
 
-MEMORY_RETAINED: Final = "memory is not returned"
+MEMORY_RETAINED: Final = "memory is not released"
 
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 _LOGIN_REQUEST: Final = pb.AuthenticateRequest(name="one", password=PASSWORD).SerializeToString()
 
 
 class GrpcProxyProcess:
-    """A gRPC proxy with a namespace. It has what a flood needs of a `Server`."""
+    """A gRPC proxy with a namespace. Implements the part of `Server` that floods use."""
 
     def __init__(self, member: KvorumServer, directory: Path, config: FixtureConfig) -> None:
         self.port, self.tokens = free_port(), member.tokens
@@ -67,10 +68,10 @@ class GrpcProxyProcess:
         self.client = GrpcClient(f"127.0.0.1:{self.port}").wait_connected()
 
     def get_failure(self) -> str:
-        """Return why it has ended or failed; empty if it has not."""
+        """Return the end of the log if the proxy has exited or logged an error, or else ""."""
         log = self._log.read_text("utf-8", "replace")
         failed = self._process.poll() is not None or '"level":"error"' in log
-        return log[-2000:] or "it ended" if failed else ""
+        return log[-2000:] or "process exited" if failed else ""
 
     def close(self) -> None:
         self.client.close()
@@ -82,9 +83,9 @@ class MemberFloodFixture(PopulatedMemberFixture):
     """Floods go to ``target``. Every process must stay within its memory budget."""
 
     def __init__(self, directory: Path, config: FixtureConfig) -> None:
-        # Logins of unknown users take long enough to form a queue.
+        # Raise the bcrypt cost so that logins of unknown users are slow enough to queue up.
         super().__init__(directory, config, bcrypt_cost=7)
-        self._max_latency = config.max_latency / 2  # as for any filled member
+        self._max_latency = config.max_latency / 2  # same limit as in the base class
         self.target: Any = self.kvorum
         reply = self.kvorum.client.call_raw(_AUTHENTICATE, _LOGIN_REQUEST)
         self.kvorum.cluster_id = pb.AuthenticateResponse.FromString(reply.body).header.cluster_id
@@ -96,8 +97,8 @@ class MemberFloodFixture(PopulatedMemberFixture):
 
     def run_case(self, case: FuzzCase) -> Violation | None:
         violation = self._run_flood(case)
-        # Python cannot return a megabyte in which a single object has survived, but reuses it. So
-        # memory counts as lost only if the same flood takes as much again.
+        # Python cannot release an arena that still holds a live object, but does reuse it. So only
+        # report a leak if repeating the flood grows the process again.
         if violation is not None and violation.kind == MEMORY_RETAINED:
             self._retained = self._measure_memory_growth()
             violation = self._run_flood(case)
@@ -146,7 +147,7 @@ class MemberFloodFixture(PopulatedMemberFixture):
         with suppress(OSError):  # a thread has just ended
             for thread in Path(f"/proc/{self.kvorum.pid}/task").iterdir():
                 children += (thread / "children").read_text().split()
-        return {"its helpers": sum(read_anonymous_memory_bytes(int(pid)) for pid in children)}
+        return {"its subprocesses": sum(read_anonymous_memory_bytes(int(pid)) for pid in children)}
 
     def _measure_retained_memory(self) -> dict[str, int]:
         growth = self._measure_memory_growth().items()

@@ -1,4 +1,4 @@
-"""A pair whose members have users, and ask who is calling."""
+"""An etcd server and a Kvorum server, both with authentication enabled."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ AUTH_SERVICE: Final = "/etcdserverpb.Auth/"
 
 
 class AuthServerPairFixture(ServerPairFixture):
-    """The users are those of the tests for permissions; each server knows its own tokens."""
+    """A server pair with the same users as the permission tests. Each server has its own tokens."""
 
     def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
         super().__init__(directory, config, **settings)
@@ -26,7 +26,7 @@ class AuthServerPairFixture(ServerPairFixture):
 
 
 def set_up_auth(client: Any) -> None:
-    """Create the users and what they may do."""
+    """Create the users and their roles, and enable authentication."""
 
     def call_admin_rpc(method: str, **fields: Any) -> None:
         _call_auth_rpc(client, method, **fields)
@@ -43,7 +43,7 @@ def set_up_auth(client: Any) -> None:
 
 
 def log_in_users(server: Server) -> None:
-    """Get the tokens of the users."""
+    """Authenticate every user and store the tokens on `server`."""
     for name in USERS:
         reply = _call_auth_rpc(server.client, "Authenticate", name=name, password=PASSWORD)
         server.tokens[name] = reply.token

@@ -1,7 +1,8 @@
-"""``python -m fuzz.guided PARSER``: bytes for one parser, led by the code that they reach.
+"""``python -m fuzz.coverage_guided PARSER``: run coverage-guided fuzzing on one parser.
 
-It needs atheris (``pip install atheris``), and takes the options of libFuzzer after the name, as
-``-max_total_time=60`` or ``-seed=1``. What is found is written to a file that can be given again.
+Requires atheris (``pip install atheris``). libFuzzer options such as ``-max_total_time=60`` or
+``-seed=1`` go after the parser name. A failing input is saved to a file, which can be passed as an
+argument to replay it.
 """
 
 from __future__ import annotations
@@ -11,13 +12,13 @@ import sys
 
 
 def main() -> None:
-    os.environ["KVORUM_PLAIN"] = "1"  # what is compiled does not tell which of its lines ran
+    os.environ["KVORUM_PLAIN"] = "1"  # compiled modules do not report coverage
     import atheris
 
     with atheris.instrument_imports(include=["kvorum"]):
         from fuzz.parsers import PARSERS
     if len(sys.argv) < 2 or sys.argv[1] not in PARSERS:
-        sys.exit(f"which parser? {', '.join(PARSERS)}")
+        sys.exit(f"choose a parser: {', '.join(PARSERS)}")
     parser = PARSERS[sys.argv.pop(1)]
     atheris.Setup(sys.argv, parser.run_input)
     atheris.Fuzz()

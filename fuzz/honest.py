@@ -1,11 +1,11 @@
-"""An honest client in a process of its own: ``python -IS honest.py PORT FILE PAGE PID...``.
+"""A well-behaved client process: ``python -IS canary_client.py PORT FILE PATH PID...``.
 
-It reads a key over and over, or ``KEYS_PER_PAGE`` if that is not empty, and notes how long it waits for the
-servers with these process ids. Time in which the machine had no processor for one of them does not
-count, so that a busy machine does not look like a slow member.
-``EXIT_REPORT_FILE`` has when the present request was sent (0
-between two requests), the longest wait, and the number of responses. Only Python's own modules are
-used, because they load at once.
+It repeatedly reads a key, or fetches ``PATH`` if that is not empty, and records the latency. Time
+that the client or the given server processes spend waiting for a CPU is subtracted, so that a busy
+machine does not look like a slow member.
+
+``FILE`` holds the start time of the current request (0 between requests), the maximum latency and
+the response count. Only the standard library is imported, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ REQUEST_TIMEOUT_SECONDS: Final = 20.0
 
 
 def read_cpu_wait_seconds(*pids: int | str) -> float:
-    """Seconds in which the first threads of these processes could have run, but had no processor.
-    Only Linux counts them."""
+    """Return the total time that these processes' main threads have waited for a CPU (Linux
+    only)."""
     total = 0
     for pid in pids:
         try:
             total += int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1])
         except OSError:
-            continue  # it has ended
+            continue  # the process has exited
     return total / 1e9
 
 
 def run_probe_loop(port: int, stats: mmap.mmap, path: str, pids: list[str]) -> None:
-    """Read until the parent or the member has ended."""
+    """Send requests and record their latency until the parent process exits."""
     parent, responses = os.getppid(), 0
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=REQUEST_TIMEOUT_SECONDS)
     while os.getppid() == parent:
@@ -51,7 +51,7 @@ def run_probe_loop(port: int, stats: mmap.mmap, path: str, pids: list[str]) -> N
                 connection.request("POST", "/v3/kv/range", '{"key":"aG9uZXN0"}')
             connection.getresponse().read()
         except (OSError, http.client.HTTPException):
-            connection.close()  # it connects again by itself
+            connection.close()  # the next request reconnects
         responses += 1
         latency = time.monotonic() - started_at - (read_cpu_wait_seconds(*pids, "self") - cpu_wait)
         _, max_latency, _ = STATS_STRUCT.unpack_from(stats)

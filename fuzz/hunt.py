@@ -1,4 +1,4 @@
-"""Puts one made-up request after the other, and makes what it finds small."""
+"""Runs generated cases against a target and shrinks the ones that fail."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ from tests.interop.differential.shrink import shrink_failing_sequence as shrink_
 
 UNLIMITED: Final = 10**9
 REQUESTS_PER_EPISODE: Final = 1000
-"""Requests between two fresh starts."""
+"""Number of requests after which the servers are replaced with fresh ones."""
 FLAKY_KINDS: Final = (CANARY_DELAYED, CANARY_REJECTED, RESPONSES_DIFFER, MEMBER_UNRESPONSIVE)
-"""What counts only if it is seen twice: the machine may have been busy, or a lease's time over."""
+"""Violations that only count if reproduced, since a busy machine or an expired lease can cause
+them."""
 MAX_STEP_SHRINK_ATTEMPTS: Final = 12
-"""For finding out which earlier requests it takes."""
+"""Maximum attempts at finding which of the earlier requests are needed to trigger a violation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What went wrong, and the least that shows it."""
+    """A violation, with the minimal cases that trigger it."""
 
     target: str
     seed: int
@@ -41,33 +42,33 @@ class Finding:
     violation: Violation
     cases: list[FuzzCase]
     reproduced: bool
-    """Whether it was seen a second time, on fresh servers."""
+    """Whether the violation occurred again on fresh servers."""
     seen_at: float
-    """When it was first seen, on the monotonic clock."""
+    """When the violation was first seen, on the monotonic clock."""
 
     def __str__(self) -> str:
         lines = [
             f"--seed {self.seed} --door {self.target}, request {self.number}: {self.violation.kind}"
         ]
         lines += [self.violation.details, *(case.format_reproducer() for case in self.cases)]
-        return "\n".join(lines if self.reproduced else [*lines, "(seen once, and not again)"])
+        return "\n".join(lines if self.reproduced else [*lines, "(could not be reproduced)"])
 
 
 @dataclass(slots=True)
 class FuzzRunner:
-    """One door under one seed."""
+    """Fuzzes one target with one seed."""
 
     target: FuzzTarget
     seed: int
     fixtures: FixtureManager
     on_finding: Callable[[Finding], None]
     shrink_timeout: float = SHRINK_TIMEOUT_SECONDS
-    """For how long a finding's last request is made simpler."""
+    """Time limit for shrinking the last request of a finding, in seconds."""
     seen_signatures: set[tuple[str, str]] = field(default_factory=set)
     request_count: int = 0
 
     def run(self, count: int, deadline: float = float("inf")) -> None:
-        """So many requests, if there is time for them."""
+        """Run until `count` requests have been sent or the deadline has passed."""
         while self.request_count < count and time.monotonic() < deadline:
             self._run_episode(min(REQUESTS_PER_EPISODE, count - self.request_count), deadline)
 
@@ -83,7 +84,7 @@ class FuzzRunner:
                 return
 
     def _shrink_and_report(self, pending: list[tuple[Violation, list[ChoiceSequence]]]) -> None:
-        """Tell of a fault, and of others that show while it is made small."""
+        """Shrink and report each violation, including new ones discovered while shrinking."""
         for violation, sequences in pending:
             reproducer = _ViolationReproducer(self.target, self.fixtures, violation)
             finding = self._shrink_finding(reproducer, sequences)
@@ -112,7 +113,7 @@ class FuzzRunner:
     def _shrink_finding(
         self, reproducer: _ViolationReproducer, sequences: list[ChoiceSequence]
     ) -> Finding:
-        """The same with fewer requests, the last of them as simple as can be."""
+        """Build a finding with as few requests as possible, and simplify the last request."""
         reproduced, seen_at = True, time.monotonic()
         if reproducer.can_reproduce(sequences[-1:]):
             sequences = sequences[-1:]
@@ -143,7 +144,7 @@ class FuzzRunner:
 
 
 class _ViolationReproducer:
-    """Whether requests show the same fault on servers that have seen nothing bad."""
+    """Checks whether a list of requests triggers the same violation on healthy servers."""
 
     def __init__(self, target: FuzzTarget, fixtures: FixtureManager, violation: Violation) -> None:
         self._target = target
@@ -153,8 +154,11 @@ class _ViolationReproducer:
         self._fixture: FuzzFixture | None = None
 
     def can_reproduce(self, sequences: list[ChoiceSequence]) -> bool:
-        """On the servers that were used for the last trial, and if it does, on fresh ones, too:
-        the trials before may have left something behind."""
+        """Return whether the requests trigger the violation on fresh servers.
+
+        To save time, a single request is first tried on the previous attempt's servers. A hit there
+        must still be confirmed, because earlier attempts may have left state behind.
+        """
         if (
             self._fixture is not None
             and len(sequences) == 1

@@ -1,4 +1,4 @@
-"""A Kvorum and an etcd in one cluster: what the one writes into the log, the other has to read."""
+"""A cluster of one Kvorum and one etcd member, in which etcd must apply what Kvorum proposes."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.ports import free_port
 
 EXIT_TIMEOUT_SECONDS: Final = 3.0
-"""Seconds between a member's last answer and its end."""
+"""How long a failing member may take to exit after its last response."""
 RANGE: Final = "/etcdserverpb.KV/Range"
 COUNT_ALL_REQUEST: Final = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
 
 
 def wait_for_failure(server: Server) -> str:
-    """Why it has ended. One that gives no answer may take a moment for that."""
+    """Return why a server failed, or "" if it has not. Give an unresponsive server time to exit."""
     deadline = time.monotonic() + EXIT_TIMEOUT_SECONDS
     while not server.get_failure() and time.monotonic() < deadline:
         if server.client.call_raw(HEALTH, b"", timeout=EXIT_TIMEOUT_SECONDS).ok:
@@ -29,7 +29,7 @@ def wait_for_failure(server: Server) -> str:
 
 
 class MixedClusterFixture:
-    """Requests go to Kvorum. Without an etcd the other member is a Kvorum, too."""
+    """Sends requests to the Kvorum member. If etcd is unavailable, both members run Kvorum."""
 
     def __init__(self, directory: Path, config: FixtureConfig) -> None:
         ports = free_port(), free_port()
@@ -60,7 +60,8 @@ class MixedClusterFixture:
         (kvorum_hash, kvorum_compaction), (other_hash, other_compaction) = (
             result or (0, 0) for result in hashes
         )
-        # Hashes compare only if they are of the same compaction, which each ends in its own time.
+        # Hashes are only comparable at the same compaction revision, and members compact
+        # independently.
         consistent = kvorum_hash == other_hash or kvorum_compaction != other_compaction
         if consistent and self.is_usable():
             return None
@@ -73,8 +74,8 @@ class MixedClusterFixture:
         return not any(server.get_failure() for server in self._servers)
 
     def _fetch_kv_hashes(self) -> list[tuple[int, int] | None]:
-        """Return the hash of each at the same revision, and the last compaction before it. None
-        stands for a member that does not answer."""
+        """Return each member's hash and compaction revision at a common revision, or None for a
+        member that does not respond."""
         count_all = COUNT_ALL_REQUEST.SerializeToString()
         replies = [server.client.call_raw(RANGE, count_all) for server in self._servers]
         revisions = [pb.RangeResponse.FromString(reply.body).header.revision for reply in replies]

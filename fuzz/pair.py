@@ -1,4 +1,5 @@
-"""An etcd and a Kvorum that are asked the same things, each a cluster of its own."""
+"""Sends the same requests to a standalone etcd and a standalone Kvorum, and compares the
+responses."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from fuzz.world import FixtureConfig
 
 
 class ServerPairFixture:
-    """Both servers. One that ends is no fault if it is the reference."""
+    """A Kvorum server and an optional etcd server. A crash of etcd is not a violation."""
 
     def __init__(self, directory: Path, config: FixtureConfig, **settings: object) -> None:
         self._max_latency = config.max_latency
@@ -25,15 +26,13 @@ class ServerPairFixture:
         self._pool = ThreadPoolExecutor(2)
         list(self._pool.map(lambda server: server.ready(), self._servers))
         for server in self._servers:
-            assert server.client  # connect while it is there
+            assert server.client  # connect now, before a case can crash the server
         self._canary = CanaryClient(self.kvorum.port, (self.kvorum.pid,), directory / "notes")
 
     def run_case(self, case: FuzzCase) -> Violation | None:
-        """Ask both, and say what is wrong."""
+        """Run a case on both servers and return the violation, if any."""
         responses = list(self._pool.map(case.run, self._servers))
-        self.kvorum.client.call_raw(
-            HEALTH, b""
-        )  # what the answer left to be done is done before this
+        self.kvorum.client.call_raw(HEALTH, b"")  # let work deferred by the request finish
         latency = self._canary.pop_max_latency()
         failure = self.kvorum.get_failure()
         if failure:
@@ -53,7 +52,7 @@ class ServerPairFixture:
         )
 
     def is_usable(self) -> bool:
-        """Whether both go on, and hold the same."""
+        """Return whether both servers are still running and hold the same data."""
         if any(server.get_failure() for server in self._servers):
             return False
         return len({fetch_kv_hash(server) for server in self._servers}) == 1

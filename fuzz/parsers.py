@@ -1,4 +1,4 @@
-"""The code that takes bytes apart, with the errors that each may answer them with."""
+"""The parsers to fuzz directly, and the errors that each is allowed to raise."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ MAX_HEADER_BYTES: Final = 16_384
 
 
 class ParserTarget(NamedTuple):
-    """``parse`` takes any bytes, and raises nothing but ``expected_errors``."""
+    """`parse` must accept any bytes and raise only `expected_errors`."""
 
     parse: Callable[[bytes], object]
     expected_errors: tuple[type[Exception], ...] = ()
 
     def run_input(self, data: bytes) -> None:
-        """Raises whatever should not have been raised."""
+        """Parse `data`, letting only unexpected exceptions propagate."""
         with suppress(*self.expected_errors):
             self.parse(data)
 

@@ -1,7 +1,7 @@
-"""Runs Kvorum with a fault planted into it.
+"""Runs Kvorum with a mutation injected.
 
-``python -m fuzz.planted FAULT FD`` is `kvorum.testing.template`, whose members then all have the
-fault. `build_command` gives a command for any of Kvorum's programs.
+``python -m fuzz.mutation_launcher MUTATION FD`` runs `kvorum.testing.template`, so that every
+forked member has the mutation. `build_command` returns a command for any Kvorum executable.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ from typing import Final
 from tests.harness.project import ROOT
 
 BIN_DIR: Final = Path(sys.executable).parent
-_LAUNCH_CODE: Final = "from fuzz.planted import run; run()"
+_LAUNCH_CODE: Final = "from fuzz.planted import run_with_mutation; run_with_mutation()"
 
 
 def build_command(name: str, mutation: str) -> list[str]:
-    """The first words of a command that runs ``kvorum``, ``kvorumctl`` or ``kvorumutl``."""
+    """Return the command prefix that runs ``kvorum``, ``kvorumctl`` or ``kvorumutl``."""
     path = str(BIN_DIR / name)
     launcher = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-c", _LAUNCH_CODE, mutation]
     return [*launcher, path] if mutation else [path]
 
 
 def run_with_mutation() -> None:
-    """Plant the fault that the first argument names, and be the program that the others are."""
+    """Inject the mutation named by the first argument, then run the remaining arguments as a
+    command."""
     from fuzz.faults import MUTATIONS
     from tests.harness.forked import load_entry_point
 

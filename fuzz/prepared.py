@@ -1,4 +1,4 @@
-"""Files that take long to make: made once by real members, and copied for each world."""
+"""Builds expensive data directories once, using real members, so that fixtures can copy them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ from tests.harness.member import FAST_ELECTION_FLAGS, KVORUM_BINARY, MemberProce
 from tests.harness.rpc import GrpcClient
 
 PUTS_PER_TXN: Final = 120
-"""Puts in a transaction. It may have 128."""
+"""Just below the limit of 128 operations per transaction."""
 WAL_PADDING_BYTES: Final = 4096
-"""Zeros that are left at the end of a log. A member makes room for far more."""
+"""Zero bytes to keep at the end of a WAL file when trimming its preallocated space."""
 
 
 def cache_directory(populate: Callable[[Path], None]) -> Callable[[], Path]:
-    """Turn a function that fills a folder into one that returns the same folder each time."""
+    """Wrap a function that populates a directory so that it runs once and returns that
+    directory."""
 
     @cache
     @wraps(populate)
@@ -38,7 +39,7 @@ def cache_directory(populate: Callable[[Path], None]) -> Callable[[], Path]:
 
 @contextmanager
 def run_member(directory: Path, *flags: str) -> Iterator[GrpcClient]:
-    """Run a member on ``folder / "data"``, and stop it as an operator would."""
+    """Run a member on ``directory / "data"``, then shut it down gracefully."""
     member = MemberProcess(
         KVORUM_BINARY,
         directory,
@@ -60,7 +61,7 @@ def run_member(directory: Path, *flags: str) -> Iterator[GrpcClient]:
 def build_put_txns(
     prefix: bytes, count: int, batch_size: int, value: bytes = b"v" * 20
 ) -> Iterable[bytes]:
-    """Yield transactions that write ``count`` keys, so many ``batch_size``."""
+    """Yield transactions that write `count` keys, `batch_size` at a time."""
     for first in range(0, count, batch_size):
         numbers = range(first, min(first + batch_size, count))
         requests = (pb.PutRequest(key=prefix + b"%06d" % number, value=value) for number in numbers)

@@ -1,4 +1,4 @@
-"""Real servers on 127.0.0.1, and an honest client beside the one under test."""
+"""Runs real servers on 127.0.0.1, and a canary client that measures their latency."""
 
 from __future__ import annotations
 
@@ -31,42 +31,43 @@ KVORUM_SETTINGS: Final = {
     "heartbeat_interval": 10,
     "election_timeout": 100,
 }
-"""The same for a member of ours."""
+"""Kvorum's equivalent of `ETCD_FLAGS`."""
 HEALTH: Final = "/grpc.health.v1.Health/Check"
 HASH: Final = "/etcdserverpb.Maintenance/HashKV"
 
 
 class Server(Protocol):
-    """One member."""
+    """A running etcd or Kvorum member."""
 
     port: int
     peer_port: int
     tokens: dict[str, str]
-    """Of its users, by their names."""
+    """Auth tokens by user name."""
 
     @property
     def client(self) -> Any:
-        """A connection for gRPC."""
+        """A connected gRPC client."""
         ...
 
     @property
     def ids(self) -> tuple[int, int, int]:
-        """Of the cluster and of the member, and raft's term."""
+        """The cluster ID, the member ID and the Raft term."""
         ...
 
     def wait_ready(self) -> None: ...
 
     def get_failure(self) -> str:
-        """Why it does not go on; empty if it does."""
+        """Return why the server exited or failed, or "" if it is healthy."""
         ...
 
     def close(self) -> None: ...
 
 
 def fetch_kv_hash(server: Server) -> int:
-    """The hash of all that a member has applied; 0 if it does not answer, or there are users.
+    """Return a member's current KV hash, or 0 if it does not respond or requires authentication.
 
-    The revision is named, see "a hash at 0" in `wanted`."""
+    The revision is explicit: see "hash after compaction at 0" in `known_differences`.
+    """
     reply = server.client.call_raw(HASH, b"")
     revision = pb.HashKVResponse.FromString(reply.body).header.revision
     request = pb.HashKVRequest(revision=revision).SerializeToString()
@@ -74,7 +75,7 @@ def fetch_kv_hash(server: Server) -> int:
 
 
 class _BaseServer:
-    """What both kinds have."""
+    """Connection handling shared by the etcd and Kvorum servers."""
 
     port: int
     peer_port: int
@@ -101,7 +102,7 @@ class _BaseServer:
 
 
 class EtcdServer(_BaseServer):
-    """The reference."""
+    """The etcd server that Kvorum is compared with."""
 
     def __init__(
         self, executable: Path, directory: Path, peer_port: int = 0, flags: tuple[str, ...] = ()
@@ -114,7 +115,7 @@ class EtcdServer(_BaseServer):
         self.port, self.peer_port = self._member.client_port, self._member.peer_port
 
     def spawn(self) -> None:
-        """Start, and do not wait: the other members may be needed for it."""
+        """Start the process without waiting for readiness, which may depend on other members."""
         self._member.spawn()
 
     def wait_ready(self) -> None:
@@ -123,7 +124,7 @@ class EtcdServer(_BaseServer):
         self._member.wait_ready()
 
     def get_failure(self) -> str:
-        return "" if self._member.running else self._member.log_tail(30)[:3000] or "it ended"
+        return "" if self._member.running else self._member.log_tail(30)[:3000] or "process exited"
 
     def close(self) -> None:
         self._disconnect()
@@ -150,7 +151,7 @@ class KvorumServer(_BaseServer):
         }
         identity = {"name": "kvorum", "data_dir": str(directory / "data")}
         self.cluster_id = 0
-        """Set by a world that needs it."""
+        """Set by the fixtures that need the cluster ID."""
         self._directory = directory
         self._process = ForkedMemberProcess(
             forkserver, directory, {**KVORUM_SETTINGS, **identity, **addresses, **settings}
@@ -167,10 +168,10 @@ class KvorumServer(_BaseServer):
         log = (self._directory / "log").read_text("utf-8", "replace")
         if FAILURE_MESSAGE in log:
             return next(line for line in log.splitlines() if FAILURE_MESSAGE in line)[:1000]
-        return log[-1000:] or "it ended" if self._process.has_exited else ""
+        return log[-1000:] or "process exited" if self._process.has_exited else ""
 
     def kill(self) -> None:
-        """Its files stay."""
+        """Kill the process but keep its files."""
         self._disconnect()
         self._process.kill()
 
@@ -180,10 +181,11 @@ class KvorumServer(_BaseServer):
 
 
 class CanaryClient:
-    """A process that reads one key over and over, and notes how long it waits."""
+    """A process that repeatedly reads one key and records the latency."""
 
     def __init__(self, port: int, pids: tuple[int, ...], stats_path: Path, path: str = "") -> None:
-        """``pids`` are the servers' processes. With a ``path``, that is read instead of a key."""
+        """Start the client. `pids` are the server processes. If set, `path` is fetched instead of a
+        key."""
         stats_path.write_bytes(bytes(honest.STATS_STRUCT.size))
         with stats_path.open("r+b") as file:
             self._stats = mmap.mmap(file.fileno(), honest.STATS_STRUCT.size)
@@ -192,8 +194,8 @@ class CanaryClient:
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
     def pop_max_latency(self) -> float:
-        """Return its longest wait since the last look, in seconds. If it is waiting now, let it get
-        its response first."""
+        """Return the maximum latency since the last call, in seconds, after any pending request
+        finishes."""
         sent_at, _, responses = honest.STATS_STRUCT.unpack_from(self._stats)
         while self._is_request_pending(sent_at, responses):
             time.sleep(honest.REQUEST_INTERVAL_SECONDS / 10)
@@ -204,7 +206,7 @@ class CanaryClient:
         return float(max_latency)
 
     def _is_request_pending(self, sent_at: float, responses: int) -> bool:
-        """Whether it still waits for the same answer."""
+        """Return whether the request sent at `sent_at` is still waiting for its response."""
         current_sent_at, _, current_responses = honest.STATS_STRUCT.unpack_from(self._stats)
         return bool(sent_at) and (current_sent_at, current_responses) == (sent_at, responses)
 

@@ -1,4 +1,4 @@
-"""Bytes as somebody would write them into a program."""
+"""Formats bytes as compact Python expressions for reproducers."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final
 
 _REPEAT_PATTERN: Final = re.compile(rb"(.{1,40}?)\1{9,}", re.DOTALL)
 MAX_READABLE_BYTES: Final = 20_000
-"""Bytes that are looked through for what repeats; and as many letters are shown as they are."""
+"""Data up to this size is shown as literals. Anything longer is compressed."""
 
 
 def format_bytes_literal(data: bytes) -> str:
-    """An expression for them. What repeats is written once, what is long is packed."""
+    """Return a Python expression for `data`, collapsing repeats and compressing long data."""
     if len(data) <= MAX_READABLE_BYTES:
         return " + ".join(_collapse_repeats(data))
     compressed = base64.b85encode(zlib.compress(data, 9))

@@ -1,4 +1,4 @@
-"""Makes the numbers behind a request fewer and smaller, as long as it still shows the fault."""
+"""Shrinks the choice sequence behind a request, as long as it still reproduces the violation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ ChoiceSequence = list[int]
 def shrink_choices(
     sequence: ChoiceSequence, reproduces: Callable[[ChoiceSequence], bool], timeout: float
 ) -> ChoiceSequence:
-    """The simplest row found that ``reproduces`` the fault. It ends after so many tries or seconds."""
+    """Return the simplest failing sequence found within `MAX_ATTEMPTS` attempts and `timeout`
+    seconds."""
     deadline = time.monotonic() + timeout
     tried, attempts_left = {tuple(sequence)}, MAX_ATTEMPTS
     improved = True
@@ -35,7 +36,7 @@ def shrink_choices(
 
 
 def _generate_candidates(sequence: ChoiceSequence) -> Iterator[ChoiceSequence]:
-    """Rows to try instead, the boldest first."""
+    """Yield simpler sequences, starting with the most aggressive reductions."""
     size = len(sequence)
     while size:
         for start in range(0, len(sequence), size):
@@ -49,6 +50,6 @@ def _generate_candidates(sequence: ChoiceSequence) -> Iterator[ChoiceSequence]:
         size //= 2
     for position, number in enumerate(sequence):
         step = number
-        while step:  # half way, and again, so that a border is found soon
+        while step:  # halve the step each time to find a threshold quickly
             yield [*sequence[:position], number - step, *sequence[position + 1 :]]
             step //= 2

@@ -1,4 +1,4 @@
-"""The files of a member that has ended, its backups, and the programs that read them."""
+"""A stopped member's data directory and backups, and the commands that read them."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ RANGE_REQUESTS: Final = [
     pb.RangeRequest(key=first, range_end=end).SerializeToString()
     for first, end in ((b"\0", b"b"), (b"b", b"c"), (b"c", b"\0"))
 ]
-"""Everything, in parts: a wrong index may have the right records in wrong places."""
+"""Covers the keyspace in several ranges, since a bad index may have valid records under wrong
+keys."""
 FULL_BACKUP_GLOB: Final = "*/*/full/*"
-"""The full backups in an archive."""
+"""Matches the full backups in an archive."""
 PUT_COUNT: Final = 300
 HANG_TIMEOUT_SECONDS: Final = 60.0
-"""What takes longer hangs, even on a machine with too much to do."""
+"""Anything that takes longer is considered hung, even on an overloaded machine."""
 
 
 TRACEBACK_MARKERS: Final = "Traceback", "stacktrace"
-"""What is said where nobody thought of an error."""
+"""Output that indicates an unhandled error."""
 MAX_MEMORY_MIB: Final = 400
-"""MiB for a program that reads some hundred KB."""
+"""Memory limit for a process that reads only a few hundred KB."""
 
 
 class ProcessResult(NamedTuple):
-    """Of a program: its exit code, negative if a signal ended it, all that it said, and the most
-    memory that it had, in MiB."""
+    """The exit code (negative for a signal, None for a hang), output and peak memory in MiB."""
 
     code: int | None
     output: str
@@ -55,22 +55,22 @@ class ProcessResult(NamedTuple):
 
 
 def describe_abnormal_exit(result: ProcessResult) -> str:
-    """What is wrong with the end of a program, whatever it has read."""
+    """Describe a process result that is unacceptable for any input, or return ""."""
     if result.code is None:
-        return "a program hangs"
+        return "process hangs"
     if result.code < 0:
-        return f"a signal ends a program\n{result}"
+        return f"process killed by a signal\n{result}"
     if any(marker in result.output for marker in TRACEBACK_MARKERS) or (
         result.code and not result.output.strip()
     ):
-        return f"an error without words\n{result.output}"
+        return f"failure without a proper error message\n{result.output}"
     return f"too much memory\n{result}" if result.peak_memory > MAX_MEMORY_MIB else ""
 
 
 @cache_directory
 def _build_intact_data_dirs(directory: Path) -> None:
-    """Make the files of two members, ``own`` and ``other_directory``. The same program has filled both: they
-    differ in the names of some keys."""
+    """Create the files of two members, ``own`` and ``other_directory``, that differ only in some
+    key names."""
     _populate_member(directory / "own", b"a")
     _populate_member(directory / "other", b"b")
 
@@ -96,8 +96,10 @@ def _populate_member(directory: Path, prefix: bytes) -> None:
 
 
 class DataDirFixture:
-    """A copy of the files for each case, in ``directory``: ``data``, ``backup`` and ``archive``.
-    ``other_directory`` has those of a similar member."""
+    """Gives each case a fresh copy of ``data``, ``backup`` and ``archive`` in `directory`.
+
+    `other_directory` holds the files of a similar member.
+    """
 
     def __init__(self, directory: Path, config: FixtureConfig) -> None:
         self.directory = directory / "copy"
@@ -108,7 +110,7 @@ class DataDirFixture:
         self.served_kvs: Any = None
 
     def get_expected_data(self, command: tuple[str, ...]) -> Any:
-        """What there is after a command, or a start, if nobody has touched the files."""
+        """Return the data that a command, or member startup, produces from intact files."""
         if command not in self._expected_cache:
             self.reset_files()
             self._expected_cache[command] = self.get_resulting_data(
@@ -117,8 +119,10 @@ class DataDirFixture:
         return self._expected_cache[command]
 
     def get_resulting_data(self, command: tuple[str, ...], result: ProcessResult) -> Any:
-        """The data that a start has served, or that a command has restored. None if there is none,
-        or if the command restores nothing."""
+        """Return the data that the member served or the command restored.
+
+        Return None if the process failed or the command does not restore anything.
+        """
         if result.code != 0 or (command and "restore" not in command):
             return None
         return self.hash_database("restored") if command else self.served_kvs
@@ -128,12 +132,12 @@ class DataDirFixture:
         shutil.copytree(_build_intact_data_dirs() / "own", self.directory)
 
     def hash_database(self, name: str) -> Any:
-        """The hash of all keys in a database; if there is none, what is wrong with it."""
+        """Return the hash of all keys in a database, or the error output if hashing fails."""
         result = self.run_command("hashkv", name, "--write-out=json")
         return json.loads(result.output)["hash"] if result.code == 0 else result.output
 
     def run_command(self, *arguments: str) -> ProcessResult:
-        """Run a command of kvorumutl; without words, start a member."""
+        """Run a kvorumutl command, or start a member if there are no arguments."""
         if not arguments:
             return self._start_and_read_keys()
         command = [*self._config.build_command("kvorumutl"), *arguments]
@@ -144,7 +148,7 @@ class DataDirFixture:
         return ProcessResult(result.code, result.stdout + result.stderr, result.peak_memory_mib)
 
     def _start_and_read_keys(self) -> ProcessResult:
-        """Start a member, and stop it once it serves. ``served_kvs`` are its keys then."""
+        """Start a member, read its keys into `served_kvs`, and stop it."""
         member, self.served_kvs = self.member, None
         member.clear_log()
         code: int | None = None
@@ -165,7 +169,7 @@ class DataDirFixture:
         return ProcessResult(code, member.log_text())
 
     def run_case(self, case: FuzzCase) -> Violation | None:
-        """Do what the case says, and tell what is wrong then."""
+        """Run a case and return the violation, if any."""
         server: Any = self
         mismatch = case.describe_mismatch(None, case.run(server))
         return (
@@ -179,8 +183,8 @@ class DataDirFixture:
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
-class _MutatedMember(MemberProcess):  # type: ignore[misc]  # the tests have no types here
-    """A member that may have a planted fault."""
+class _MutatedMember(MemberProcess):  # type: ignore[misc]  # the test harness is untyped here
+    """A member that runs with the configured mutation, if any."""
 
     def __init__(self, config: FixtureConfig, directory: Path) -> None:
         super().__init__(KVORUM_BINARY, directory, flags=FAST_ELECTION_FLAGS)

@@ -1,4 +1,4 @@
-"""Trees as JSON, and as what is nearly JSON."""
+"""Encodes generated messages as valid or slightly malformed JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ TRAILING_GARBAGE: Final = (" ", "{}", "}", "]", ",", "\0", " nonsense", "\n\n{}"
 
 
 def encode_message(choices: ChoiceSource, message: FieldTree, depth: int = 0) -> str:
-    """JSON for a message; fields that are there twice are told twice, which is an error."""
+    """Encode a message as JSON. A repeated field may appear under both of its names, which is
+    invalid."""
     values_by_name: dict[str, list[str]] = {}
     for field, value in message:
         name = field.json_name if choices.percent_chance(20) else field.name
@@ -40,7 +41,8 @@ def encode_message(choices: ChoiceSource, message: FieldTree, depth: int = 0) ->
 
 
 def encode_body(choices: ChoiceSource, message: FieldTree) -> bytes:
-    """What is sent: mostly the JSON alone."""
+    """Encode a request body, occasionally replacing, extending, truncating or repeating the
+    JSON."""
     text = encode_message(choices, message)
     if choices.percent_chance(5):
         text = choices.pick(UNUSUAL_VALUES)
@@ -48,9 +50,7 @@ def encode_body(choices: ChoiceSource, message: FieldTree) -> bytes:
         text += choices.pick(TRAILING_GARBAGE)
     if choices.percent_chance(3):
         text = text[: choices.int_below(len(text) + 1)]
-    if choices.percent_chance(
-        5
-    ):  # a stream of messages; where one is expected, the rest is ignored
+    if choices.percent_chance(5):  # a stream of messages; unary methods ignore all but the first
         text *= min(choices.pick(REPEAT_COUNTS), MAX_BODY_BYTES // (len(text) or 1) + 1)
     return text.encode("latin-1", "replace")
 

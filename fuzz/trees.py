@@ -1,4 +1,5 @@
-"""Messages as trees of fields, made from the descriptors: what `wire` and `text` write down."""
+"""Generates messages from protobuf descriptors, as field trees for the protobuf and JSON
+encoders."""
 
 from __future__ import annotations
 
@@ -19,17 +20,17 @@ MAX_NESTING_DEPTH: Final = 100
 ESSENTIAL_FIELDS: Final = frozenset(
     (
         *("key", "value", "name", "TTL", "ID"),
-        *("type", "from", "term", "index", "commit"),  # of a message between members
+        *("type", "from", "term", "index", "commit"),  # Raft message fields
     )
 )
-"""Fields without which a message mostly means nothing."""
+"""Fields that most messages need in order to be meaningful."""
 LEASE_TTL_SECONDS: Final = 600
-"""A lease's TTL. One that ended meanwhile would make two servers differ by time alone."""
+"""Long enough that no lease expires during a run, which would make the two servers diverge."""
 
 
 def generate_message(choices: ChoiceSource, message_type: type[Message]) -> FieldTree:
-    """A message of this kind, as a client could mean it; now and then one within the other, a
-    hundred deep."""
+    """Generate a plausible message. Recursive types are occasionally nested up to 100 levels
+    deep."""
     descriptor = cast(Descriptor, message_type.DESCRIPTOR)
     tree = _MessageGenerator(choices).generate_tree(descriptor)
     cycle = find_recursive_field_path(descriptor)
@@ -39,8 +40,11 @@ def generate_message(choices: ChoiceSource, message_type: type[Message]) -> Fiel
 
 
 class _MessageGenerator:
-    """Makes one message. Each has its own habits: if all messages had every field equally often,
-    hardly one would have many parts and no condition that leaves nothing of them."""
+    """Generates one message, with its own randomly chosen field probabilities.
+
+    With fixed probabilities, nearly every large message would include some option or condition that
+    turns it into a no-op.
+    """
 
     def __init__(self, choices: ChoiceSource) -> None:
         self._choices = choices
@@ -49,9 +53,9 @@ class _MessageGenerator:
         self._long_value_percent = 30 if choices.percent_chance(10) else 2
 
     def generate_tree(self, descriptor: Descriptor, depth: int = 0) -> FieldTree:
-        """A message, as a part of another one if ``depth`` is not 0."""
+        """Generate a message. `depth` is its nesting level, starting at 0."""
         tree: FieldTree = []
-        # Of fields that exclude each other mostly one is there: the last would hide the others.
+        # Usually set only one field of a oneof, because the last would override the others.
         chosen = {self._choices.pick(oneof.fields).name for oneof in descriptor.oneofs}
         for field in descriptor.fields:
             if self._choices.percent_chance(
@@ -63,7 +67,7 @@ class _MessageGenerator:
 
     def _get_field_probability(self, field: FieldDescriptor, depth: int, is_chosen: bool) -> int:
         if field.full_name == "etcdserverpb.LeaseGrantRequest.ID":
-            return 100  # or each server takes a number of its own
+            return 100  # otherwise each server would pick a different ID
         if field.containing_oneof is not None and not is_chosen:
             return 3
         if field.name in ESSENTIAL_FIELDS or (is_chosen and depth < 3):
@@ -75,10 +79,11 @@ class _MessageGenerator:
     def _generate_values(
         self, field: FieldDescriptor, depth: int, keys: list[FieldValue]
     ) -> list[FieldValue]:
-        """One value, or those of a list. ``keys`` has the key that the message names, if any."""
+        """Generate one value, or several for a repeated field. `keys` holds the message's key, if
+        any."""
         choices = self._choices
         if field.name == "range_end" and choices.percent_chance(75):
-            # All keys from the first one on, or all below it: most answers have something in them.
+            # Use an open-ended range or a prefix range, so that most responses are not empty.
             prefix_ends = [get_prefix_range_end(key) for key in keys if isinstance(key, bytes)]
             return [choices.pick((b"\0", *prefix_ends))]
         if not field.is_repeated:
@@ -91,7 +96,7 @@ class _MessageGenerator:
         return [self._generate_value(field, depth) for _ in range(count)]
 
     def _generate_value(self, field: FieldDescriptor, depth: int) -> FieldValue:
-        """One that the field can have."""
+        """Generate a value of the field's type."""
         choices = self._choices
         if field.message_type is not None:
             return self.generate_tree(field.message_type, depth + 1)
@@ -121,7 +126,8 @@ def _nest_message(inner: FieldTree, cycle: tuple[FieldDescriptor, ...], times: i
 
 @cache
 def find_recursive_field_path(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
-    """The fields by which a message of this kind holds another one of it; none if it cannot."""
+    """Return the chain of fields through which a message type contains itself, or () if there is
+    none."""
     queue: list[tuple[tuple[FieldDescriptor, ...], Descriptor]] = [((), descriptor)]
     seen = set()
     for path, last in queue:

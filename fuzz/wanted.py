@@ -1,77 +1,80 @@
-"""Where Kvorum answers another way than etcd 3.7 on purpose, and why.
+"""Intentional differences between the responses of Kvorum and etcd 3.7.
 
-no http
-    etcd drops the connection for much that is no HTTP/1.1; ours says 400, or another 4xx.
-one 400
-    What is said about a request that is no HTTP is each server's own.
-bare line feeds
-    Only health checks may have them here, because people write these by hand. etcd takes them
-    everywhere, which lets requests be smuggled past some proxies.
-too large
-    A body of more than 8 MB is refused with 413 before it is read whole. etcd reads any.
-long lines
-    The client here reads no header of more than 64 KB, such as where a long path redirects to.
-    etcd drops a connection whose first line has more than 4 KB.
-spaces
-    Or more than two of them. The parser here makes something of it.
-no paths
-    Where a request asks for ``*`` or ``http:x``, which is neither a path nor the URL of one, the
-    parser of HTTP here refuses more, and Go's makes something of it.
-redirects
-    Only where they lead is compared. What a person could read there is Go's HTML.
-old paths
-    Below ``/v3beta/`` etcd reads percent signs before it looks whether a path is tidy, and
-    elsewhere after that.
-close
-    etcd closes a connection when it has answered before it read all. Ours may read on.
-a hash at 0
-    After a compaction at revision 0, which does nothing, etcd answers HashKV without a revision
-    with the hash of nothing, for good. Ours is that of now.
-a hash before the beginning
-    HashKV at a revision below 0 is the hash of nothing in etcd. Ours is that of now, as at 0.
-the hash of a compaction
-    It is remembered if the compaction before had finished, which takes each server its own time.
-    Who does not remember it makes one of now, or says that the revision is compacted.
-questions that are too large
-    Questions about users go through etcd's log, and have to fit into it. Ours are read here.
-no URLs
-    A member that is updated to have no peer URLs ends all etcd members. Ours says that there have
-    to be some, before it looks for the member.
-nobody's nothing
-    Who is not known gets nothing into the log. etcd lets in a transaction that touches no key.
-who before what
-    Who may not call a method at all is told so before the message is read, or a password hashed.
-    etcd does both first.
-what before who
-    Resign without the leader's key says so at once. etcd grants a lease first, and so asks who
-    calls. A name that etcd cannot store is refused before it is asked who gives it.
-many digits
-    Of a number with thousands of digits etcd repeats all of them.
-long numbers
-    Protobuf here reads numbers of more than 64 bits, and etcd's does not. That changes what two
-    servers hold; so only `log` has them, where no etcd may ever see one.
-stream order
-    RangeStream gives pairs by their keys. etcd also takes a request that names something else to
-    sort by, but no order, and then does not sort.
-own numbers
-    /metrics and /debug/vars tell of the process, and a snapshot has the members; a lease that asks
-    for no number gets any, and so does the key of a lock or an election without a lease; the
-    storage's version takes a while. The time that a lease has left goes on.
-length or chunks
-    Both give the length of an answer of up to 2,048 bytes, and send a longer one in chunks. The
-    numbers of members and clusters make the same answer longer on one of them.
-silence
-    Where a stream says nothing until the client's time is over, the client words it, unless the
-    server's reset of the stream is there first. For some large bodies etcd takes longer than the
-    client here waits.
-questions of ours
-    Etcd has no service Insight.
-many operations
-    One transaction may have 10,000 operations here, those of nested ones included. etcd limits each
-    list by itself.
-malformed
-    What is wrong with bytes that are no message may be said in other words. Where a stream was
-    expected, etcd sometimes says nothing at all.
+Invalid HTTP: etcd often drops the connection. Kvorum returns 400 or another 4xx status.
+
+Text of 400 responses: each server words its error for invalid HTTP differently.
+
+Bare line feeds: Kvorum only accepts them in health checks, which people write by hand. etcd accepts
+them everywhere, which allows request smuggling through some proxies.
+
+Large bodies: Kvorum rejects a body over 8 MB with 413 before reading all of it. etcd has no limit.
+
+Long lines: the fuzzer's client cannot read a header over 64 KB, such as the redirect for a long
+path. etcd drops the connection if the request line exceeds 4 KB.
+
+Extra spaces: etcd also drops the connection if the request line has more than two spaces. Kvorum
+parses it.
+
+Targets that are not paths: Kvorum is stricter than Go about targets such as ``*`` or ``http:x``.
+
+Redirects: only the location is compared, not the HTML body that Go generates.
+
+Legacy paths: etcd decodes percent escapes before normalizing a path under ``/v3beta/``, but after
+normalizing any other path.
+
+Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
+may keep reading.
+
+Hash after compaction at 0: the compaction is a no-op, but from then on etcd returns the empty hash
+for HashKV without a revision. Kvorum returns the current hash.
+
+Hash at a negative revision: etcd returns the empty hash. Kvorum returns the current hash, as it
+does for revision 0.
+
+Compaction hashes: a hash is only cached if the previous compaction had finished, which depends on
+timing. A server without it computes a new hash or reports that the revision is compacted.
+
+Large auth queries: etcd sends them through the Raft log, so its size limit applies. Kvorum serves
+them locally.
+
+Empty peer URLs: updating a member to have none crashes all etcd members. Kvorum rejects the request
+before it looks up the member.
+
+Anonymous empty transactions: etcd accepts an unauthenticated transaction that touches no keys.
+Kvorum never proposes unauthenticated requests.
+
+Authorization before validation: Kvorum rejects a caller who may not use a method before it parses
+the message or hashes a password. etcd does both first.
+
+Validation before authorization: Kvorum immediately rejects Resign without a leader key, whereas
+etcd first grants a lease and so authenticates the caller. Kvorum also rejects names that etcd
+cannot store before it authenticates.
+
+Many digits: etcd's error for a number with thousands of digits repeats all of them.
+
+Oversized varints: Python's protobuf accepts varints over 64 bits, and etcd's does not. Two servers
+would diverge, so only the replication target sends them, to check that none reaches etcd.
+
+RangeStream order: results are always sorted by key. etcd also accepts another sort target without a
+sort order, and ignores it.
+
+Server-specific values: /metrics and /debug/vars describe the process, and snapshots contain the
+members. Generated lease IDs are arbitrary, including those in lock and election keys. The storage
+version is set after a delay, and a lease's remaining TTL keeps changing.
+
+Content-Length or chunked: both servers use chunked encoding above 2,048 bytes. Member and cluster
+IDs vary in length, so only one of the two responses may exceed that size.
+
+Timeouts: when a stream times out, the error comes from the client, unless the server's reset
+arrives first. For some large bodies, etcd takes longer than the fuzzer waits.
+
+Insight: etcd does not have this service.
+
+Operation limit: Kvorum allows 10,000 operations per transaction, including nested ones. etcd limits
+each list separately.
+
+Malformed messages: parse errors may be worded differently. On a stream, etcd sometimes sends no
+error at all.
 """
 
 from __future__ import annotations
@@ -91,14 +94,14 @@ Outcome = tuple[str, str, str]
 
 _PARSE_ERRORS: Final = "failed to unmarshal", "error unmarshalling"
 _PRE_AUTH_ERRORS: Final = *_PARSE_ERRORS, "bcrypt: password length exceeds"
-"""What etcd finds before it asks who calls."""
+"""Errors that etcd detects before it authenticates the caller."""
 _AUTH_ERRORS: Final = (
     errors.PermissionDenied.message,
     errors.UserEmpty.message,
     errors.InvalidAuthToken.message,
 )
 _PATH_REQUEST: Final = re.compile(rb"\S+ (/|http://\w+:?/)")
-"""How a request begins that asks for a path."""
+"""Matches the start of a request whose target is a path or an absolute URL."""
 _HEALTH_CHECK: Final = re.compile(rb"GET /(health|livez|readyz|metrics)([/?][!-~]*)? HTTP/1.1")
 _MAX_REQUEST_LINE_BYTES: Final = 4096
 _INSIGHT_PREFIX: Final = b"/v3/insight/"
@@ -112,13 +115,13 @@ _SERVER_SPECIFIC_PATHS: Final = (
     *(b"/lease/timetolive", b"/election/campaign", b"/election/leader"),
 )
 _TOO_MANY_OPS_MIN_BYTES: Final = 5000
-"""More than 10,000 operations are in no shorter request."""
+"""A shorter request cannot contain more than 10,000 operations."""
 _NEARLY_CHUNKED_BYTES: Final = 1500
-"""From so many bytes on, one of two equal answers may have more than 2,048."""
+"""Above this size, one of two equivalent responses may exceed the 2,048-byte chunking threshold."""
 
 
 def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
-    """Whether two outcomes of a call are the same, or may differ so."""
+    """Return whether two gRPC outcomes are equal, apart from known differences."""
     if etcd == kvorum or _NO_URLS_ERROR in kvorum[1] or _SORT_ORDER_ERROR in kvorum[1]:
         return True
     if etcd[1] == "unknown service insightpb.Insight":
@@ -132,7 +135,7 @@ def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
     if etcd[1] == errors.RequestTooLarge.message and kvorum[1] != etcd[1]:
         return True
     if etcd[0] == "OK" and kvorum[1] == errors.UserEmpty.message:
-        # Nested too deeply, an answer cannot be read here.
+        # A response is "unreadable" if it is nested too deeply to parse.
         touched = etcd[2].replace("response_txn", "").count("response_")
         return not touched or etcd[2] == "unreadable"
     early_errors = errors.EmptyKey.message, errors.RequestTooLarge.message
@@ -146,7 +149,7 @@ def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
 
 
 def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
-    """Whether only one server remembers the hash of a compaction."""
+    """Return whether only one of the servers has cached a compaction's hash."""
     both = etcd + kvorum
     if "hash_revision" not in both:
         return False
@@ -154,14 +157,16 @@ def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
 
 
 def _is_timeout(outcome: Outcome) -> bool:
-    """Whether the client's time was over before anything was said."""
+    """Return whether the call timed out before any response arrived."""
     code, text, _ = outcome
     return code == "DEADLINE_EXCEEDED" or (code == "CANCELLED" and "error code 8" in text)
 
 
 def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
-    """Whether two answers of HTTP/1.1 are the same, or may differ so. One that is no answer is the
-    name of what happened instead."""
+    """Return whether two HTTP/1.1 responses are equal, apart from known differences.
+
+    A failed request is represented by the name of its exception.
+    """
     if "LineTooLong" in (etcd, kvorum) or not _PATH_REQUEST.match(request):
         return True
     if isinstance(kvorum, str):
@@ -200,9 +205,9 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
         return True
     if not etcd.body and kvorum.status == 400 and kvorum.body:
         return bool(kvorum.body[0].get("code") == 3)
-    if is_malformed(etcd) and kvorum.body and "code" not in kvorum.body[0]:  # an answer of a stream
+    if is_malformed(etcd) and kvorum.body and "code" not in kvorum.body[0]:  # a streamed response
         return bool(kvorum.body[0].get("error", {}).get("code") == 3)
-    # What etcd said is not known any more, and so not how long it was.
+    # etcd's parse error was replaced with a placeholder, so its length is unknown.
     is_long = is_malformed(etcd)
     return bool(
         is_equivalent_response(
@@ -212,9 +217,11 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
 
 
 def websocket_responses_match(etcd: list[Any], kvorum: list[Any]) -> bool:
-    """Whether two answers of a WebSocket are the same: the status, and the first message if there
-    is one. Reading ends with the first bytes that come, so how many there are is chance; and a busy
-    etcd may not have answered before it ends."""
+    """Return whether two WebSocket responses have the same status and first message.
+
+    Reading stops as soon as any bytes arrive, so the message count varies. A busy etcd may not have
+    sent any message before the timeout.
+    """
     if len(etcd) == 1 < len(kvorum):
         return etcd == kvorum[:1]
     if [*etcd[1:2], *kvorum[1:2]].count(MALFORMED) == 1:
@@ -227,7 +234,7 @@ def _is_text_response(response: Any) -> bool:
 
 
 def _strip_variable_headers(response: Any, is_long: bool) -> Any:
-    """The same without what may differ of the headers."""
+    """Return the response without the headers that are allowed to differ."""
     ignored = {"connection"}
     if is_long or len(str(response.body)) > _NEARLY_CHUNKED_BYTES:
         ignored |= {"content-length", "transfer-encoding"}

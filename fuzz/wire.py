@@ -1,4 +1,4 @@
-"""Trees as protobuf writes them, and as nobody's library would."""
+"""Encodes generated messages as protobuf, occasionally with unusual or malformed fields."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from fuzz.trees import FieldTree, FieldValue
 VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
 
 ANOMALY_PERCENT: Final = 10
-"""How many messages of a hundred are strange somewhere, unless something else is asked for."""
+"""Default percentage of messages that contain an unusual or malformed field."""
 UNUSUAL_FIELDS: Final = (
     b"\xa2\x1f\x03xyz",  # an unknown field
     b"\xa0\x1f\x07",
     b"\xa3\x1f\xa0\x1f\x07\xa4\x1f",  # an unknown group
-    b"\x8a\x00\x01a",  # a tag longer than need be
-    b"\x0a\x81\x00a",  # a length longer than need be
-    b"\x08\x05",  # a number where most have a key
+    b"\x8a\x00\x01a",  # an overlong encoding of a tag
+    b"\x0a\x81\x00a",  # an overlong encoding of a length
+    b"\x08\x05",  # a varint in field 1, which is usually the key
 )
 MALFORMED_FIELDS: Final = (
     b"\x0a\x64abc",  # a length beyond the end
-    b"\x18" + b"\xff" * 12,  # a number without an end
+    b"\x18" + b"\xff" * 12,  # an unterminated varint
     b"\x00\x01",  # field number 0
-    b"\x0c",  # a group's end alone
-    b"\xa3\x1f",  # a group without an end
+    b"\x0c",  # an unmatched end-group tag
+    b"\xa3\x1f",  # an unterminated group
     b"\xff",
     b"\x0f\x01",  # a reserved wire type
     b"\x0a\x80\x80\x80\x80\x08",  # a length of 2^31
 )
 OVERSIZED_VARINT: Final = b"\x78" + b"\xff" * 9 + b"\x7f"
-"""A number of more than 64 bits, which only some can read: see "long numbers" in `wanted`."""
+"""A varint over 64 bits, which only some parsers accept. See `known_differences`."""
 
 
 def encode_message(
@@ -43,7 +43,8 @@ def encode_message(
     anomaly_percent: int = ANOMALY_PERCENT,
     malformed: Sequence[bytes] = MALFORMED_FIELDS,
 ) -> bytes:
-    """The bytes of a message; ``anomaly_percent`` of a hundred are strange somewhere."""
+    """Encode a message, inserting an unusual or malformed field `anomaly_percent` percent of the
+    time."""
     parts = [_encode_field(choices, field, value) for field, value in message]
     if choices.percent_chance(anomaly_percent):
         anomaly = (
@@ -68,7 +69,7 @@ def _encode_field(choices: ChoiceSource, field: FieldDescriptor, value: FieldVal
 
 
 def encode_varint(number: int) -> bytes:
-    """Seven bits a byte, the lowest first; what is negative has ten bytes."""
+    """Encode a protobuf varint. Negative numbers take ten bytes."""
     number %= 2**64
     out = bytearray()
     while number > 127:

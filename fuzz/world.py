@@ -1,4 +1,4 @@
-"""What requests are put to. Every door says which world it needs."""
+"""The interface of the fixtures that cases run against. Each target specifies its own fixture."""
 
 from __future__ import annotations
 
@@ -13,29 +13,30 @@ from kvorum.testing.processes import ForkServerClient
 
 
 class FixtureConfig(NamedTuple):
-    """What worlds are made of. Without a reference nothing is compared, but all else holds."""
+    """Settings for creating fixtures. Without `etcd_path`, only the comparison with etcd is
+    skipped."""
 
     forkserver: ForkServerClient
     etcd_path: Path | None
     max_latency: float = 0.5
-    """Seconds that an honest client may have to wait."""
+    """Maximum latency allowed for the canary client, in seconds."""
     mutation: str = ""
-    """What is planted into members and programs."""
+    """The name of the mutation to inject into members and command-line tools."""
 
     def build_command(self, name: str) -> list[str]:
-        """How a command of ``kvorum``, ``kvorumctl`` or ``kvorumutl`` begins."""
+        """Return the command prefix that runs ``kvorum``, ``kvorumctl`` or ``kvorumutl``."""
         return build_command(name, self.mutation)
 
 
 class FuzzFixture(Protocol):
-    """Servers, ready to be asked."""
+    """A set of servers that are ready for requests."""
 
     def run_case(self, case: FuzzCase) -> Violation | None:
-        """Do what the case says, and tell what is wrong then."""
+        """Run a case and return the violation, if any."""
         ...
 
     def is_usable(self) -> bool:
-        """Whether what comes after a fault would say anything."""
+        """Return whether further cases would give meaningful results after a violation."""
         ...
 
     def close(self) -> None: ...
@@ -45,7 +46,7 @@ FixtureFactory = Callable[[Path, FixtureConfig], FuzzFixture]
 
 
 class FixtureManager:
-    """Fresh ones, one at a time."""
+    """Creates fresh fixtures, keeping at most one open at a time."""
 
     def __init__(self, factory: FixtureFactory, directory: Path, config: FixtureConfig) -> None:
         self._factory = factory
@@ -55,7 +56,7 @@ class FixtureManager:
         self._current: FuzzFixture | None = None
 
     def create_fresh(self) -> FuzzFixture:
-        """One that nobody has asked anything; the last one ends."""
+        """Close the current fixture and create a new one."""
         self.close()
         directory = self._directory / str(next(self._counter))
         directory.mkdir(parents=True)

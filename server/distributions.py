@@ -19,14 +19,14 @@ CLIENT_FILES: Final = {
     "client": "*",
     "integrations": "*",
     "recipes": "*",
-    # What the client imports. tests/conventions/test_distributions.py checks this list.
+    # Modules that the client imports. tests/conventions/test_distributions.py checks this list.
     "common": "__init__ directories errors gotext keyranges memberdir types",
     "common/bolt": "*",
     "common/h2": "__init__ client/* core/*",
     "common/net": "__init__ credentials dialer keepalive urls",
     "common/net/tls": "__init__ context files lookalikes names pem rules signatures",
     "common/pb": "__init__ authpb descriptors etcdserverpb mvccpb",
-    # Enough to say that the server is missing.
+    # Just enough to report that the server is not installed.
     "embed": "__init__",
     "testing": "__init__ members plugin processes",
 }
@@ -37,8 +37,10 @@ SERVER_VERSION_FILE: Final = "_server.txt"
 
 
 def is_client_file(file: Path) -> bool:
-    """Whether this file, given relative to ``src/kvorum``, belongs to the client. The stubs of the
-    protobuf modules do not: they are large, and the client's public API has none of their types."""
+    """Return whether a file, relative to ``src/kvorum``, belongs to the client.
+
+    The protobuf stubs do not: they are large, and the client's public API uses none of their types.
+    """
     return file.suffix != ".pyi" and any(
         fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
         for directory, names in CLIENT_FILES.items()

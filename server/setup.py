@@ -70,8 +70,8 @@ COMPILED_MODULES = {
     "member/server/users": "callers",
     "member/wal": "decoder encoder log passing reading record",
 }
-"""What a request passes on its way. Not the modules whose classes are subclassed elsewhere
-(``raft.storage``), inherit from C types (``mvcc.tree``), or make classes of exceptions."""
+"""Modules on the request hot path. Excludes those that define exception classes, or classes that
+are subclassed elsewhere (``raft.storage``) or inherit from C types (``mvcc.index.sorted_set``)."""
 
 LENIENT_MYPY_FLAGS = (
     "--no-site-packages",
@@ -81,15 +81,16 @@ LENIENT_MYPY_FLAGS = (
     "--no-warn-return-any",
     "--no-warn-unused-ignores",
 )
-"""Where pip builds a wheel the libraries are not there. So mypy sees none of them here either: the
-tests run the same machine code that an installation gets. Types are judged by ``make check``."""
+"""Dependencies are not installed when pip builds a wheel. Hiding them from mypy in every build
+ensures that the tests run the same machine code as users do. ``make check`` does the type checking.
+"""
 
 FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
-"""The gain is in the calls, so that -O1 is enough, and a build takes half the time. What debuggers
-of C read takes another fifth. Profilers do without: functions have their names all the same."""
+"""The speedup comes from cheaper calls, so -O1 is enough and halves the build time. Omitting debug
+information saves another fifth, and profilers still see function names."""
 
 MYPY_REQUIREMENT = "mypy==2.4.1"
-"""As in requirements.lock, because another version may reject what this one compiles."""
+"""Must match requirements.lock, because another version may reject code that this one compiles."""
 
 COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
 
@@ -114,7 +115,7 @@ def _generate_extensions() -> list[Extension]:
         return []
     missing = "" if translates else _find_missing_build_tool()
     if missing:
-        _report_compile_failure(f"there is no {missing}")
+        _report_compile_failure(f"missing {missing}")
         return []
     paths = [
         str((PACKAGE_DIR / directory / f"{name}.py").relative_to(ROOT))
@@ -125,7 +126,7 @@ def _generate_extensions() -> list[Extension]:
     try:
         from mypyc.build import mypycify
 
-        gc.disable()  # there is hardly any garbage, and to look for it takes a sixth of the time
+        gc.disable()  # there is little garbage, and collection takes a sixth of the time
         with redirect_stdout(output):
             return list(
                 mypycify(
@@ -141,22 +142,24 @@ def _generate_extensions() -> list[Extension]:
 
 
 def _find_missing_build_tool() -> str:
-    """What a compilation would fail for at its end, after a minute; empty if there is all."""
+    """Return the missing build prerequisite, or "". Checking early avoids failing after a
+    minute."""
     compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
     if which(compiler) is None:
         return f"C compiler ({compiler})"
     header = Path(get_path("include"), "Python.h")
-    return "" if header.exists() else f"{header}: install the headers of Python (python3-dev)"
+    return "" if header.exists() else f"{header}: install the Python headers (python3-dev)"
 
 
 def _report_compile_failure(reason: str) -> None:
     if COMPILE_MODE == "1":
         raise SystemExit(f"cannot compile: {reason}")
-    print(f"not compiled, the package runs from its sources: {reason}", file=sys.stderr)
+    print(f"not compiled; the package will run from source: {reason}", file=sys.stderr)
 
 
 class TranslateToCCommand(Command):
-    """Only what `_generate_extensions` does before: let mypyc say what it does not take."""
+    """Checks that mypyc accepts the code, without compiling C. `_generate_extensions` does the
+    work."""
 
     user_options: ClassVar[list[tuple[str, str, str]]] = []
 
@@ -166,7 +169,7 @@ class TranslateToCCommand(Command):
 
 
 class BuildExtensionsCommand(build_ext):
-    """All modules or none: half of them could not be imported."""
+    """Builds all extensions or none, because a partial build cannot be imported."""
 
     def run(self) -> None:
         try:
@@ -184,8 +187,11 @@ class BuildExtensionsCommand(build_ext):
             (PACKAGE_DIR / compiled.STAMP_FILE).write_text(compiled.format_build_stamp(PACKAGE_DIR))
 
     def build_extensions(self) -> None:
-        """Use all cores. setuptools does so for extensions if asked to; but one of ours has nearly
-        all files, so these are compiled side by side as well."""
+        """Build on all cores.
+
+        setuptools only parallelizes across extensions. One extension contains nearly all source
+        files, so compile its files in parallel too.
+        """
         self.parallel = cores = os.cpu_count() or 1
         compile_serially = self.compiler.compile
         with ThreadPoolExecutor(cores) as pool:
@@ -198,8 +204,11 @@ class BuildExtensionsCommand(build_ext):
             super().build_extensions()
 
     def _remove_stale_extensions(self) -> None:
-        """What an earlier build left: in the checkout all, which must not run with what follows; in
-        the folder where it was compiled, the modules that are no longer on the list."""
+        """Remove extensions left by earlier builds.
+
+        In the checkout, remove all of them so that old and new code never mix. In the build
+        directory, remove only the modules that are no longer listed.
+        """
         build_dir = Path(self.build_lib)
         expected = {build_dir / self.get_ext_filename(module.name) for module in self.extensions}
         stale = set(build_dir.rglob("*.so")) - expected

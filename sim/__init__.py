@@ -1,1 +1,1 @@
-"""A cluster in one process under one seed. See README.md."""
+"""Deterministic simulation of a cluster in a single process. See README.md."""

@@ -1,4 +1,4 @@
-"""``python -m sim``: runs seeds. ``--help`` tells the options."""
+"""The simulator's command line: ``python -m sim``. See ``--help`` for the options."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from multiprocessing import get_context
 from threading import BoundedSemaphore
 from typing import Final
 
-# Parts of compiled modules cannot be replaced. This is set here, and not where the package begins,
-# since tests of real members import its words, and those members shall be compiled.
+# Compiled modules cannot be patched. Disable them here rather than in __init__.py, because the
+# chaos tests also import this package, and their members must use the compiled modules.
 os.environ.setdefault("KVORUM_PLAIN", "1")
 
 from sim.run import RunReport, run_seed
 
 MAX_DETAILED_FAILURES: Final = 5
-"""Failures that are told in full."""
+"""Number of failures to print in full. Later ones get only a summary line."""
 MAX_RANDOM_SEED: Final = 1_000_000_000
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for; the exit code is 1 when anything was found."""
+    """Run the simulator. Return exit code 1 if any check failed."""
     options = build_parser().parse_args(arguments)
     if options.bugs is not None:
-        from sim.hunt import run_mutation_tests  # it patches what it imports
+        from sim.hunt import run_mutation_tests  # imported lazily: only needed for mutation testing
 
         return run_mutation_tests(options.bugs, processes=options.processes)
     if options.seed is not None and options.seeds == 1 and options.minutes is None:
@@ -45,20 +45,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line."""
-    parser = argparse.ArgumentParser(prog="python -m sim", description="A cluster under one seed.")
+    """Build the argument parser."""
+    parser = argparse.ArgumentParser(prog="python -m sim", description="Simulate a cluster.")
     add = parser.add_argument
-    add("--seeds", type=int, default=1, metavar="N", help="how many seeds to run (1)")
-    add("--minutes", type=float, metavar="N", help="run seeds for so long instead")
-    add("--seed", type=int, metavar="FIRST", help="the first one (a random one)")
-    add("--trace", action="store_true", help="print what happens, for a single seed")
-    add("--processes", type=int, default=os.cpu_count() or 1, help="how many to run at a time")
-    add("--bugs", nargs="*", metavar="NAME", help="plant bugs, and tell how soon they are found")
+    add("--seeds", type=int, default=1, metavar="N", help="number of seeds to run (default: 1)")
+    add("--minutes", type=float, metavar="N", help="run seeds for N minutes instead")
+    add("--seed", type=int, metavar="FIRST", help="first seed (default: random)")
+    add("--trace", action="store_true", help="print the event trace (single seed only)")
+    add("--processes", type=int, default=os.cpu_count() or 1, help="number of worker processes")
+    add(
+        "--bugs",
+        nargs="*",
+        metavar="NAME",
+        help="inject bugs and report the seeds needed to find each",
+    )
     return parser
 
 
 def replay_seed(seed: int, *, trace: bool) -> int:
-    """One seed, with all that can be told of it."""
+    """Run a single seed and print all its violations."""
     report = run_seed(seed, on_trace=print if trace else None)
     print(format_summary(report))
     for violation in report.violations:
@@ -67,14 +72,14 @@ def replay_seed(seed: int, *, trace: bool) -> int:
 
 
 def generate_seeds_until_deadline(minutes: float, first_seed: int) -> Iterator[int]:
-    """Seeds until the time is up."""
+    """Yield consecutive seeds for the given number of minutes."""
     deadline = time.monotonic() + minutes * 60
     return itertools.takewhile(lambda _: time.monotonic() < deadline, itertools.count(first_seed))
 
 
 def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) -> int:
-    """Many seeds, on all cores; failures are told as they come."""
-    print(f"from seed {first_seed} on", flush=True)
+    """Run seeds in parallel, printing failures as they occur."""
+    print(f"starting at seed {first_seed}", flush=True)
     started_at = time.monotonic()
     failed, completed, operations = [], 0, 0
     for report in run_seeds_in_pool(seeds, processes):
@@ -93,19 +98,19 @@ def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) 
 
 
 def run_seeds_in_pool(seeds: Iterable[int], processes: int) -> Iterator[RunReport]:
-    """The reports of all seeds, as they come. Each seed has a fresh process now and then, so that
-    nothing piles up."""
+    """Yield each seed's report as it completes. Workers are recycled periodically to limit memory
+    growth."""
     if processes <= 1:
         yield from map(run_seed, seeds)
         return
-    slots = BoundedSemaphore(2 * processes)  # a pool would take in all seeds at once
+    slots = BoundedSemaphore(2 * processes)  # otherwise the pool consumes all seeds at once
 
     def throttle_seeds() -> Iterator[int]:
         for seed in seeds:
             slots.acquire()
             yield seed
 
-    # What is imported is kept apart, so that the search for cycles after each run passes over it.
+    # Freeze imported objects so that the garbage collection after each run skips them.
     with get_context("spawn").Pool(processes, gc.freeze, maxtasksperchild=200) as pool:
         for report in pool.imap_unordered(run_seed, throttle_seeds()):
             slots.release()
@@ -113,7 +118,7 @@ def run_seeds_in_pool(seeds: Iterable[int], processes: int) -> Iterator[RunRepor
 
 
 def print_failure(report: RunReport, *, brief: bool) -> None:
-    """What went wrong, and how to see it again."""
+    """Print a failed run's violations and the command to replay it."""
     print(format_summary(report))
     if not brief:
         for violation in report.violations[:3]:
@@ -122,7 +127,7 @@ def print_failure(report: RunReport, *, brief: bool) -> None:
 
 
 def format_summary(report: RunReport) -> str:
-    """A line about a run."""
+    """Return a one-line summary of a run."""
     result = "passed" if report.ok else "FAILED"
     return (
         f"seed {report.seed} {result}: {report.operations} operations ({report.unknown} of unknown"
@@ -131,11 +136,11 @@ def format_summary(report: RunReport) -> str:
 
 
 def format_seed_rate(completed: int, started_at: float) -> str:
-    return f"{completed * 60 / (time.monotonic() - started_at):.0f} seeds a minute"
+    return f"{completed * 60 / (time.monotonic() - started_at):.0f} seeds per minute"
 
 
 def reexec_with_fixed_hash_seed() -> None:
-    """Start again with hashes that do not differ from run to run, as replaying needs them."""
+    """Re-execute Python with hash randomization disabled, so that replays are deterministic."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "sim", *sys.argv[1:]])

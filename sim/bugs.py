@@ -1,7 +1,7 @@
-"""Bugs, planted one at a time into the code under test, to see that they would be found.
+"""Bugs that are injected into Kvorum one at a time, to verify that the simulator finds them.
 
-Each is a small change that somebody could have made, or has made in some implementation of Raft or
-of a key-value store. ``max_seeds`` is the number of seeds in which it must be found.
+Each is a small, plausible mistake. Some have occurred in other Raft implementations or key-value
+stores. A bug must be found within ``max_seeds`` seeds.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ Injector = Callable[["MonkeyPatcher"], None]
 
 
 class MonkeyPatcher:
-    """What was changed, and how to change it back."""
+    """Patches attributes and remembers their original values."""
 
     def __init__(self) -> None:
         self._originals: list[tuple[Any, str, Any]] = []
@@ -72,7 +72,7 @@ class MonkeyPatcher:
         setattr(owner, name, value)
 
     def wrap_attribute(self, owner: Any, name: str, make_wrapper: Callable[[Any], object]) -> None:
-        """Replace something by what is made of it."""
+        """Replace an attribute with ``make_wrapper(original)``."""
         self.set_attribute(owner, name, make_wrapper(vars(owner)[name]))
 
     def undo(self) -> None:
@@ -87,7 +87,7 @@ class InjectableBug:
     max_seeds: int
     injector: Injector
     required_fault: str = ""
-    """Only seeds with this fault count, because the others cannot find the bug."""
+    """If set, only seeds that enable this fault are run, because no others can trigger the bug."""
 
     @contextmanager
     def inject(self) -> Iterator[None]:
@@ -103,7 +103,7 @@ BUGS: Final[dict[str, InjectableBug]] = {}
 
 
 def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Injector], Injector]:
-    """Register a bug; its docstring says what it is."""
+    """Register a bug. The decorated function's docstring becomes its description."""
 
     def register(injector: Injector) -> Injector:
         description = " ".join((injector.__doc__ or "").split())
@@ -118,7 +118,7 @@ def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Inject
 
 @register_bug("failed-dial-outweighs-streams", max_seeds=30)
 def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
-    """A peer that cannot be dialled counts as gone, though it has dialled us."""
+    """Treat a peer as down when dialing it fails, even though it has an inbound connection."""
 
     def make_wrapper(deactivate: Any) -> Any:
         def mutant(self: PeerStatus, action: str, source: str, reason: object) -> None:
@@ -131,18 +131,18 @@ def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(PeerStatus, "deactivate", make_wrapper)
 
 
-# The log
+# Write-ahead log
 
 
 @register_bug("fsync-skipped", max_seeds=20)
 def _inject_skipped_fsync(patcher: MonkeyPatcher) -> None:
-    """The log is written and not synced before it is answered."""
+    """Acknowledge WAL writes without syncing them."""
     patcher.set_attribute(FakeOs, "fdatasync", lambda self, fd: None)
 
 
 @register_bug("written-not-told", max_seeds=20)
 def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
-    """Nobody is told of a write behind which another one waits."""
+    """Drop a write's completion callback if another write is queued behind it."""
 
     def make_wrapper(synced: Any) -> Any:
         def mutant(self: WALWriter, error: OSError | None) -> None:
@@ -157,13 +157,13 @@ def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
 
 @register_bug("each-write-synced-alone", max_seeds=50)
 def _inject_unbatched_fsyncs(patcher: MonkeyPatcher) -> None:
-    """What waits for a slow disk gets there one by one, and its member never catches up."""
+    """Sync queued writes one by one, so that a member with a slow disk never catches up."""
     patcher.set_attribute(logwriter, "MAX_MERGED_BYTES", 0)
 
 
 @register_bug("written-two-ways-at-once", max_seeds=20)
 def _inject_concurrent_wal_writes(patcher: MonkeyPatcher) -> None:
-    """A batch is written on the loop while the log's thread has another one to write."""
+    """Write a batch on the event loop while the WAL thread is still writing another."""
 
     def write(self: WALWriter, batch: Any, done: Any) -> None:
         if (
@@ -181,7 +181,7 @@ def _inject_concurrent_wal_writes(patcher: MonkeyPatcher) -> None:
 
 @register_bug("vote-not-logged", max_seeds=20)
 def _inject_unpersisted_vote(patcher: MonkeyPatcher) -> None:
-    """The term is logged, who got the vote is not."""
+    """Persist the term but not the vote."""
     encode = Encoder.encode
 
     def mutant(self: Encoder, state: HardState | None, entries: Sequence[Any]) -> Any:
@@ -192,19 +192,19 @@ def _inject_unpersisted_vote(patcher: MonkeyPatcher) -> None:
 
 @register_bug("append-answered-early", max_seeds=20)
 def _inject_append_ack_before_fsync(patcher: MonkeyPatcher) -> None:
-    """A follower acknowledges entries that are on their way to its disk."""
+    """Acknowledge appended entries before they reach the follower's disk."""
     _send_before_persisting(patcher, MsgType.APP_RESP)
 
 
-@register_bug("vote-answered-early", max_seeds=50, fault="ambush")
+@register_bug("vote-granted-early", max_seeds=50, fault="crash_after_send")
 def _inject_vote_response_before_fsync(patcher: MonkeyPatcher) -> None:
-    """A vote is given before it is on disk."""
+    """Grant a vote before persisting it."""
     _send_before_persisting(patcher, MsgType.VOTE_RESP)
 
 
-@register_bug("votes-asked-for-early", max_seeds=100)
+@register_bug("votes-requested-early", max_seeds=100)
 def _inject_vote_request_before_fsync(patcher: MonkeyPatcher) -> None:
-    """A candidate asks for votes while its own is on its way to its disk."""
+    """Request votes before the candidate has persisted its own vote."""
     patcher.set_attribute(
         raftnode, "_defer_vote_requests_until_persisted", lambda messages, write: messages
     )
@@ -224,7 +224,7 @@ def _send_before_persisting(patcher: MonkeyPatcher, kind: MsgType) -> None:
 
 @register_bug("tail-not-cut-in-memory", max_seeds=200)
 def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
-    """Entries that replace others leave what comes after them in place."""
+    """Overwrite conflicting entries without truncating the entries after them."""
 
     def append(self: MemoryStorage, entries: Sequence[Any]) -> None:
         if entries:
@@ -237,8 +237,8 @@ def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
 
 @register_bug("tail-not-cut-at-start", max_seeds=50)
 def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
-    """When the log is read again, an entry replaces another one, and those after it stay. The check
-    that would drop them for their lower terms is missing, too."""
+    """Overwrite conflicting entries during WAL replay without truncating the entries after them.
+    Also disable the check that would drop those entries because of their lower terms."""
 
     def add_entry(self: RecordCollector, entry: Any) -> None:
         position = entry.index - self._start_snapshot.index - 1
@@ -252,7 +252,7 @@ def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
 
 @register_bug("unstable-taken-for-stable", max_seeds=200)
 def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
-    """The word that a write is done counts for entries that have replaced the written ones."""
+    """Mark entries as stable when a write completes, even if they were replaced after it began."""
 
     def make_wrapper(persisted: Any) -> Any:
         def mutant(self: RawNode, write: Any) -> Any:
@@ -275,7 +275,7 @@ def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
 
 @register_bug("vote-counted-twice", max_seeds=50)
 def _inject_double_counted_vote(patcher: MonkeyPatcher) -> None:
-    """Somebody's vote counts for two."""
+    """Count an extra vote that was never granted."""
 
     def majority_vote(voters: quorum.Voters, votes: Any) -> quorum.VoteResult:
         granted = sum(votes.get(voter, False) for voter in voters)
@@ -289,13 +289,13 @@ def _inject_double_counted_vote(patcher: MonkeyPatcher) -> None:
 
 @register_bug("votes-for-anybody", max_seeds=20)
 def _inject_vote_without_log_check(patcher: MonkeyPatcher) -> None:
-    """Votes are given without a look at how much the candidate has."""
+    """Grant votes without checking that the candidate's log is up to date."""
     patcher.set_attribute(RaftLog, "is_up_to_date", lambda self, other: True)
 
 
 @register_bug("two-votes-a-term", max_seeds=100)
 def _inject_two_votes_per_term(patcher: MonkeyPatcher) -> None:
-    """Whoever asks gets the vote, even if somebody else has got it."""
+    """Grant a vote even after voting for another candidate in the same term."""
 
     def make_wrapper(original: Any) -> Any:
         def mutant(r: Any, m: Any) -> None:
@@ -314,7 +314,7 @@ def _patch_dict_item(
     patcher: MonkeyPatcher, table: dict[Any, Any], key: object, value: object
 ) -> None:
     class Cell:
-        """A place in a table, as something that has attributes."""
+        """Unused."""
 
     class DictItemProxy:
         def __setattr__(self, name: str, new: object) -> None:
@@ -328,7 +328,7 @@ def _patch_dict_item(
 
 @register_bug("old-term-committed", max_seeds=200)
 def _inject_old_term_commit(patcher: MonkeyPatcher) -> None:
-    """An entry of an older term is committed by counting who has it (figure 8 of the paper)."""
+    """Commit an entry from an older term by counting replicas (figure 8 of the Raft paper)."""
 
     def maybe_commit(self: RaftLog, at: EntryID) -> bool:
         if at.index > self.committed:
@@ -341,7 +341,7 @@ def _inject_old_term_commit(patcher: MonkeyPatcher) -> None:
 
 @register_bug("learner-counted", max_seeds=100)
 def _inject_learner_in_quorum(patcher: MonkeyPatcher) -> None:
-    """What a learner has counts for the majority."""
+    """Count learners toward the commit quorum."""
 
     def committed(self: tracker.ProgressTracker) -> Index:
         matches = sorted((progress.match for progress in self.progress.values()), reverse=True)
@@ -352,7 +352,7 @@ def _inject_learner_in_quorum(patcher: MonkeyPatcher) -> None:
 
 @register_bug("half-is-a-majority", max_seeds=20)
 def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
-    """Of four voters two are enough to commit."""
+    """Commit entries that only half the voters have, such as two out of four."""
 
     def majority_index(voters: quorum.Voters, acked: Any) -> int:
         ordered = sorted([acked.get(voter, 0) for voter in voters])
@@ -363,7 +363,7 @@ def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
 
 @register_bug("old-leader-obeyed", max_seeds=100)
 def _inject_stale_leader_appends(patcher: MonkeyPatcher) -> None:
-    """Entries of a leader of an older term are taken."""
+    """Accept entries from the leader of an older term."""
 
     def make_wrapper(on_older_term: Any) -> Any:
         def mutant(r: Any, m: Any) -> None:
@@ -377,12 +377,12 @@ def _inject_stale_leader_appends(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(step, "_on_older_term", make_wrapper)
 
 
-# Members
+# Membership
 
 
 @register_bug("learners-restart-as-voters", max_seeds=200)
 def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
-    """After a restart a member takes learners for voters."""
+    """Treat learners as voters after a restart."""
     patcher.set_attribute(
         restart,
         "ConfState",
@@ -392,7 +392,7 @@ def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
 
 @register_bug("removal-not-counted", max_seeds=100)
 def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
-    """A member that is removed leaves the list, and stays among those who decide."""
+    """Remove a member from the member list but keep it in Raft's voter set."""
     patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
 
 
@@ -401,7 +401,7 @@ def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
 
 @register_bug("read-without-quorum", max_seeds=200)
 def _inject_read_without_quorum(patcher: MonkeyPatcher) -> None:
-    """A leader answers a read index without asking whether it still leads."""
+    """Respond to ReadIndex without confirming leadership."""
     patcher.set_attribute(
         reads, "_confirm_read", lambda r, m: reads._send_read_index_response(r, m, r.log.committed)
     )
@@ -409,7 +409,7 @@ def _inject_read_without_quorum(patcher: MonkeyPatcher) -> None:
 
 @register_bug("read-before-first-commit", max_seeds=200)
 def _inject_read_before_first_commit(patcher: MonkeyPatcher) -> None:
-    """A new leader answers with a commit index that it has from before."""
+    """Respond to ReadIndex before the new leader has committed an entry in its term."""
     _patch_dict_item(
         patcher, step._HANDLERS_BY_ROLE[StateType.LEADER], MsgType.READ_INDEX, reads._confirm_read
     )
@@ -417,7 +417,7 @@ def _inject_read_before_first_commit(patcher: MonkeyPatcher) -> None:
 
 @register_bug("read-before-applied", max_seeds=100)
 def _inject_read_before_apply(patcher: MonkeyPatcher) -> None:
-    """A read is answered when its index is known, applied or not."""
+    """Serve a read without waiting for its read index to be applied."""
     release = LinearizableReadQueue.serve_ready_reads
     patcher.set_attribute(
         LinearizableReadQueue,
@@ -428,7 +428,7 @@ def _inject_read_before_apply(patcher: MonkeyPatcher) -> None:
 
 @register_bug("serializable-for-all", max_seeds=20)
 def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
-    """All reads are answered from what is here."""
+    """Serve linearizable reads directly from local state."""
     patcher.set_attribute(
         LinearizableReadQueue, "read", lambda self, run, request, caller: run(request, caller)
     )
@@ -439,7 +439,7 @@ def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
 
 @register_bug("applied-twice", max_seeds=20)
 def _inject_double_apply(patcher: MonkeyPatcher) -> None:
-    """After a restart the last few entries are applied again."""
+    """Reapply the last few entries after a restart."""
     read = meta.read_consistent_index
 
     def mutant(backend: Any) -> Any:
@@ -451,7 +451,7 @@ def _inject_double_apply(patcher: MonkeyPatcher) -> None:
 
 @register_bug("index-commits-apart", max_seeds=20)
 def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
-    """How far the backend reaches is written with the commit after the one it belongs to."""
+    """Persist the consistent index one backend commit too late."""
 
     def make_wrapper(original: Any) -> Any:
         def mutant(self: Backend) -> Any:
@@ -470,7 +470,7 @@ def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
 
 @register_bug("index-believed-unseen", max_seeds=50)
 def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
-    """The index of the keys is written before its records are on disk, and a start believes it."""
+    """Flush the key index before its records are on disk, and trust it at startup."""
 
     def make_wrapper(write: Any) -> Any:
         async def mutant(self: Any) -> None:
@@ -493,7 +493,7 @@ def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
 
 @register_bug("index-forgets-too-much", max_seeds=50)
 def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
-    """After a compaction the index also forgets what the next one would have to know."""
+    """Compact the key index too far, dropping revisions that the next compaction needs."""
 
     def make_wrapper(forget: Any) -> Any:
         return lambda tables, name, start, main: forget(tables, name, start, main + 5)
@@ -503,7 +503,7 @@ def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
 
 @register_bug("lag-of-the-index-seen", max_seeds=50)
 def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
-    """Reads do not look into what is being written to the index's file."""
+    """Hide index changes from reads while those changes are being flushed."""
 
     def make_wrapper(freeze: Any) -> Any:
         def mutant(self: LayeredIndex) -> Memtable:
@@ -518,13 +518,13 @@ def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
 
 @register_bug("snapshot-of-another-index", max_seeds=50)
 def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
-    """A snapshot is sent under the index that was asked for, and not that of the database."""
+    """Label a snapshot with the index that Raft requested instead of the database's index."""
     patcher.set_attribute(sending, "_build_snapshot_message", lambda message, *rest: message)
 
 
 @register_bug("snapshot-without-leases", max_seeds=50)
 def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
-    """Whoever takes over a snapshot keeps the leases that it had."""
+    """Keep the old leases when installing a snapshot."""
 
     def make_wrapper(take_over: Any) -> Any:
         def mutant(self: Any, snapshot: Any) -> None:
@@ -542,7 +542,7 @@ def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
 
 @register_bug("proposal-sent-twice", max_seeds=20)
 def _inject_duplicate_proposals(patcher: MonkeyPatcher) -> None:
-    """The transport sends a message again of which it does not know whether it arrived."""
+    """Send every proposal twice, like a transport that retries unacknowledged messages."""
 
     def make_wrapper(send: Any) -> Any:
         def mutant(self: Any, messages: Sequence[Any]) -> None:
@@ -556,7 +556,7 @@ def _inject_duplicate_proposals(patcher: MonkeyPatcher) -> None:
 
 @register_bug("compare-on-own-clock", max_seeds=20)
 def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
-    """A member lets something of its own decide how a transaction ends."""
+    """Make a transaction's outcome depend on member-local state."""
 
     def make_wrapper(choose: Any) -> Any:
         def mutant(store: Any, steps: Any) -> Any:
@@ -577,7 +577,7 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
 
 @register_bug("sidecar-told-backwards", max_seeds=50)
 def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
-    """What is told to the sidecar in one turn arrives in the wrong order."""
+    """Reverse the messages that are sent to the sidecar in one event loop iteration."""
 
     def make_wrapper(flush: Any) -> Any:
         def mutant(self: ProcessConnection) -> None:
@@ -591,7 +591,7 @@ def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
 
 @register_bug("sidecar-opens-records-first", max_seeds=50)
 def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
-    """The sidecar reads an index that is newer than the records."""
+    """Make the sidecar read records that are older than its key index."""
 
     def make_wrapper(begin: Any) -> Any:
         def mutant(self: Any, database: Any) -> None:
@@ -611,7 +611,7 @@ def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
 
 @register_bug("watch-skips-one", max_seeds=20)
 def _inject_skipped_watch_revision(patcher: MonkeyPatcher) -> None:
-    """A watch that goes on in the past leaves out the first revision."""
+    """Skip the first revision of a watch that starts at a past revision."""
 
     def make_wrapper(admit: Any) -> Any:
         def mutant(self: Any, watcher: Any, start: int, *, notices: bool) -> None:
@@ -625,7 +625,7 @@ def _inject_skipped_watch_revision(patcher: MonkeyPatcher) -> None:
 
 @register_bug("watch-repeats-one", max_seeds=20)
 def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
-    """A watch that has caught up is sent the last revision once more."""
+    """Resend the last revision when a watch catches up."""
 
     def make_wrapper(ride: Any) -> Any:
         def mutant(self: Any, watcher: Any, batch: Any) -> None:
@@ -644,7 +644,7 @@ def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
 
 @register_bug("watch-forgets-a-snapshot", max_seeds=200)
 def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
-    """Watches go on after a snapshot as if nothing had happened before it."""
+    """Skip the watch events that an installed snapshot covers."""
 
     def restore(self: Any) -> None:
         self.rev = self._store.rev
@@ -654,7 +654,7 @@ def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
 
 @register_bug("progress-for-all", max_seeds=20)
 def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
-    """A progress notice is sent although a watch is still catching up."""
+    """Send a progress notification while a watch is still catching up."""
 
     def progress(self: WatchStream) -> None:
         if self.watchers:
@@ -665,7 +665,7 @@ def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
 
 @register_bug("lease-ends-key-by-key", max_seeds=20)
 def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
-    """The keys of a lease go one after the other, each in a revision of its own."""
+    """Delete each key of a revoked lease in a separate revision."""
 
     def revoke(self: StateMachine, request: Any) -> bytes:
         for key in self.lessor.revoke(LeaseID(request.ID)):
@@ -679,7 +679,7 @@ def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
 
 @register_bug("lease-not-extended", max_seeds=20)
 def _inject_no_lease_extension(patcher: MonkeyPatcher) -> None:
-    """A new leader counts a lease's time from when it was granted, not from when it leads."""
+    """Give leases less than their full TTL when a new leader takes over."""
 
     def make_wrapper(promote: Any) -> Any:
         def mutant(self: Any, now: float, extend: float) -> None:
@@ -693,9 +693,9 @@ def _inject_no_lease_extension(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(Lessor, "promote", make_wrapper)
 
 
-@register_bug("long-answer-of-another-moment", max_seeds=50)
+@register_bug("txn-reads-later-revision", max_seeds=50)
 def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
-    """What a transaction returns is read later, and shows what was written meanwhile."""
+    """Let a transaction's deferred reads see later writes."""
 
     def mutant(self: WriteTxn, rev: int = 0) -> StoreSnapshot:
         return StoreSnapshot(self.store, self.store.rev, b"\xff")
@@ -705,14 +705,14 @@ def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
 
 @register_bug("forged-message-believed", max_seeds=50)
 def _inject_unvalidated_peer_messages(patcher: MonkeyPatcher) -> None:
-    """What comes from another member is not looked at."""
+    """Accept peer messages without validating them."""
     patcher.set_attribute(MessageFilter, "accept", lambda self, m: True)
     patcher.set_attribute(MessageFilter, "filter_proposed_entries", lambda self, m: list(m.entries))
 
 
-@register_bug("foreign-entry-unknown", max_seeds=50)
+@register_bug("etcd-entry-unhandled", max_seeds=50)
 def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
-    """Reads in the log, which only members of etcd's put there, are not provided for."""
+    """Remove the handler for range requests, which only etcd members put in the log."""
 
     def make_wrapper(handlers: Any) -> Any:
         def mutant(self: StateMachine) -> Any:
@@ -725,7 +725,7 @@ def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
 
 @register_bug("lease-ended-by-a-follower", max_seeds=50)
 def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
-    """Who led before goes on counting the time of leases, and has them revoked."""
+    """Keep expiring and revoking leases after losing leadership."""
 
     def demote(self: Any) -> None:
         for waiters in self._revoke_waiters.values():
@@ -738,24 +738,24 @@ def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(ClusterCoordinator, "expire_leases", expire_leases)
 
 
-# Damaged disks
+# Disk corruption
 
 
-@register_bug("forgotten-votes", max_seeds=50, fault="damage")
+@register_bug("forgotten-votes", max_seeds=50, fault="corruption")
 def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
-    """A member that has lost the end of its log continues under its old ID, and may vote twice."""
+    """Let a member that lost the end of its log keep its ID, so that it may vote twice."""
     patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, peer: None)
 
 
-@register_bug("rolled-back-leader-votes", max_seeds=50, fault="damage")
+@register_bug("rolled-back-leader-votes", max_seeds=50, fault="corruption")
 def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
-    """A leader whose disk was rolled back helps to elect a member without the entries it sent."""
+    """Let a leader whose disk was rolled back vote for a member that lacks the entries it sent."""
     patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, peer: None)
 
 
-@register_bug("damage-becomes-result", max_seeds=200, fault="damage")
+@register_bug("corruption-becomes-result", max_seeds=200, fault="corruption")
 def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
-    """A transaction that needs a damaged record is refused here, and applied on the others."""
+    """Fail a transaction on the member with a corrupt record, while the others apply it."""
 
     def make_wrapper(apply: Any) -> Any:
         def mutant(self: StateMachine, steps: Any) -> Any:
@@ -769,9 +769,9 @@ def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
 
 
-@register_bug("log-from-entry-1-is-complete", max_seeds=200, fault="damage")
+@register_bug("log-from-entry-1-is-complete", max_seeds=200, fault="corruption")
 def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
-    """Every log that starts at entry 1 is taken for the whole history, also after a restore."""
+    """Treat any log that starts at entry 1 as the complete history, even after a restore."""
 
     def make_wrapper(read: Any) -> Any:
         def mutant(self: DataDirManifest, member_dir: Any) -> None:
@@ -785,9 +785,9 @@ def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
         patcher.set_attribute(module, "check_history", read_log)
 
 
-@register_bug("repair-blocks-peers", max_seeds=200, fault="damage")
+@register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
 def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
-    """A member that waits for a record does not respond to others, as if its loop were blocked."""
+    """Reject peers' repair requests while waiting for a record, as if the loop were blocked."""
 
     def make_wrapper(handle: Any) -> Any:
         return lambda self, request: (
@@ -797,19 +797,19 @@ def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(RecordRepairer, "handle_request", make_wrapper)
 
 
-@register_bug("removed-and-not-added", max_seeds=50, fault="damage")
+@register_bug("removed-and-not-added", max_seeds=50, fault="corruption")
 def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
-    """Only the member that has begun a replacement finishes it, unless it is killed first."""
+    """Leave a member replacement unfinished if the member that started it is killed."""
 
     async def finish_replacements(self: MemberReplacer) -> None:
-        """Leave it to that member."""
+        """Do nothing, so that only the initiating member can finish a replacement."""
 
     patcher.set_attribute(MemberReplacer, "finish_replacements", finish_replacements)
 
 
-@register_bug("learner-rejoins-as-voter", max_seeds=50, fault="damage")
+@register_bug("learner-rejoins-as-voter", max_seeds=50, fault="corruption")
 def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
-    """A learner that has lost its log comes back as a voter."""
+    """Re-add a learner that lost its log as a voter."""
 
     def make_wrapper(plan: Any) -> Any:
         return lambda self, old_member, urls: plan(self, old_member, urls)._replace(
@@ -819,8 +819,8 @@ def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(MemberReplacer, "_plan_replacement", make_wrapper)
 
 
-@register_bug("damaged-record-served", max_seeds=50, fault="damage")
+@register_bug("corrupt-record-served", max_seeds=50, fault="corruption")
 def _inject_unverified_checksums(patcher: MonkeyPatcher) -> None:
-    """Checksums are written, but not compared."""
+    """Write checksums but never verify them."""
     patcher.set_attribute(reading, "checksum_matches", lambda rev, stored: True)
     patcher.set_attribute(reading, "all_checksums_match", lambda revs, stored: None not in stored)

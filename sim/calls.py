@@ -1,7 +1,6 @@
-"""Clients' calls: what the gRPC engine does for a member, without the bytes of HTTP/2.
+"""Simulated gRPC calls that bypass HTTP/2.
 
-A call reaches the handlers that a real one would reach, as the same bytes, and may use of its call
-what they use of a real one.
+The real handlers receive the same serialized messages and the same call interface as in production.
 """
 
 from __future__ import annotations
@@ -21,13 +20,14 @@ if TYPE_CHECKING:
 CODE_UNAVAILABLE: Final = int(Code.UNAVAILABLE)
 CODE_DEADLINE_EXCEEDED: Final = int(Code.DEADLINE_EXCEEDED)
 MAX_BACKLOG_BYTES: Final = 600
-"""Unread bytes at which a stream is not writable. It is small, so that slow clients are common."""
+"""A stream stops being writable at this many unread bytes. The limit is low to make backpressure
+common."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallResult:
-    """How a unary call ended. ``code`` 0: with ``message``. ``from_server`` tells an error that the
-    member gave from one of the way there and back."""
+    """The final status of a call. If ``code`` is 0, ``message`` is the response. ``from_server``
+    distinguishes errors returned by the member from transport errors."""
 
     code: int
     message: bytes = b""
@@ -36,7 +36,7 @@ class CallResult:
 
 
 class SimServerCall:
-    """The member's side: `kvorum.common.h2.Call` as far as handlers use it."""
+    """The server side of a call: the subset of `kvorum.common.h2.Call` that handlers use."""
 
     principal = ANONYMOUS
     token = None
@@ -60,7 +60,7 @@ class SimServerCall:
         self._call_id = client.call_id
 
     def __hash__(self) -> int:
-        """The same in every run: calls are kept in sets, and told something in their order."""
+        """Return a deterministic hash, because the server iterates over sets of calls."""
         return self._call_id
 
     def reply(self, message: bytes) -> None:
@@ -69,7 +69,7 @@ class SimServerCall:
             self._client.deliver_result(CallResult(0, bytes(message)))
 
     def charge_extra_cost(self, size: int) -> None:
-        """There is no connection that could be slowed down, and no memory budget."""
+        """Do nothing: connection throttling and memory budgets are not simulated."""
 
     reserve_memory = retain_memory = release_memory = charge_extra_cost
 
@@ -92,7 +92,7 @@ class SimServerCall:
             self._client.deliver_result(CallResult(0))
 
     def feed(self, message: bytes) -> None:
-        """A message of the client's stream has come."""
+        """Receive a message from the client's stream."""
         self._inbox.append(message)
         self._drain_inbox()
 
@@ -108,14 +108,14 @@ class SimServerCall:
             self.on_message(self._inbox.pop(0))
 
     def on_client_read(self, size: int) -> None:
-        """The client has taken some bytes."""
+        """Reduce the backlog after the client has read ``size`` bytes."""
         had_backlog = self.backlog
         self.backlog -= size
         if had_backlog and not self.backlog and self.on_writable is not None and not self.done:
             self.on_writable()
 
     def cancel(self) -> None:
-        """The client is gone."""
+        """Cancel the call because the client has disconnected."""
         if not self.done:
             self.done = True
             if self.on_cancel is not None:
@@ -123,7 +123,7 @@ class SimServerCall:
 
 
 class SimClientCall:
-    """The client's side of a call to one process, unary or a stream."""
+    """The client side of a unary or streaming call to one process."""
 
     def __init__(
         self,
@@ -146,7 +146,7 @@ class SimClientCall:
         self.ended = False
         self.call: SimServerCall | None = None
 
-    # What the member sends
+    # Member to client
 
     def deliver_result(self, result: CallResult) -> None:
         self._send_to_client(lambda: self.end(result))
@@ -155,7 +155,7 @@ class SimClientCall:
         self._send_to_client(lambda: self._read_message(message))
 
     def _send_to_client(self, callback: Callable[[], None]) -> None:
-        """Over one connection, so that everything comes in order; or never, if it is cut."""
+        """Schedule an in-order delivery to the client. It is dropped if the connection breaks."""
         scheduler = self._net.scheduler
         arrival = max(self._last_client_arrival, scheduler.now + self._net.sample_latency())
         self._last_client_arrival = arrival + self._read_time
@@ -166,20 +166,20 @@ class SimClientCall:
             callback()
 
     def _is_open(self) -> bool:
-        """A connection that has lost something delivers nothing more, and both ends notice."""
+        """Return whether the connection still works. After one failed delivery, it stays broken."""
         if not self._broken and not self._net.is_reachable(self._process):
             self._broken = True
             self._net.schedule_disconnect(self)
         return not self._broken and not self.ended
 
     def _read_message(self, message: bytes) -> None:
-        assert self._on_message is not None, "a unary call was sent a stream"
+        assert self._on_message is not None, "a unary call received a stream message"
         if self.call is not None and self._process.alive:
             call = self.call
             self._process.run_event(lambda: call.on_client_read(len(message)))
         self._on_message(message)
 
-    # What the client does
+    # Client to member
 
     def start(self, method: GrpcMethod, message: bytes | None) -> None:
         self._send_to_member(lambda: self._invoke_handler(method, message))
@@ -193,7 +193,7 @@ class SimClientCall:
             method.handler(self.call, message)
 
     def send(self, message: bytes) -> None:
-        """One message of a stream."""
+        """Send one message on the stream."""
         self._send_to_member(lambda: self._feed_server_call(message))
 
     def _feed_server_call(self, message: bytes) -> None:
@@ -212,7 +212,7 @@ class SimClientCall:
         net.scheduler.call_later(arrival - net.scheduler.now, on_arrival)
 
     def end(self, result: CallResult) -> None:
-        """It is over, for the client; the member may hear of it."""
+        """End the call on the client, and cancel it on the member if it is still active."""
         if self.ended:
             return
         self.ended = True

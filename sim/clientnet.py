@@ -1,4 +1,4 @@
-"""The network between clients and members. A connection is cut or it is not; it loses nothing."""
+"""The network between clients and members. Connections can break, but never skip a message."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from sim.process import SimProcess
 
 MEAN_DISCONNECT_DELAY_SECONDS: Final = 0.02
-"""Seconds after which a client knows that its member is gone."""
+"""Mean time for a client to detect a broken connection."""
 
 
 class ClientNetwork:
-    """Reaches every process but those that are cut off."""
+    """Connects clients to every running process that is not listed in ``unreachable``."""
 
     def __init__(
         self, scheduler: EventScheduler, random: Random, mean_latency: float = 0.0015
@@ -30,7 +30,7 @@ class ClientNetwork:
         self._last_call_id = 0
 
     def next_call_id(self) -> int:
-        """Of the next call."""
+        """Allocate an ID for a new call."""
         self._last_call_id += 1
         return self._last_call_id
 
@@ -49,7 +49,7 @@ class ClientNetwork:
         *,
         timeout: float,
     ) -> SimClientCall:
-        """Call; ``on_end`` gets the outcome, at the latest when the time is up."""
+        """Start a unary call. ``on_end`` receives the result within ``timeout`` seconds."""
         call = SimClientCall(self, process, on_end=on_end)
         self.scheduler.call_later(
             timeout,
@@ -68,7 +68,7 @@ class ClientNetwork:
         *,
         read_time: float = 0.0,
     ) -> SimClientCall:
-        """Open a stream; ``read_time`` is what the client needs for each message."""
+        """Open a stream. The client takes ``read_time`` seconds to process each message."""
         call = SimClientCall(
             self, process, on_end=on_end, on_message=on_message, read_time=read_time
         )
@@ -76,12 +76,12 @@ class ClientNetwork:
         return call
 
     def disconnect_clients(self, process: SimProcess) -> None:
-        """A process has ended: its clients notice."""
+        """Break all client connections to a process that has exited."""
         for call in list(process.calls):
             self.schedule_disconnect(call)
 
     def schedule_disconnect(self, call: SimClientCall) -> None:
-        """A connection is broken: its client notices."""
+        """Fail a call with a connection error after a short random delay."""
         result = CallResult(CODE_UNAVAILABLE, error="connection lost", from_server=False)
         self.scheduler.call_later(
             self._random.expovariate(1 / MEAN_DISCONNECT_DELAY_SECONDS), call.end, result

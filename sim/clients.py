@@ -1,4 +1,4 @@
-"""Clients that read and write keys, each one thing after the other, at whichever member serves."""
+"""Simulated clients that read, write and compact keys on any serving member."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
 RETRY_INTERVAL_SECONDS: Final = 0.1
-"""Seconds until a client looks again for a member that serves."""
+"""How long a client waits before retrying when no member is serving."""
 
 
 class OperationHistory:
-    """What all clients asked and were told."""
+    """The requests and responses of all clients."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.revision = 0
-        """The newest that anybody was told of."""
+        """The highest revision in any response."""
         self.acked_revision = 0
         """The newest revision of an acknowledged write."""
         self.completed = 0
@@ -50,7 +50,7 @@ class OperationHistory:
 
 
 class RpcClient:
-    """Calls members, and writes down what comes of it."""
+    """Sends RPCs to members and records key-value operations in the history."""
 
     def __init__(
         self, cluster: SimCluster, history: OperationHistory, name: str, random: Random
@@ -63,7 +63,7 @@ class RpcClient:
         self._preferred_member: SimMember | None = None
 
     def choose_member(self) -> SimMember | None:
-        """One that serves: mostly the same, as clients stay where they are connected."""
+        """Pick a serving member. Usually keep the previous one, as a connected client would."""
         serving = self.cluster.serving_members()
         if self._preferred_member not in serving or self.random.random() < 0.1:
             self._preferred_member = self.random.choice(serving) if serving else None
@@ -76,7 +76,7 @@ class RpcClient:
         on_done: Callable[[CallResult], None],
         timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> bool:
-        """Call some member; False if there is none."""
+        """Start a unary call to a serving member. Return False if there is none."""
         member = self.choose_member()
         if member is None or member.process is None:
             return False
@@ -91,7 +91,7 @@ class RpcClient:
         on_end: Callable[[CallResult], None],
         read_time: float = 0.0,
     ) -> SimClientCall | None:
-        """Open a stream to some member; None if there is none."""
+        """Open a stream to a serving member. Return None if there is none."""
         member = self.choose_member()
         if member is None or member.process is None:
             return None
@@ -100,8 +100,8 @@ class RpcClient:
         )
 
     def send_request(self, request: Request, on_done: Callable[[Operation | None], None]) -> None:
-        """Make a request of the key space; ``on_done`` gets the operation, None if it had no effect
-        or there was nobody to ask."""
+        """Send a key-value request. ``on_done`` receives the recorded operation, or None if the
+        request failed without effect or no member was serving."""
         started_at = self.scheduler.now
         path, message = words.encode_request(request)
 
@@ -146,14 +146,14 @@ class KVWorkloadClient:
         self._schedule_next_batch()
 
     def _schedule_next_batch(self) -> None:
-        """After the last answer to a round of requests."""
+        """Schedule the next batch of requests after a random think time."""
         delay = self._random.expovariate(1 / self._think_time)
         self._rpc.scheduler.call_later(delay, self._send_batch)
 
     def _send_batch(self) -> None:
         if self.stopped:
             return
-        # Mostly one thing at a time, sometimes all that it may ask for.
+        # Usually send a single request, but sometimes a concurrent burst.
         self.in_flight = (
             1 if self._random.random() < 0.8 else self._random.randint(1, self._max_in_flight)
         )
@@ -171,7 +171,7 @@ class KVWorkloadClient:
 
 
 class CompactionClient:
-    """Compacts now and then, some revisions behind what was last heard of."""
+    """Compacts at random intervals, slightly behind the latest revision that clients have seen."""
 
     def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False

@@ -1,4 +1,4 @@
-"""All that a run consists of, and what can be done to it."""
+"""The simulated cluster, with operations to start, crash and remove its members."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from sim.world import EventScheduler
 
 
 class SimCluster:
-    """The members that there were, are, and will be; the network; the judges.
+    """Holds all members, the networks and the invariant checker.
 
-    ``removed`` are those that were removed, ``unconfirmed`` those of which nobody knows yet whether they
-    were added.
+    ``removed`` lists former members. ``unconfirmed`` lists members whose MemberAdd request has an
+    unknown outcome.
     """
 
     def __init__(self, scheduler: EventScheduler, system: FakeSystem, scenario: Scenario) -> None:
@@ -53,7 +53,7 @@ class SimCluster:
     # Members
 
     def create_member(self) -> SimMember:
-        """A machine with an empty disk."""
+        """Create a member with an empty disk, without starting it."""
         self._last_member_number += 1
         random, scenario = self.random, self.scenario
         offset = random.uniform(-scenario.clock_offset, scenario.clock_offset)
@@ -97,7 +97,8 @@ class SimCluster:
         return [member for member in self.members if member.is_serving]
 
     def find_leader(self) -> SimMember | None:
-        """Of the highest term, if several think so."""
+        """Return the leader. If several members claim to lead, pick the one with the highest
+        term."""
         leaders = [
             m
             for m in self.serving_members()
@@ -109,15 +110,15 @@ class SimCluster:
         return next((candidate for candidate in self.members if candidate.id == member_id), None)
 
     def member_peer_urls(self) -> set[str]:
-        """Of the members that the cluster has, as the one knows that has applied most: there may
-        be no leader before others are started."""
+        """Return all peer URLs according to the member with the highest applied index. There may be
+        no leader to query until more members have started."""
         servers = [m.server for m in self.members if m.alive and m.server is not None]
         newest = max(servers, key=lambda server: server.consensus.applier.index, default=None)
         members = newest.state.cluster.members.values() if newest is not None else ()
         return {url for member in members for url in member.peer_urls}
 
     def initial_cluster_for(self, member: SimMember) -> list[SimMember]:
-        """The members that the cluster has, as far as is known, and ``member``."""
+        """Return the initial cluster for a joining member: the current members plus itself."""
         urls = self.member_peer_urls()
         if not urls:
             return member.initial_cluster
@@ -126,10 +127,10 @@ class SimCluster:
             candidate for candidate in all_members if candidate.url in urls or candidate is member
         ]
 
-    # Ends and starts
+    # Crashes and restarts
 
     def crash_and_restart(self, member: SimMember, *, power_cut: bool, downtime: float) -> None:
-        """End a member's process, and start it again after a while."""
+        """Kill a member's process and restart it after ``downtime`` seconds."""
         if not member.alive:
             return
         assert member.process is not None
@@ -149,11 +150,11 @@ class SimCluster:
         member.start()
 
     def _on_member_failure(self, member: SimMember, error: BaseException) -> None:
-        """A member says that it cannot go on, and its process ends."""
+        """Handle a member's fatal error by terminating its process."""
         process = member.process
         if process is None or not process.alive:
             return
-        self.trace(f"{member} ends: {error!r}")
+        self.trace(f"{member} exits: {error!r}")
         if not self.invariants.is_expected_failure(member, error):
             process.loop.report_failure("the member failed", error)
         self.scheduler.call_soon(self._kill_failed_member, member, process)
@@ -167,8 +168,8 @@ class SimCluster:
                 self.scheduler.call_later(1.0, self.restart, member)
 
     def decommission(self, member: SimMember) -> None:
-        """A machine goes for good: its member was removed, or was never added."""
-        self.trace(f"{member} is gone for good")
+        """Permanently shut down a member that was removed or never added."""
+        self.trace(f"{member} is decommissioned")
         if member in self.members:
             self.members.remove(member)
             self.removed.append(member)

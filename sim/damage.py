@@ -1,7 +1,8 @@
-"""Disks that change or lose data, in the combinations that `plan.CorruptionScenario` chooses.
+"""Corrupts members' disks as described by a `CorruptionScenario`.
 
-Only damage that docs/damage.md calls detectable is simulated. So one member at most loses parts of
-its log, and if that leaves no trace in its own files, a member that remembers them is running.
+Only corruption that docs/damage.md lists as detectable is simulated. At most one member loses part
+of its log. If its own files show no sign of the loss, a peer that remembers the lost entries stays
+running.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from sim.plan import CorruptionScenario
 
 LAG_SECONDS: Final = 0.7
-"""How far an older file is behind, and for how long another member is cut off."""
+"""How far files are rolled back, and how long a peer is partitioned."""
 MAX_REPAIR_WAIT_SECONDS: Final = 2 * TIMEOUT_SECONDS
 """How long a member may wait for a record that a reachable member has. One request may time out
 first, if it was sent while that member was unreachable."""
@@ -32,12 +33,12 @@ _SMALL_TABLES: Final = (b"meta", b"lease", b"members", b"cluster", b"auth", b"ch
 
 
 class CorruptionInjector:
-    """Damages one member every ``interval`` seconds on average, until it is ``stopped``."""
+    """Corrupts one member's disk every ``interval`` seconds on average, until it is ``stopped``."""
 
     def __init__(self, cluster: SimCluster, scenario: CorruptionScenario, interval: float) -> None:
         self.stopped = False
         self.roles: dict[str, bool] = {}
-        """By peer URL: whether the member is a learner. No repair may change this."""
+        """Whether each member is a learner, keyed by peer URL. Repairs must not change this."""
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._scenario = scenario
@@ -74,7 +75,7 @@ class CorruptionInjector:
         )
 
     def _prepare_corruption(self) -> None:
-        """Keep a copy of the disk, to take older pages and files from."""
+        """Copy the victim's disk so that pages and files can be rolled back, then corrupt it."""
         victim = self.victim
         if self.stopped:
             return
@@ -92,7 +93,7 @@ class CorruptionInjector:
         )
 
     def _make_follower_lag(self) -> None:
-        """Cut off a follower, so that it lacks what the victim is about to lose."""
+        """Isolate a follower so that it misses the entries the victim is about to lose."""
         network, leader = self._cluster.network, self._cluster.find_leader()
         followers = [m.id for m in self._others if m is not leader and m.id is not None]
         if not followers or self._scenario.others in ("one down", "damaged, one down"):
@@ -117,7 +118,7 @@ class CorruptionInjector:
         self._schedule_corruption()
         if not victim.is_serving or victim.id != member_id:
             return
-        cluster.trace(f"the disk of {victim} is damaged: {kind}")
+        cluster.trace(f"the disk of {victim} is corrupted: {kind}")
         self._inject_peer_faults()
         may_restart = self._scenario.interruption != "none" and self._random.random() < 0.2
         if kind == "record" and not may_restart:
@@ -150,7 +151,7 @@ class CorruptionInjector:
             if others == "frozen" and other.process is not None:
                 other.process.pause(self._random.uniform(0.3, 1.5))
         if "damaged" in others:
-            # With one member down, no intact member is left, so these depend on each other.
+            # With one member down, every running member is corrupt, so they must repair each other.
             for other in self._others if "down" in others else self._others[:1]:
                 self._corrupt_recent_records(other)
                 self._scheduler.call_soon(
@@ -158,8 +159,8 @@ class CorruptionInjector:
                 )
 
     def _read_corrupt_records_while_partitioned(self, victim: SimMember, other: SimMember) -> None:
-        """Let two members find their damage while they cannot reach each other. Otherwise, the
-        first repair is over before the second begins."""
+        """Make two members detect their corruption while partitioned from each other. Otherwise,
+        the first repair would finish before the second starts."""
         if victim.server is None or other.server is None or victim.id is None or other.id is None:
             return
         network = self._cluster.network
@@ -176,10 +177,10 @@ class CorruptionInjector:
             )
             for rev in records.get(b"key", FakeLmdbTable({})).sorted_keys()[
                 -2:
-            ]:  # one of them is damaged
+            ]:  # one of them is corrupt
                 member.process.loop.call_soon(backend.get_revision_if_intact, rev)
 
-    # Kinds of damage
+    # Types of corruption
 
     def _corrupt_files(self, kind: str, older: DirectoryNode) -> None:
         victim = self.victim
@@ -217,7 +218,7 @@ class CorruptionInjector:
             file.write(used // 2, bytes(used - used // 2))
 
     def _corrupt_table(self, action: str, name: str, older: DirectoryNode) -> None:
-        """Flip a bit in a small table or in its name, or put an older page into any table."""
+        """Corrupt a small table's row or name, or roll any table back to an older version."""
         suffix = (
             self._random.choice([DB_FILE_NAME, INDEX_FILE_NAME]) if name == "page" else DB_FILE_NAME
         )
@@ -243,8 +244,8 @@ class CorruptionInjector:
             self._flip_random_bit(tables[table], self._random.choice(tables[table].sorted_keys()))
 
     def _corrupt_recent_records(self, member: SimMember) -> None:
-        """Damage recent records, which clients are likely to need. The victim and the others
-        damage different revisions, so that an intact copy of each remains."""
+        """Corrupt recent records, which clients are likely to read. The victim and its peers lose
+        different revisions, so that an intact copy of each remains."""
         tree = _get_lmdb_tables(member.disk.root, DB_FILE_NAME).get(b"key")
         if tree is None:
             return
@@ -257,11 +258,11 @@ class CorruptionInjector:
         value[self._random.randrange(len(value))] ^= 1 << self._random.randrange(8)
         tree.items[key] = bytes(value)
 
-    # Watching the repair
+    # Monitoring repairs
 
     def _monitor_repairs(self) -> None:
-        """Check that no repair waits needlessly, and follow the advice of a member that the
-        others cannot help."""
+        """Check that no repair is stuck. If a member cannot be repaired automatically, follow the
+        instructions in its error message, as an operator would."""
         cluster = self._cluster
         self._scheduler.call_later(POLL_SECONDS, self._monitor_repairs)
         for member in cluster.running_members():
@@ -279,7 +280,7 @@ class CorruptionInjector:
                         self._salvage_records(source, [member])
 
     def _salvage_records(self, source: SimMember, targets: list[SimMember]) -> None:
-        """Do what ``kvorumutl salvage --from`` does, on each of the targets."""
+        """Simulate ``kvorumutl salvage --from`` on each target."""
         source_records = (
             _get_lmdb_tables(source.disk.root, DB_FILE_NAME).get(b"key", FakeLmdbTable({})).items
         )

@@ -1,9 +1,8 @@
-"""A member's disk: a tree of files of which only what was synced outlives a power cut.
+"""A simulated file system in which only synced data is guaranteed to survive a power loss.
 
-The cache and the platter are kept apart. A write, a truncation or a name goes into the cache, and
-to the platter with the next sync of its file or directory. When the power goes, of what was not
-synced an arbitrary first part has got there by itself: of each file its first few writes, the last
-of them cut off at a sector; of each directory its first few changes. POSIX leaves that open.
+Writes, truncations and directory changes go to a cache, and become durable when their file or
+directory is synced. On power loss, a random prefix of the unsynced changes to each file and
+directory survives, and the last write may be torn at sector boundaries. POSIX allows all of this.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from typing import Any, Final
 SECTOR_BYTES: Final = 512
 STALL_SECONDS: Final = 3.0
 STALL_PERIOD_SECONDS: Final = 7.0
-"""Seconds from the begin of a standstill to that of the next."""
+"""Time from the start of one stall to the start of the next."""
 
 
 class PowerLossInterrupt(BaseException):
-    """The process ends here and now. No ordinary handler may catch it."""
+    """Terminates the simulated process immediately. ``except Exception`` must not catch it."""
 
 
 class FileNode:
-    """Bytes; beyond ``data`` and below ``size`` they are zeros."""
+    """A file's contents. Bytes between the end of ``data`` and ``size`` read as zeros."""
 
     def __init__(self, inode: int) -> None:
         self.inode = inode
@@ -34,7 +33,7 @@ class FileNode:
         self.size = 0
         self.lock: object = None
         self.database: Any = None
-        """What the simulated LMDB keeps of a database file; always as on the platter."""
+        """The fake LMDB's contents if this is a database file. They are always durable."""
         self._stable = bytearray()
         self._stable_size = 0
         self._pending: list[tuple[int, bytes | None]] = []  # (offset, data), or (size, None)
@@ -68,7 +67,7 @@ class FileNode:
             self._stable_size = max(self._stable_size, offset + len(data))
 
     def simulate_power_loss(self, random: Random) -> None:
-        """Lose what was not synced, but for a first part."""
+        """Discard all but a random prefix of the unsynced changes."""
         survivors = random.randint(0, len(self._pending)) if self._pending else 0
         for offset, data in self._pending[:survivors]:
             self._persist(offset, data)
@@ -81,7 +80,7 @@ class FileNode:
         self.lock = None
 
     def _persist_torn_write(self, random: Random, offset: int, data: bytes) -> None:
-        """Some sectors of the last write: mostly the first ones, sometimes any."""
+        """Persist some sectors of a write: usually a prefix, sometimes a random subset."""
         first, last = offset // SECTOR_BYTES, (offset + len(data) - 1) // SECTOR_BYTES
         sectors = range(first, last + 1)
         in_order = random.random() < 0.7
@@ -100,7 +99,7 @@ def _write_at(data: bytearray, offset: int, new: bytes) -> None:
 
 
 class DirectoryNode:
-    """Names."""
+    """A directory, which maps names to nodes."""
 
     def __init__(self, inode: int) -> None:
         self.inode = inode
@@ -110,7 +109,7 @@ class DirectoryNode:
         self._pending: list[dict[str, Node | None]] = []
 
     def update_entries(self, changes: dict[str, Node | None]) -> None:
-        """Some names at once: None takes one away."""
+        """Change several entries atomically. A value of None removes the entry."""
         _apply_entry_changes(self.entries, changes)
         self._pending.append(changes)
 
@@ -153,7 +152,7 @@ def _apply_entry_changes(entries: dict[str, Node], changes: dict[str, Node | Non
 
 
 class OpenFile:
-    """An open file description. ``position`` is for whoever reads in sequence."""
+    """An open file description. ``position`` is the offset for sequential reads and writes."""
 
     __slots__ = ("node", "position")
 
@@ -163,9 +162,12 @@ class OpenFile:
 
 
 class SimDisk:
-    """One member's disk. ``slowness`` stretches its writes and syncs; ``io_seconds`` sums up their
-    seconds. Each sync takes ``extra_sync_seconds`` seconds more, and if the disk ``stalls``, none ends during a
-    `STALL_SECONDS`."""
+    """One member's disk.
+
+    ``slowness`` multiplies the duration of writes and syncs, and ``io_seconds`` is their total
+    duration. ``extra_sync_seconds`` is added to every sync. If ``stalls`` is set, syncs
+    periodically block for up to `STALL_SECONDS`.
+    """
 
     def __init__(self) -> None:
         self.slowness = 1.0
@@ -174,10 +176,10 @@ class SimDisk:
         self.io_seconds = 0.0
         self.syncs = 0
         self.skips_syncs = False
-        """Syncs that do nothing: for planted bugs."""
+        """Turns syncs into no-ops, for bug injection."""
         self._last_inode = 1
         self.failed = False
-        """Whether a change was refused, since this was last set to False."""
+        """Whether an I/O error has been injected since this flag was last cleared."""
         self._ops_until_power_loss: int | None = None
         self._ops_until_error: int | None = None
         self.root = DirectoryNode(0)
@@ -189,18 +191,18 @@ class SimDisk:
     # Faults
 
     def lose_power_after(self, operations: int | None) -> None:
-        """Raise PowerCut after so many changes; None: never."""
+        """Raise `PowerLossInterrupt` after this many more operations. None cancels the fault."""
         self._ops_until_power_loss = operations
 
     def fail_after(self, operations: int | None) -> None:
-        """Refuse one change with an error after so many; None: no more than so far."""
+        """Raise EIO once, after this many more operations. None cancels the fault."""
         self._ops_until_error = operations
 
     def simulate_power_loss(self, random: Random) -> None:
         self.root.simulate_power_loss(random)
 
     def copy_files(self) -> DirectoryNode:
-        """Return a copy of all files, as a snapshot of the machine would have them."""
+        """Return a copy of all files, like a VM snapshot."""
         root = _copy_node(self.root)
         assert isinstance(root, DirectoryNode)
         return root
@@ -216,7 +218,7 @@ class SimDisk:
                 yield from self.walk(child)
 
     def trigger_pending_faults(self) -> None:
-        """A change is about to be made."""
+        """Count a modifying operation, and raise if an injected fault is due."""
         if self._ops_until_power_loss is not None:
             if self._ops_until_power_loss <= 0:
                 raise PowerLossInterrupt
@@ -228,7 +230,7 @@ class SimDisk:
             self._ops_until_error -= 1
 
     def extra_sync_delay(self, now: float) -> float:
-        """Seconds that a sync which begins ``now`` takes longer than on a good disk."""
+        """Return the extra seconds that a sync starting at ``now`` takes on this disk."""
         phase = now % STALL_PERIOD_SECONDS if self.stalls else STALL_SECONDS
         return self.extra_sync_seconds + max(0.0, STALL_SECONDS - phase)
 
@@ -239,10 +241,10 @@ class SimDisk:
         if not self.skips_syncs:
             node.sync()
 
-    # Names
+    # Paths
 
     def find_node(self, path: str) -> Node | None:
-        """What lies at an absolute path."""
+        """Return the node at an absolute path, or None."""
         node: Node = self.root
         for name in PurePosixPath(path).parts[1:]:
             if not isinstance(node, DirectoryNode) or name not in node.entries:
@@ -257,7 +259,7 @@ class SimDisk:
         return node
 
     def resolve_parent(self, path: str) -> tuple[DirectoryNode, str]:
-        """The directory of a path, and the name in it."""
+        """Return a path's parent directory and its final component."""
         pure_path = PurePosixPath(path)
         node = self.require_node(str(pure_path.parent))
         if not isinstance(node, DirectoryNode):
@@ -277,7 +279,8 @@ class SimDisk:
         directory.update_entries({name: None})
 
     def rename(self, source: str, target: str) -> None:
-        """Within a directory it happens as one; between two, the new name comes first."""
+        """Rename a node. This is atomic within a directory. Across directories, the new name is
+        created first."""
         node = self.require_node(source)
         self.trigger_pending_faults()
         old, old_name = self.resolve_parent(source)

@@ -1,8 +1,7 @@
-"""Who can begin a connection to whom. One direction between two members may be shut by itself.
+"""Controls which members can dial which. Each direction can be blocked independently.
 
-So it is with firewalls, NAT, certificates and names. A raft message or a database needs one of the
-two: it goes over a connection that its receiver has opened, or over one of the sender's. Any other
-request needs its own.
+This models problems with firewalls, NAT, certificates and DNS. Raft messages and snapshots can use
+a connection opened by either side. All other requests need a connection opened by the sender.
 """
 
 from __future__ import annotations
@@ -15,24 +14,24 @@ from kvorum.common.types import MemberID
 from sim.world import EventScheduler
 
 REDIAL_INTERVAL_SECONDS: Final = 1.0
-"""Seconds between two attempts that fail."""
+"""Delay between failed connection attempts."""
 SLOW_DNS_SECONDS: Final = 1.5
-"""Seconds until a name resolves that does so late."""
+"""Duration of a slow DNS lookup."""
 
 MemberPair = tuple[MemberID, MemberID]
 
 
 class DialFault(Enum):
-    """What becomes of an attempt."""
+    """How a connection attempt fails or is delayed."""
 
-    REFUSED = "refuses"
-    UNRESPONSIVE = "accepts and never answers"
-    SLOW_DNS = "resolves late"
+    REFUSED = "connection refused"
+    UNRESPONSIVE = "no response"
+    SLOW_DNS = "slow DNS"
 
 
 class Firewall:
-    """Those that are not open, by who dials whom. ``on_failure`` is told of each attempt to open a
-    stream that fails."""
+    """Tracks dial faults by (source, target). Calls ``on_failure`` for each failed attempt to open
+    a stream."""
 
     def __init__(
         self, scheduler: EventScheduler, on_failure: Callable[[MemberID, MemberID], None]
@@ -42,11 +41,11 @@ class Firewall:
         self._faults: dict[MemberPair, DialFault] = {}
 
     def get_fault(self, source: MemberID, target: MemberID) -> DialFault | None:
-        """None if the door is open."""
+        """Return the fault for this direction, or None if dialing works normally."""
         return self._faults.get((source, target))
 
     def can_dial(self, source: MemberID, target: MemberID) -> bool:
-        """Whether a connection can be had in the end."""
+        """Return whether dialing eventually succeeds."""
         return self.get_fault(source, target) in (None, DialFault.SLOW_DNS)
 
     def set_fault(self, pairs: Iterable[MemberPair], fault: DialFault) -> None:
@@ -57,7 +56,7 @@ class Firewall:
                 self._simulate_redial(pair)
 
     def clear_faults(self, pairs: Iterable[MemberPair] | None = None) -> None:
-        """Some, or all."""
+        """Clear the faults for the given pairs, or for all pairs by default."""
         for pair in list(self._faults) if pairs is None else pairs:
             self._faults.pop(pair, None)
 

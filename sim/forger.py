@@ -1,4 +1,4 @@
-"""Messages that no member has sent, and log entries that only members of etcd's ask for."""
+"""Builds invalid Raft messages, and proposals that only etcd members send."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from kvorum.member.server.consensus.request import encode_request
 
 _MAX_TERM: Final = Term((1 << 64) - 1)
 _READ_ONLY_REQUESTS: Final = ("range", "auth_status", "auth_user_list", "auth_role_list")
-"""etcd's members have put these into the log; they change nothing."""
+"""Read-only requests that etcd members may put in the Raft log."""
 
 
 def forge_invalid_message(random: Random, source: MemberID, target: MemberID) -> Message:
-    """A message that would end a member, or all of them, if it were believed."""
+    """Return a message that would crash one or all members if it were accepted."""
     entry = Entry(_MAX_TERM, Index(1 << 40), data=b"")
     malformed = Entry(data=b"\xff" + random.randbytes(20))
     bad_conf_change = Entry(type=EntryType.CONF_CHANGE, data=b"\xff")
@@ -32,7 +32,7 @@ def forge_invalid_message(random: Random, source: MemberID, target: MemberID) ->
 
 
 def forge_etcd_read_proposal(random: Random, source: MemberID, target: MemberID) -> Message:
-    """A proposal, as a member of etcd's could send it."""
+    """Return a proposal for a read-only request, like those that etcd members send."""
     data = encode_request(
         random.choice(_READ_ONLY_REQUESTS), b"", encode_varint(random.getrandbits(63) | 1)
     )

@@ -1,4 +1,4 @@
-"""What members ask of each other over HTTP: their real handlers, without the bytes of HTTP/1.1."""
+"""Simulated HTTP between members. Requests reach the real handlers without being serialized."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class SimHttpClient(HttpClient):
-    """`kvorum.member.peer.http_client.HttpClient`, as far as it is used."""
+    """The subset of `kvorum.member.peer.http_client.HttpClient` that members use."""
 
     def __init__(self, network: PeerNetwork, process: SimProcess) -> None:
         self._network = network
@@ -92,7 +92,7 @@ class SimHttpClient(HttpClient):
         )
 
     def _is_reachable(self, server: SimPeerServer) -> bool:
-        """Both ways: a connection that hears no answers is none."""
+        """Return whether both the request and its response can get through."""
         local_id, remote_id = self._network.find_member_id(self._process), server.member
         network = self._network
         return local_id is None or (
@@ -111,7 +111,7 @@ class SimHttpClient(HttpClient):
         if not isinstance(body, bytes):
             assert callable(body), "iterators are not simulated"
             writer = BufferedResponseWriter()
-            body(writer)  # type: ignore[arg-type] # it has what is used of one
+            body(writer)  # type: ignore[arg-type] # duck-typed fake
             await writer.ended.wait()
             body = bytes(writer.body)
         headers = {name.lower(): value for name, value in response.headers}
@@ -125,7 +125,7 @@ class SimHttpClient(HttpClient):
 
 
 class BufferedResponseWriter:
-    """A ``ResponseWriter`` whose response arrives as a whole. One that is broken off is empty."""
+    """A ``ResponseWriter`` that buffers the entire body. Aborting leaves the body empty."""
 
     def __init__(self) -> None:
         self.body = bytearray()
@@ -146,7 +146,7 @@ class BufferedResponseWriter:
 
 
 async def download_database(http: SimHttpClient, url: str, cluster: str, target: Path) -> Snapshot:
-    """`kvorum.member.server.repair.replace_db._download_database`."""
+    """Simulate `kvorum.member.server.repair.replace_db._download_database`."""
     headers = {CLUSTER_ID_HEADER: cluster, DB_FORMAT_HEADER: RAW_COPY_FORMAT}
     reply = await http.request("GET", url, DATABASE_PATH, headers=headers, timeout=5.0)
     if reply.status != 200 or not reply.body:
@@ -157,7 +157,7 @@ async def download_database(http: SimHttpClient, url: str, cluster: str, target:
 
 
 class SimPeerServer:
-    """What a process serves at its peer URL."""
+    """Routes the requests that a process receives at its peer URL."""
 
     def __init__(
         self, process: SimProcess, member: MemberID, routes: Mapping[str, HttpHandler]

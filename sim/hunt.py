@@ -1,4 +1,4 @@
-"""How soon planted bugs are found."""
+"""Measures how many seeds it takes to find each injected bug."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from sim.run import run_seed
 
 @dataclass(frozen=True, slots=True)
 class BugSearchResult:
-    """``seeds``: how many were needed; 0: it got away. ``reason`` is what gave it away."""
+    """``seeds`` is the number of seeds needed to find the bug, or 0 if it was missed. ``reason``
+    describes the failure."""
 
     name: str
     seeds: int
@@ -23,8 +24,8 @@ class BugSearchResult:
 
 
 def search_for_bug(name: str) -> BugSearchResult:
-    """Run seeds with a bug until it is found, or until it should have been. A failure does not
-    count if the seed also fails without the bug, or if the bug's patch no longer fits the code."""
+    """Run seeds with a bug injected until one fails or the seed limit is reached. A failure does
+    not count if the seed also fails without the bug, or if the bug's patch is outdated."""
     bug = BUGS[name]
     eligible_seeds = (
         seed
@@ -46,10 +47,10 @@ def search_for_bug(name: str) -> BugSearchResult:
 
 
 def run_mutation_tests(names: Sequence[str], *, processes: int) -> int:
-    """Search for some bugs, or all, and print the table; the exit code is 1 if one got away."""
+    """Search for the named bugs (default: all) and print a table. Return 1 if any is missed."""
     unknown = [name for name in names if name not in BUGS]
     if unknown:
-        print(f"no such bugs: {', '.join(unknown)}; there are {', '.join(BUGS)}", file=sys.stderr)
+        print(f"no such bugs: {', '.join(unknown)}; available: {', '.join(BUGS)}", file=sys.stderr)
         return 2
     selected = names or list(BUGS)
     print(f"{'bug':28} {'seeds':>5} {'at most':>7}  found by")
@@ -65,7 +66,7 @@ def run_mutation_tests(names: Sequence[str], *, processes: int) -> int:
 
 
 def _summarize_violation(violation: str) -> str:
-    """The first line of a complaint, or of an exception its last."""
+    """Return a violation's first line, plus the last line if it contains a traceback."""
     lines = violation.strip().splitlines()
     text = f"{lines[0]} {lines[-1]}" if "Traceback" in violation else lines[0]
     return text if len(text) <= 110 else text[:107] + "..."

@@ -1,4 +1,4 @@
-"""What members see in place of the image of an LMDB file: the simulated file's content as bytes."""
+"""Fake raw copies of LMDB files. An image is the simulated database serialized with marshal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ IMAGE_MAGIC: Final = b"an image of a simulated database\n"
 
 
 class FakeLmdbImage:
-    """`kvorum.member.backend.image.RawFileCopy`. ``view`` is of a simulated database."""
+    """A fake `kvorum.member.backend.image.RawFileCopy` that reads a view of a simulated database."""
 
     def __init__(self, path: Path, view: Any) -> None:
         self.view = view
@@ -27,7 +27,7 @@ class FakeLmdbImage:
         self.size = len(self._data)
 
     def read(self, size: int) -> bytes:
-        self.view.txn_id()  # raises where it is closed
+        self.view.txn_id()  # raises if the view is closed
         chunk = self._data[self._offset : self._offset + size]
         self._offset += len(chunk)
         return chunk
@@ -41,7 +41,7 @@ def is_database_image(path: Path) -> bool:
 
 
 def read_image_value(path: Path, bucket: Bucket, key: bytes) -> bytes | None:
-    """As it is found in the buckets whose keys are kept as they are."""
+    """Read a value from an image. This only works for buckets whose keys are stored unencoded."""
     database = path._find_node().database  # type: ignore[attr-defined] # a simulated path
     tables = database and {name: tree.items for name, tree in database.tables.items()}
     stored = (tables or decode_image(path.read_bytes())).get(bucket.encode(), {}).get(key)
@@ -49,7 +49,7 @@ def read_image_value(path: Path, bucket: Bucket, key: bytes) -> bytes | None:
 
 
 def decode_image(data: bytes) -> dict[bytes, dict[bytes, bytes]]:
-    """The databases of an image, by name."""
+    """Return an image's tables, keyed by name."""
     if not data.startswith(IMAGE_MAGIC):
         raise lmdb.InvalidError(f"not a simulated database: {len(data)} bytes")
     tables: dict[bytes, dict[bytes, bytes]] = marshal.loads(data[len(IMAGE_MAGIC) :])

@@ -1,4 +1,4 @@
-"""Clients that hold leases, and the judge of how long they were held."""
+"""Simulated lease clients, and a check that no lease expires early."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from sim.clients import RpcClient
 
 KEYS_PER_LEASE: Final = 3
 RENEWAL_TIMEOUT_SECONDS: Final = 5.0
-"""Seconds that a renewal may take."""
+"""How long to wait for a keep-alive response."""
 
 
 @dataclass(slots=True)
 class LeaseHistory:
-    """A lease as its client knows it. ``renewals``: (asked at, answered at, time to live), the
-    grant first, in the world's seconds."""
+    """A lease as seen by its client. ``renewals`` holds (request time, response time, TTL) in
+    simulated seconds, starting with the grant."""
 
     id: int
     renewals: list[tuple[float, float, int]] = field(default_factory=list)
     revoke_requested_at: float | None = None
-    """When its revocation was first asked for."""
+    """When the client first requested revocation."""
 
 
 class LeaseClient:
-    """Grants a lease, hangs keys on it, renews it for a while, and lets it go: by itself, or by a
-    revocation. Then another one."""
+    """Repeatedly grants a lease, attaches keys, renews it a few times, and then revokes it or lets
+    it expire."""
 
     def __init__(self, rpc: RpcClient, number: int) -> None:
         self.stopped = False
@@ -58,7 +58,7 @@ class LeaseClient:
                 return
             granted_ttl = pb.LeaseGrantResponse.FromString(outcome.message).TTL
             lease.renewals.append((sent_at, self._rpc.scheduler.now, granted_ttl))
-            # It may end by itself from when its first time is up, as all members count it.
+            # The history must allow the lease to expire at any point after the grant.
             self._record_possible_expiry(lease, sent_at)
             self._renewals_left = self._random.randint(0, 6)
             self._attach_keys(lease, KEYS_PER_LEASE)
@@ -67,7 +67,7 @@ class LeaseClient:
             self._abandon_lease(lease, sent_at)
 
     def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
-        """Nobody knows whether it was granted; nothing hangs on it."""
+        """Move on from a lease that may or may not have been granted. It has no keys."""
         self._record_possible_expiry(lease, sent_at)
         self.start()
 
@@ -133,8 +133,8 @@ class LeaseClient:
 def check_no_early_lease_expiry(
     leases: list[LeaseHistory], revoked: dict[int, float], drift: float
 ) -> list[str]:
-    """A lease that is not revoked by its client lives as long as the last answer promised, counted
-    from when that was asked for; a clock that gains makes that a little shorter."""
+    """Check that each lease lasts for its acknowledged TTL unless its client revokes it. The TTL
+    counts from when the request was sent, with an allowance for clock drift."""
     violations = []
     for lease in leases:
         revoked_at = revoked.get(lease.id)
@@ -145,7 +145,7 @@ def check_no_early_lease_expiry(
         for sent_at, acked_at, ttl in lease.renewals:
             if revoked_at < sent_at + ttl / (1 + drift):
                 violations.append(
-                    f"lease {lease.id} ended at {revoked_at:.6f}, but asked at {sent_at:.6f} and answered"
-                    f" at {acked_at:.6f} it was promised {ttl} s"
+                    f"lease {lease.id} ended at {revoked_at:.6f}, but a renewal sent at {sent_at:.6f} and acked"
+                    f" at {acked_at:.6f} guaranteed {ttl} s"
                 )
     return violations

@@ -1,9 +1,8 @@
-"""What every member must agree to, looked at after every event.
+"""Safety invariants that are checked after every event.
 
-One book for the whole run: who voted for whom and who led, what was committed at each index, what
-each entry did. Whatever a member does that does not fit what is in it already is a violation, and
-so is a promise that it does not remember after a restart. The properties have the names of figure 3
-of the Raft paper.
+One history for the entire run records the votes, leaders and committed entries, and the effect of
+each entry. It is a violation for a member to contradict this history, or to lose acknowledged state
+in a restart. The properties are named as in figure 3 of the Raft paper.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ if TYPE_CHECKING:
 
 
 CHECKED_TAIL_ENTRIES: Final = 20
-"""So many entries at the end of a log are looked at after each event."""
+"""Number of entries at the end of a log to check after each event."""
 
 
 @dataclass(slots=True)
 class ObservedMemberState:
-    """A running process, and where it stood when it was last looked at."""
+    """The state of a running member at its most recent check."""
 
     member: SimMember
     raft: Raft
@@ -47,7 +46,7 @@ class ObservedMemberState:
 
 @dataclass(slots=True)
 class AcknowledgedRaftState:
-    """What a member has told others to be safe on its disk."""
+    """The term and log index that a member has acknowledged to its peers as durable."""
 
     term: int = 0
     acked_term: int = 0
@@ -56,31 +55,31 @@ class AcknowledgedRaftState:
 
 @dataclass(slots=True)
 class ClusterHistory:
-    """What is true of the whole cluster, for ever."""
+    """Cluster-wide facts that no member may contradict."""
 
     leaders: dict[int, MemberID] = field(default_factory=dict)
     votes: dict[tuple[MemberID, int], MemberID] = field(default_factory=dict)
     terms: dict[int, int] = field(default_factory=dict)
-    """Of each committed entry, by index."""
+    """The term of each committed entry, keyed by index."""
     last_commit_by_term: dict[int, int] = field(default_factory=dict)
-    """The newest entry that was committed in a term, by that term."""
+    """The highest index committed during each term."""
     contents: dict[int, tuple[int, int, int]] = field(default_factory=dict)
-    """Of each applied entry: term, type, checksum."""
+    """The (term, type, checksum) of each applied entry, keyed by index."""
     previous_terms: dict[tuple[int, int], int] = field(default_factory=dict)
-    """The term of the entry before one, by that one's index and term."""
+    """Maps an entry's (index, term) to the term of the preceding entry."""
     revisions: dict[int, int] = field(default_factory=dict)
-    """After each applied entry, as far as it was looked at."""
+    """The store revision at each observed applied index."""
     table_digests: dict[int, int] = field(default_factory=dict)
-    """The digest of the small tables after each applied entry, as far as it was looked at."""
+    """The digest of the small tables at each observed applied index."""
     records: dict[bytes, bytes] = field(default_factory=dict)
-    """Of each revision of the key space, by its key."""
+    """The MVCC records, keyed by encoded revision."""
     configurations: dict[int, object] = field(default_factory=dict)
     revoked: dict[int, float] = field(default_factory=dict)
-    """When a lease was first revoked anywhere, by its id."""
+    """When each lease was first revoked on any member, keyed by lease ID."""
 
 
 class InvariantChecker:
-    """See the module. ``violations`` has the violations."""
+    """Checks members against the cluster's history, and collects failures in ``violations``."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.history = ClusterHistory()
@@ -94,12 +93,13 @@ class InvariantChecker:
     def report_violation(self, text: str) -> None:
         if len(self.violations) < 20:
             self.violations.append(f"at {self._cluster.scheduler.now:.6f}: {text}")
-            self._cluster.trace(f"WRONG {text}")
+            self._cluster.trace(f"VIOLATION {text}")
 
-    # Processes come and go
+    # Process lifecycle
 
     def on_member_boot(self, member: SimMember) -> None:
-        """A process has read its disk and has not yet begun to take part."""
+        """Start tracking a member that has loaded its state but is not yet participating in
+        Raft."""
         server, process = member.server, member.process
         assert server is not None
         assert process is not None
@@ -123,26 +123,26 @@ class InvariantChecker:
         self._observed.pop(member.process, None)
 
     def is_removed(self, member: SimMember) -> bool:
-        """Whether the cluster has decided to be without a member."""
+        """Return whether any running member has applied this member's removal."""
         if member.may_be_corrupt:
-            return False  # it comes back under another id
+            return False  # a corrupt member rejoins under a new ID
         removed = [
             m.server.state.cluster.removed for m in self._cluster.members if m.alive and m.server
         ]
         return any(member.id in ids for ids in removed)
 
     def is_expected_failure(self, member: SimMember, error: BaseException) -> bool:
-        """Whether that a member ends is in order: it was removed, its disk has failed, or it could
-        not join yet."""
+        """Return whether a fatal error is legitimate: the member was removed, its disk failed, or
+        it could not join yet."""
         expected_errors = ("CannotJoin", "Removed")
-        # Members never differ in a correct run, so this error is not caused by the disk.
+        # Members never diverge in a correct run, so disk faults do not excuse this error.
         is_corruption = isinstance(error, BackendError | StartError | WALError)
         is_corruption = is_corruption and not isinstance(error, DivergedDatabaseError)
         has_disk_fault = member.disk.failed or (member.may_be_corrupt and is_corruption)
         return has_disk_fault or self.is_removed(member) or type(error).__name__ in expected_errors
 
     def _check_durability(self, member: SimMember, raft: Raft) -> None:
-        """Durability: what it has told others it still knows."""
+        """Check that a restarted member still has all the state that it acknowledged."""
         acked = self._acked.setdefault(raft.id, AcknowledgedRaftState())
         if raft.term < acked.term:
             self.report_violation(f"{member} forgot term {acked.term}, it is back at {raft.term}")
@@ -163,7 +163,7 @@ class InvariantChecker:
     # Messages
 
     def on_message_sent(self, message: Message) -> None:
-        """Everything that leaves a member."""
+        """Check an outgoing Raft message and record the state that it acknowledges."""
         kind = message.type
         if kind is MsgType.APP:
             self._check_log_matching(f"{message.from_:x} sends", message.log_term, message.entries)
@@ -177,7 +177,7 @@ class InvariantChecker:
             acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
             acked.term = max(acked.term, message.term)
             self._check_one_vote_per_term(message.from_, message.term, message.to)
-        elif kind is MsgType.VOTE:  # the own vote must outlive a crash, too
+        elif kind is MsgType.VOTE:  # a candidate's own vote must also survive a crash
             acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
             acked.term = max(acked.term, message.term)
             self._check_one_vote_per_term(message.from_, message.term, message.from_)
@@ -185,8 +185,7 @@ class InvariantChecker:
     def _check_log_matching(
         self, context: str, previous_term: int | None, entries: Iterable[Entry]
     ) -> None:
-        """Log matching: wherever an entry of some index and term is, the one before it is the
-        same."""
+        """Check log matching: entries with the same index and term have the same predecessor."""
         previous_terms = self.history.previous_terms
         for entry in entries:
             expected = previous_terms.setdefault((entry.index, entry.term), previous_term or 0)
@@ -199,7 +198,7 @@ class InvariantChecker:
             previous_term = entry.term
 
     def _check_one_vote_per_term(self, member: MemberID, term: int, candidate: MemberID) -> None:
-        """Election safety: one vote a term."""
+        """Check election safety: a member votes for at most one candidate per term."""
         first = self.history.votes.setdefault((member, term), candidate)
         if first != candidate:
             self.report_violation(
@@ -227,14 +226,14 @@ class InvariantChecker:
         terms = [entry.term for entry in storage._entries[-CHECKED_TAIL_ENTRIES:]]
         if terms != sorted(terms):
             self.report_violation(
-                f"{observed.member} has entries of an earlier term behind later ones: {terms}"
+                f"{observed.member} has entries of an earlier term after later ones: {terms}"
             )
         if raft.state is StateType.LEADER and observed.last_leader_term != raft.term:
             observed.last_leader_term = raft.term
             self._check_new_leader(observed)
 
     def _check_new_leader(self, observed: ObservedMemberState) -> None:
-        """Election safety and leader completeness."""
+        """Check election safety and leader completeness."""
         raft, term = observed.raft, observed.raft.term
         first = self.history.leaders.setdefault(term, raft.id)
         self._cluster.trace(f"{observed.member} leads in term {term}")
@@ -244,8 +243,9 @@ class InvariantChecker:
         self._check_leader_completeness(observed)
 
     def _check_leader_completeness(self, observed: ObservedMemberState) -> None:
-        """What was committed in earlier terms. A member that stood still may learn that it was
-        elected when there is a leader of a later term, of whose entries it knows nothing."""
+        """Check that a leader has all entries committed in earlier terms. Later terms are excluded,
+        because a paused member may learn that it won an election after it has already been
+        replaced."""
         log, terms = observed.raft.log, self.history.terms
         earlier = [
             index
@@ -261,7 +261,8 @@ class InvariantChecker:
                 return
 
     def _check_commit_advance(self, observed: ObservedMemberState, commit: int) -> None:
-        """State machine safety, as early as can be: the terms at committed indexes agree."""
+        """Check state machine safety at commit time: all members commit the same term at each
+        index."""
         if commit < observed.commit:
             self.report_violation(
                 f"{observed.member} went from commit {observed.commit} to {commit}"
@@ -282,7 +283,7 @@ class InvariantChecker:
                 )
         observed.commit = commit
         if has_new_commits:
-            # Seen first at the leader: others hear of it in a later event, or in a later term.
+            # The leader sees a new commit first. Others learn of it in a later event or term.
             last_commits, current_term = self.history.last_commit_by_term, observed.raft.term
             last_commits[current_term] = max(commit, last_commits.get(current_term, 0))
             self._check_leaders_have_entry(commit)
@@ -290,8 +291,9 @@ class InvariantChecker:
                 self._check_commit_quorum(observed, commit)
 
     def _check_commit_quorum(self, observed: ObservedMemberState, index: int) -> None:
-        """A leader commits entries of its own term (5.4.2), which a majority has on disk: of the
-        members before this event or after it. Those who are down may have it or not."""
+        """Check that a leader only commits entries from its own term (section 5.4.2) that a
+        majority has persisted. The configuration from before or after this event may apply. Members
+        that are down are assumed to have the entry."""
         raft = observed.raft
         term = raft.log.term(index)  # type: ignore[arg-type]
         if term != raft.term:
@@ -311,7 +313,7 @@ class InvariantChecker:
             )
 
     def _check_leaders_have_entry(self, index: int) -> None:
-        """Leader completeness, for those elected before the commit was heard of."""
+        """Check leader completeness for leaders elected before this commit was observed."""
         term = self.history.terms.get(index)
         for observed in self._observed.values():
             raft = observed.raft
@@ -323,7 +325,7 @@ class InvariantChecker:
                     f"{observed.member} leads in term {raft.term} without the committed {term}/{index}"
                 )
 
-    # What entries do
+    # Applying entries
 
     def _instrument_applier(self, observed: ObservedMemberState, server: Any) -> None:
         apply: Callable[..., Any] = server.consensus.applier.apply
@@ -342,7 +344,7 @@ class InvariantChecker:
 
             result = apply(entries, record_conf_change, until)
             entries = [entry for entry in entries if entry.index <= server.consensus.applier.index]
-            if entries:  # there are none if the first one waits for a damaged record
+            if entries:  # empty if the first entry is blocked on a corrupt record
                 self._check_applied_entries(observed, entries, server, result)
                 self._check_conf_changes(observed, entries, configurations)
             return result
@@ -352,7 +354,7 @@ class InvariantChecker:
     def _check_installed_snapshot(
         self, observed: ObservedMemberState, index: int, revision: int
     ) -> None:
-        """A snapshot has replaced the state."""
+        """Check a member's state after it has installed a snapshot."""
         self._cluster.trace(
             f"{observed.member} has a snapshot of {index} in place of {observed.applied}"
         )
@@ -366,7 +368,8 @@ class InvariantChecker:
     def _check_applied_entries(
         self, observed: ObservedMemberState, entries: Sequence[Entry], server: Any, batch: Any
     ) -> None:
-        """State machine safety: everybody applies the same, in order, with the same effect."""
+        """Check state machine safety: all members apply the same entries in order, with the same
+        results."""
         history = self.history
         if entries[0].index != observed.applied + 1:
             self.report_violation(
@@ -400,7 +403,7 @@ class InvariantChecker:
         for key, _, record, _ in batch.changes:
             if history.records.setdefault(key, record) != record:
                 self.report_violation(
-                    f"{observed.member} has another record at revision {key.hex()}"
+                    f"{observed.member} has a different record at revision {key.hex()}"
                 )
 
     def _check_conf_changes(
@@ -409,7 +412,7 @@ class InvariantChecker:
         entries: Sequence[Entry],
         configurations: Sequence[object],
     ) -> None:
-        """Each change of the members leads everywhere to the same ones."""
+        """Check that each membership change produces the same configuration on all members."""
         changes = [entry.index for entry in entries if entry.type is not EntryType.NORMAL]
         for index, configuration in zip(changes, configurations, strict=True):
             self._check_members_agree(observed, self.history.configurations, index, configuration)
@@ -435,10 +438,10 @@ class InvariantChecker:
 
 
 def _has_entry_on_disk(raft: Raft, index: int, term: int | None) -> bool:
-    """Whether a member has an entry on its disk, or a snapshot in place of it.
+    """Return whether a member has persisted an entry, or a snapshot that covers it.
 
-    Its storage is asked, which gets what is on the disk: the state machine passes over the word on
-    an append of an older term, and goes on counting those entries as unstable.
+    Query the storage, which mirrors the disk. Raft itself ignores write completions from older
+    terms, and keeps treating those entries as unstable.
     """
     if index < raft.log.first_index():
         return True
@@ -447,6 +450,6 @@ def _has_entry_on_disk(raft: Raft, index: int, term: int | None) -> bool:
 
 
 def _may_have_quorum(config: MembershipConfig, has_entry: dict[MemberID, bool]) -> bool:
-    """Whether so many may have it that each half of a configuration has a majority."""
+    """Return whether a majority of each voter set in the configuration may have the entry."""
     halves = filter(None, (config.voters, config.outgoing))
     return all(sum(has_entry.get(v, True) for v in half) > len(half) // 2 for half in halves)

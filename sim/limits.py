@@ -1,7 +1,7 @@
-"""A run that does not come to an end is a failure like any other.
+"""Fails runs that never finish.
 
-What counts is the time that the process computes: a machine may be busy, or stop the process for
-a while, and a run in which time stands still can be stopped only from outside of it.
+The limit is on CPU time, because the machine may be busy or suspend the process. A signal enforces
+it, because a stuck run may not advance simulated time.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from contextlib import contextmanager
 
 
 class CpuLimitExceeded(KeyboardInterrupt):
-    """As Ctrl-C: nothing that runs holds it up, tasks of asyncio included."""
+    """Derives from KeyboardInterrupt so that no code swallows it, not even asyncio tasks."""
 
 
 @contextmanager
 def limit_cpu_time(seconds: float) -> Iterator[None]:
-    """Raise `CpuLimitExceeded` where more than so many seconds of computing have passed. Outside of the
-    main thread, which alone gets signals, there is no limit."""
+    """Raise `CpuLimitExceeded` if the block uses more than ``seconds`` of CPU time. The limit only
+    applies in the main thread, because other threads do not receive signals."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def on_timeout(*_: object) -> None:
-        raise CpuLimitExceeded(f"more than {seconds:g} s of computing")
+        raise CpuLimitExceeded(f"more than {seconds:g} s of CPU time")
 
     previous_handler = signal.signal(signal.SIGVTALRM, on_timeout)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)

@@ -1,7 +1,7 @@
-"""What members see in place of ``lmdb``: its calls, as far as they are used, on the simulated disk.
+"""A fake ``lmdb`` module on the simulated disk, with only the calls that Kvorum uses.
 
-What LMDB promises is taken for granted: a transaction is on the platter as a whole when its commit
-returns, and a reader sees the database as it was when it began.
+LMDB's guarantees are assumed to hold: commits are atomic and durable, and each reader sees a
+snapshot from the start of its transaction.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TableItems = dict[bytes, bytes]
 
 
 class FakeLmdbTable:
-    """One named database in one state. It is changed by the transaction that has made it."""
+    """One version of a named database. Only the transaction that created it modifies it."""
 
     __slots__ = ("_sorted_keys", "items")
 
@@ -41,7 +41,7 @@ class FakeLmdbTable:
 
 
 class LmdbFileContents:
-    """What a database file holds, by name of the database."""
+    """The named databases in an LMDB file."""
 
     def __init__(self) -> None:
         self.tables: dict[bytes, FakeLmdbTable] = {}
@@ -57,7 +57,7 @@ class LmdbFileContents:
 
 
 class FakeLmdbModule:
-    """The module."""
+    """Replaces the ``lmdb`` module."""
 
     Error = lmdb.Error
     MapFullError = lmdb.MapFullError
@@ -75,12 +75,12 @@ class FakeLmdbModule:
         self._system = system
 
     def open(self, path: bytes, **options: Any) -> FakeLmdbEnvironment:
-        """The file must be there; it is locked already."""
+        """Open an environment. The caller must already have created and locked the file."""
         name = os.fsdecode(path)
         file = self._system.current_process.disk.require_node(name)
         assert isinstance(file, FileNode)
         if file.database is None and options.get("readonly"):
-            # The image stays as it is, so it is read from a copy.
+            # Read from a copy so that the image is not modified.
             contents, file = _load_database_image(file), FileNode(0)
             file.database = contents
         elif file.database is None:
@@ -109,7 +109,7 @@ class FakeLmdbEnvironment:
     def begin(
         self, db: bytes | None = None, write: bool = False, buffers: bool = False
     ) -> FakeLmdbTransaction:
-        """Even with ``buffers``, values are bytes, which support everything that buffers do."""
+        """Begin a transaction. ``buffers`` is ignored, because bytes work wherever buffers do."""
         return FakeLmdbTransaction(self, db, write)
 
     def open_db(
@@ -133,11 +133,11 @@ class FakeLmdbEnvironment:
         self._map_size = size
 
     def reader_check(self) -> int:
-        """No reader is forgotten."""
+        """Return 0: stale readers are not simulated."""
         return 0
 
     def copyfd(self, fd: int, compact: bool = False) -> None:
-        """The copy is a database file at once, as good as synced."""
+        """Copy the database to a file. The copy is durable immediately."""
         target = self._system.get_file_node(fd)
         try:
             self._system.current_process.disk.trigger_pending_faults()
@@ -147,10 +147,10 @@ class FakeLmdbEnvironment:
         _update_file_size(target)
 
     def sync(self, force: bool = False) -> None:
-        """What is committed is on disk already."""
+        """Do nothing: commits are already durable."""
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing: there are no resources to release."""
 
     def __enter__(self) -> FakeLmdbEnvironment:
         return self
@@ -159,7 +159,7 @@ class FakeLmdbEnvironment:
         self.close()
 
     def commit_tables(self, tables: dict[bytes, FakeLmdbTable]) -> None:
-        """A write transaction is done."""
+        """Persist the tables that a write transaction has changed."""
         process = self._system.current_process
         try:
             process.disk.trigger_pending_faults()
@@ -172,19 +172,19 @@ class FakeLmdbEnvironment:
 
 
 class FakeLmdbTransaction:
-    """``get`` is made for the one database that is read most."""
+    """A copy-on-write transaction. ``get`` is optimized for the default database."""
 
     def __init__(self, environment: FakeLmdbEnvironment, db: bytes | None, write: bool) -> None:
         self._environment = environment
         self._write = write
         self._tables = dict(environment.contents.tables)
         self._changed: dict[bytes, FakeLmdbTable] = {}
-        # Without a database, these are the names of all.
+        # The main database contains the names of all the others.
         self._main = dict.fromkeys(self._tables, b"") if db is None else self._tables[db].items
         self._base_txn_id = environment.contents.commits
 
     def tables(self) -> dict[bytes, FakeLmdbTable]:
-        """All that it sees."""
+        """Return all tables that are visible to this transaction."""
         return self._tables
 
     def get(
@@ -231,7 +231,8 @@ class FakeLmdbTransaction:
             self._environment.commit_tables(self._changed)
 
     def id(self) -> int:
-        """The number of its own commit, or for a reader, of the last one that it sees."""
+        """Return the ID that a writer will commit with, or of the last commit that a reader
+        sees."""
         return self._base_txn_id + self._write
 
     def abort(self) -> None:
@@ -246,7 +247,7 @@ class FakeLmdbTransaction:
 
 
 class FakeLmdbCursor:
-    """It stands at one of the keys, which must not change meanwhile."""
+    """A position in a table's sorted keys. The keys must not change while the cursor is in use."""
 
     def __init__(self, transaction: FakeLmdbTransaction, db: bytes | None) -> None:
         self._transaction = transaction
@@ -257,7 +258,7 @@ class FakeLmdbCursor:
         return self._transaction.get_table(self._db).sorted_keys()
 
     def _seek(self, position: int) -> bool:
-        """Go to a place; false if nothing is there."""
+        """Move to a position, and return whether it is in range."""
         self._position = position
         return 0 <= position < len(self._sorted_keys())
 
@@ -271,7 +272,7 @@ class FakeLmdbCursor:
         return self._seek(len(self._sorted_keys()) - 1)
 
     def next(self) -> bool:
-        """At the end it stays where it is, as LMDB's does; `prev` at the beginning."""
+        """Move to the next key. As in LMDB, the cursor does not move past the last key."""
         return self._position + 1 < len(self._sorted_keys()) and self._seek(self._position + 1)
 
     def prev(self) -> bool:
@@ -289,7 +290,7 @@ class FakeLmdbCursor:
         return ((key, items[key]) for key in self._sorted_keys()[self._position :])
 
     def iternext(self, keys: bool = True, values: bool = True) -> Iterator[Any]:
-        assert keys, "nobody asks for values alone"
+        assert keys, "iterating over values only is not simulated"
         return iter(self) if values else iter(self._sorted_keys()[self._position :])
 
     def iterprev(self) -> Iterator[tuple[bytes, bytes]]:
@@ -307,7 +308,7 @@ class FakeLmdbCursor:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Nothing is held."""
+        """Do nothing: there are no resources to release."""
 
 
 def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
@@ -317,7 +318,7 @@ def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
 
 
 def _update_file_size(file: FileNode) -> None:
-    """The size of a file that holds so much, on cache and platter alike."""
+    """Resize a database file to match its number of entries, and sync the new size."""
     entries = sum(len(table.items) for table in file.database.trees.values())
     file.resize((entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES)
     file.sync()

@@ -1,4 +1,4 @@
-"""A member of the simulated cluster: its disk, and the process that runs on it now, if any."""
+"""A simulated cluster member, consisting of a disk and at most one running process."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ def make_peer_url(number: int) -> str:
 
 
 class SimMember:
-    """``number`` counts from 1 and is never used again. ``server`` is that of the running process;
-    ``methods`` are there once it serves clients."""
+    """A member across restarts. ``number`` starts at 1 and is never reused. ``server`` belongs to
+    the current process. ``methods`` is empty until the member serves clients."""
 
     def __init__(
         self,
@@ -64,10 +64,10 @@ class SimMember:
         self.initial_cluster: list[SimMember] = []
         self.joins_existing = False
         self.may_be_corrupt = False
-        """Whether its disk changes what is on it: see `sim.damage`."""
+        """Whether `sim.damage` may corrupt this member's disk."""
         self.is_etcd = False
         self.repair_error = ""
-        """Why the last start found no way to repair the files."""
+        """The error message if the last startup failed to repair the member's files."""
         self.settings = settings
         self.http: SimHttpClient | None = None
         self.on_boot: Callable[[SimMember], None] = lambda member: None
@@ -86,9 +86,9 @@ class SimMember:
         return self.alive and bool(self.methods)
 
     def start(self) -> None:
-        """Start a process. What is on the disk decides; without anything there, it begins a cluster
-        with the others of ``initial_cluster``, or ``joins_existing`` that of them."""
-        assert not self.alive, f"{self.name} runs already"
+        """Start a process from the state on disk. If the disk is empty, bootstrap
+        ``initial_cluster``, or join it if ``joins_existing`` is set."""
+        assert not self.alive, f"{self.name} is already running"
         self.start_count += 1
         self.disk.failed = False
         config = self.build_config()
@@ -101,7 +101,8 @@ class SimMember:
 
     @contextmanager
     def run_as_offline_tool(self) -> Iterator[Any]:
-        """Run the block as a program on this member's machine. Returns the class for paths."""
+        """Run the block as a separate process on this member's machine. Yield the fake Path
+        class."""
         process = SimProcess(self._scheduler, f"{self.name}.tool", self.disk, self._clock)
         enter_process_context(process, self._scheduler)
         try:
@@ -161,7 +162,8 @@ class SimMember:
             self.on_failure(self, error)
 
     async def _open_or_repair(self, config: ServerConfig) -> None:
-        """Do what `kvorum.embed.Member` does. A member whose disk is sound must need no repair."""
+        """Open the server and repair it if needed, like `kvorum.embed.Member`. A member with an
+        intact disk must never need repair."""
         assert self.http is not None
         try:
             await self._open_server(config)
@@ -210,7 +212,7 @@ class SimMember:
         return self.transport
 
     def kill(self, *, power_cut: bool) -> None:
-        """End the process, at once."""
+        """Kill the member's process immediately."""
         assert self.process is not None
         self.process.kill(power_cut=power_cut)
         self.methods = {}

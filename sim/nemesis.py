@@ -1,4 +1,4 @@
-"""What goes wrong, and when."""
+"""Injects random process, network and disk faults."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 BlockedLinks = set[tuple[MemberID, MemberID]]
 
 NEW_LEADER_TIMEOUT_SECONDS: Final = 4.0
-"""Seconds within which there has to be another leader."""
+"""How long to wait for the others to replace an isolated leader."""
 CRASH_TRIGGER_TYPES: Final = (
     MsgType.VOTE_RESP,
     MsgType.VOTE_RESP,
@@ -36,7 +36,7 @@ PARTITION_SHAPES: Final = ("isolate", "halves", "one way", "bridge", "deaf")
 
 
 class FaultInjector:
-    """Lets the faults of a plan happen at random moments until it is stopped."""
+    """Injects a scenario's faults at random times until it is stopped."""
 
     def __init__(self, cluster: SimCluster, scenario: Scenario) -> None:
         self.stopped = False
@@ -75,7 +75,7 @@ class FaultInjector:
             self._schedule_fault(interval, fault)
 
     def _choose_victim(self) -> SimMember | None:
-        """A member; the leader more often than the others."""
+        """Pick a random running member, with a bias toward the leader."""
         alive = self._cluster.running_members()
         leader = self._cluster.find_leader()
         if leader is not None and self._random.random() < 0.3:
@@ -83,7 +83,7 @@ class FaultInjector:
         return self._random.choice(alive) if alive else None
 
     def _random_duration(self) -> float:
-        """Seconds for which something lasts: mostly short, sometimes longer than an election."""
+        """Return a fault duration in seconds: usually short, sometimes longer than an election."""
         return self._random.choice([0.05, 0.2, 0.6, 1.6]) * self._random.uniform(0.5, 1.5)
 
     # Faults
@@ -96,7 +96,7 @@ class FaultInjector:
             )
 
     def _crash_all_members(self) -> None:
-        """All at once, as when the power of the building goes."""
+        """Crash all members at once, as in a data center power outage."""
         power_cut = self._random.random() < 0.8
         for member in self._cluster.running_members():
             self._cluster.crash_and_restart(
@@ -104,8 +104,11 @@ class FaultInjector:
             )
 
     def _crash_after_random_send(self) -> None:
-        """Whoever sends the next message of a kind ends right after: between a promise and what
-        has to come before it there is not much time. Votes need an election: the leader ends."""
+        """Crash the next member that sends a randomly chosen message type.
+
+        Random crashes rarely hit the short window in which acknowledged state might not be durable.
+        For vote messages, also crash the leader to trigger an election.
+        """
         message_type, leader = self._random.choice(CRASH_TRIGGER_TYPES), self._cluster.find_leader()
         self._arm_crash_after_send(message_type)
         if message_type in {MsgType.VOTE, MsgType.VOTE_RESP} and leader is not None:
@@ -135,7 +138,7 @@ class FaultInjector:
     def _inject_message(
         self, make_message: Callable[[Random, MemberID, MemberID], Message]
     ) -> None:
-        """Have a member receive what another one did not send."""
+        """Deliver a forged message that appears to come from another member."""
         network = self._cluster.network
         members = [m.id for m in self._cluster.members if m.id is not None]
         if len(members) > 1:
@@ -145,8 +148,8 @@ class FaultInjector:
             )
 
     def _isolate_leader_until_replaced(self) -> None:
-        """The leader goes on hearing clients, and is heard by nobody, until there is another one.
-        Then all are one again, and the new leader or the old one ends right after."""
+        """Block the leader's outgoing messages until it is replaced, while clients can still reach
+        it. Then heal the partition, and possibly crash the old or new leader right afterward."""
         network, leader = self._cluster.network, self._cluster.find_leader()
         if leader is None or leader.id is None or len(self._cluster.members) < 3:
             return
@@ -154,10 +157,10 @@ class FaultInjector:
         others = [m.id for m in self._cluster.members if m.id is not None]
         network.cut_links([leader.id], others)
         block_inbound = self._random.random() < 0.5
-        if block_inbound:  # it does not even hear of another leader
+        if block_inbound:  # the old leader will not learn that it was replaced
             network.cut_links(others, [leader.id])
         cuts = network.cuts - existing_cuts
-        self._cluster.trace(f"{leader} is mute{' and deaf' if block_inbound else ''}")
+        self._cluster.trace(f"{leader} cannot send{' or receive' if block_inbound else ''}")
         if self._random.random() < 0.4:
             self._slow_member_disk(leader, 400.0)
         self._heal_after_new_leader(
@@ -176,7 +179,7 @@ class FaultInjector:
         ):
             scheduler.call_later(0.01, self._heal_after_new_leader, old_leader, cuts, deadline)
             return
-        if self._random.random() < 0.5:  # for a while there are two that think they lead
+        if self._random.random() < 0.5:  # briefly let two members act as leader
             scheduler.call_later(self._random.uniform(0.1, 1.0), self._heal_partition, cuts)
             return
         self._heal_partition(cuts)
@@ -193,7 +196,7 @@ class FaultInjector:
     def _pause_member(self) -> None:
         victim = self._choose_victim()
         duration = self._random_duration()
-        if self._random.random() < 0.3:  # a leader that sleeps until long after it was replaced
+        if self._random.random() < 0.3:  # pause the leader until well after it is replaced
             victim, duration = self._cluster.find_leader(), self._random.uniform(1.5, 4.0)
         if victim is not None and victim.process is not None:
             self._cluster.trace(f"{victim} is paused for {duration:.2f} s")
@@ -225,7 +228,7 @@ class FaultInjector:
             network.cut_links(first, members)
         elif shape == "deaf":
             network.cut_links(members, first)
-        else:  # two halves that both speak with one member
+        else:  # two halves, bridged by one member
             network.cut_links(members[1 : half + 1], members[half + 1 :])
             network.cut_links(members[half + 1 :], members[1 : half + 1])
 
@@ -238,8 +241,8 @@ class FaultInjector:
         self._cluster.trace("the partition heals")
 
     def _inject_dial_fault(self) -> None:
-        """One member cannot dial another, or any, or nobody can dial it. Each direction for itself:
-        where both are shut, nothing passes."""
+        """Inject a dial fault in one direction between a member and one or all of its peers. Raft
+        traffic only stops if both directions are blocked."""
         members = [m.id for m in self._cluster.members if m.id is not None]
         if len(members) < 2:
             return
@@ -253,7 +256,7 @@ class FaultInjector:
         duration = 3 * self._random_duration()
         firewall.set_fault(pairs, fault)
         self._cluster.trace(
-            f"for {duration:.2f} s a door {fault.value}: {self._format_links(set(pairs))}"
+            f"dial fault for {duration:.2f} s ({fault.value}): {self._format_links(set(pairs))}"
         )
         self._cluster.scheduler.call_later(duration, firewall.clear_faults, pairs)
 
@@ -282,14 +285,14 @@ class FaultInjector:
         self._cluster.trace(f"{victim} has a disk that is {factor:.0f} times slower")
 
     def _inject_disk_error(self) -> None:
-        """A disk refuses one change, now or a little later."""
+        """Make one of a member's next few disk operations fail."""
         victim = self._choose_victim()
         if victim is not None:
             victim.disk.fail_after(self._random.choice([0, 0, 1, 2, 5, 20]))
             self._cluster.trace(f"{victim} has a disk that is about to fail")
 
     def _disconnect_clients(self) -> None:
-        """Clients lose the way to a member, in the middle of their calls."""
+        """Make a member temporarily unreachable for clients, breaking calls in progress."""
         victim = self._choose_victim()
         if victim is not None and victim.process is not None:
             name = victim.process.name

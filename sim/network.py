@@ -1,7 +1,7 @@
-"""The network between members: it loses, delays, repeats and reorders, and can be cut anywhere.
+"""The network between members, with message loss, delay, duplication, reordering and partitions.
 
-Messages travel as bytes, encoded and decoded by the real codec. Cuts are one-way: a partition is a
-set of them.
+Messages go through the real codec. A cut blocks one direction of one link, and a partition is a set
+of cuts.
 """
 
 from __future__ import annotations
@@ -35,27 +35,28 @@ if TYPE_CHECKING:
     from sim.system import FakeSystem
 
 SNAPSHOT_CHUNK_SECONDS: Final = 0.004
-"""Seconds that a piece of a snapshot travels."""
+"""Time to transfer one snapshot chunk."""
 MAX_QUEUED_MESSAGES: Final = 100
-"""Messages that wait for a link."""
+"""Maximum number of messages to queue for retransmission on a cut link."""
 RAW_SNAPSHOT_PROBABILITY: Final = 0.7
-"""The share of snapshots that are sent as the database file is; the others are bbolt files."""
+"""The fraction of snapshots sent as raw database files. The rest are sent in bbolt format."""
 PEER_TIMEOUT_SECONDS: Final = 5.0
-"""Seconds without a message after which a peer counts as not connected."""
+"""A peer counts as disconnected after this long without a message."""
 
 
 @dataclass(slots=True)
 class NetworkConditions:
-    """How all links are: seconds, and shares of messages."""
+    """Conditions on all links. Delays are in seconds, and rates are fractions of all messages."""
 
     delay: float = 0.002
     jitter: float = 0.003
     loss_rate: float = 0.0
     duplicate_rate: float = 0.0
     in_order: bool = True
-    """As over one connection; else each message goes its own way."""
+    """Whether messages arrive in order, as they would over a single connection."""
     retransmits: bool = False
-    """What is sent into a cut arrives when it heals, as what TCP sends again; else it is lost."""
+    """Whether messages sent over a cut link arrive once it is restored, as with TCP
+    retransmission."""
 
 
 @dataclass(slots=True)
@@ -70,7 +71,7 @@ class DirectedLink:
 
 @dataclass(slots=True)
 class PeerNetwork:
-    """All members by id, who cannot hear whom, and who cannot dial whom."""
+    """Routes messages between members, subject to partitions and the firewall."""
 
     scheduler: EventScheduler
     random: Random
@@ -82,11 +83,11 @@ class PeerNetwork:
     links: dict[tuple[MemberID, MemberID], DirectedLink] = field(default_factory=dict)
     http_servers: dict[str, SimPeerServer] = field(default_factory=dict)
     on_send: Callable[[Message], None] = lambda message: None
-    """Told of every message that leaves."""
+    """Called for every outgoing message."""
     crash_trigger: Callable[[Message], None] | None = None
-    """Told too, of those that are meant for the network."""
+    """Called for every outgoing message, so that the fault injector can crash the sender."""
     trace: Callable[[str], None] = lambda line: None
-    """Takes a line for the trace."""
+    """Appends a line to the trace."""
     firewall: Firewall = field(init=False)
 
     def __post_init__(self) -> None:
@@ -105,12 +106,12 @@ class PeerNetwork:
         return link
 
     def cut_links(self, sources: Iterable[MemberID], targets: Iterable[MemberID]) -> None:
-        """Let nothing through from some to others."""
+        """Block all messages from ``sources`` to ``targets``."""
         targets = list(targets)
         self.cuts |= {(a, b) for a in sources for b in targets if a != b}
 
     def restore_links(self, cuts: Iterable[tuple[MemberID, MemberID]]) -> None:
-        """Let everything through again that some cuts had stopped."""
+        """Restore the given links and deliver their queued messages."""
         for source, target in sorted(cuts):
             self.cuts.discard((source, target))
             link = self.get_link(source, target)
@@ -126,18 +127,19 @@ class PeerNetwork:
             link.extra_delay = 0.0
 
     def can_deliver(self, source: MemberID, target: MemberID) -> bool:
-        """Whether messages arrive, over a connection that either of the two has begun."""
+        """Return whether Raft messages get through, over a connection opened by either side."""
         can_dial = self.firewall.can_dial
         return (source, target) not in self.cuts and (
             can_dial(source, target) or can_dial(target, source)
         )
 
     def can_send_request(self, source: MemberID, target: MemberID) -> bool:
-        """Whether a request arrives, for which the source has to begin a connection."""
+        """Return whether an HTTP request gets through. The source must be able to dial the
+        target."""
         return self.can_deliver(source, target) and self.firewall.can_dial(source, target)
 
     def sample_message_delay(self, source: MemberID, target: MemberID) -> float:
-        """Seconds that the next message travels."""
+        """Return the delay for the next Raft message on a link, in seconds."""
         conditions, random = self.conditions, self.random
         link = self.get_link(source, target)
         delay = conditions.delay + random.expovariate(1 / conditions.jitter) + link.extra_delay
@@ -148,11 +150,11 @@ class PeerNetwork:
         return delay
 
     def sample_http_latency(self) -> float:
-        """Seconds that something travels that is not raft's."""
+        """Return a random one-way delay for non-Raft traffic, in seconds."""
         return self.conditions.delay + self.random.expovariate(1 / self.conditions.jitter)
 
     def find_member_id(self, process: SimProcess) -> MemberID | None:
-        """The member that a process is, once it knows."""
+        """Return the process's member ID, if it has one yet."""
         for member, transport in self.transports.items():
             if transport.process is process:
                 return member
@@ -161,10 +163,10 @@ class PeerNetwork:
     def transmit(
         self, source: MemberID, target: MemberID, data: bytes, *, at_most_once: bool = False
     ) -> bool:
-        """Send bytes on their way; False if it is plain to see that they will not arrive.
+        """Send an encoded message. Return False if the target is unreachable.
 
-        ``at_most_once``: they are not repeated. Raft bears any repetition but that of a proposal, which
-        would be carried out twice; as with etcd, the transport has to see to that.
+        ``at_most_once`` disables duplication. Raft tolerates duplicates of all messages except
+        proposals, which would be applied twice. As in etcd, the transport must prevent that.
         """
         self.sent += 1
         conditions, random = self.conditions, self.random
@@ -203,13 +205,13 @@ class PeerNetwork:
         self.get_link(source, target).last_received_at = self.scheduler.now
 
     def has_recently_received(self, source: MemberID, target: MemberID) -> bool:
-        """Whether the target has heard of the source lately."""
+        """Return whether the target has recently received a message from the source."""
         received_at = self.get_link(source, target).last_received_at
         return received_at is not None and self.scheduler.now - received_at <= PEER_TIMEOUT_SECONDS
 
 
 class SimTransport:
-    """`kvorum.member.peer.interface.Transport` of one process."""
+    """Implements `kvorum.member.peer.interface.Transport` for one simulated process."""
 
     def __init__(
         self,
@@ -233,7 +235,7 @@ class SimTransport:
         self._received = 0
 
     def listen(self) -> None:
-        """Others reach this member from now on."""
+        """Make this member reachable by its peers."""
         self._network.transports[self._member] = self
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -255,7 +257,7 @@ class SimTransport:
         return self._network.transmit(self._member, message.to, data, at_most_once=at_most_once)
 
     def _report_unreachable(self, target: MemberID) -> None:
-        """A broken connection is noticed later, and not always."""
+        """Report a broken connection to Raft, after a delay and only some of the time."""
         random = self._network.random
         if random.random() < 0.3:
             delay = random.expovariate(1 / 0.05)
@@ -280,7 +282,7 @@ class SimTransport:
     async def _transfer_snapshot(
         self, outgoing: OutgoingSnapshot, target: MemberID, *, is_index: bool = False
     ) -> bool:
-        """Piece by piece: a cut at any moment ends it."""
+        """Send a snapshot chunk by chunk, so that a partition can interrupt it at any point."""
         network, size, chunks = self._network, 0, []
         async for chunk in outgoing.chunks:
             await asyncio.sleep(SNAPSHOT_CHUNK_SECONDS)
@@ -312,7 +314,7 @@ class SimTransport:
             or not receiver.process.alive
             or not network.can_deliver(self._member, target)
         ):
-            return  # the sender waits in vain
+            return  # the sender will time out
 
         def send_ack(ok: bool) -> None:
             delay = network.sample_message_delay(target, self._member)
@@ -352,10 +354,11 @@ class SimTransport:
     def receive(self, source: MemberID, message: Message) -> None:
         try:
             self._host.receive(message)
-            # Who speaks with us can be answered, in the member list or not, as with rafthttp.
+            # As in rafthttp, allow responses to any sender, even one not in the member list.
             self._remotes.add(source)
         except RemovedMemberError:
-            # That is about who wrote it; who only passed it on to a new leader may be a member.
+            # The error refers to the original sender. A peer that only forwarded the message to a
+            # new leader may still be a member.
             sender = self._network.transports.get(source) if message.from_ == source else None
             if sender is not None and sender.process.alive:
                 sender.process.run_event(sender._host.on_removed)
@@ -386,20 +389,20 @@ class SimTransport:
         return status.active_since if status is not None and status.has_working_stream() else None
 
     def on_peer_connected(self, member: MemberID) -> None:
-        """The first message has come, perhaps after a silence."""
+        """Mark a peer as active on its first message, or its first after a timeout."""
         if member in self._peers:
             self._peers[member].stop()
             self._peers[member].activate()
 
     def on_dial_failed(self, member: MemberID) -> None:
         if member in self._peers:
-            self._peers[member].deactivate("dial", "stream Message", "the door is shut")
+            self._peers[member].deactivate("dial", "stream Message", "blocked by the firewall")
 
     async def close(self) -> None:
         self.closed = True
 
 
 async def iter_chunks(data: bytes, size: int) -> AsyncIterator[bytes]:
-    """Bytes in pieces."""
+    """Yield ``data`` in chunks of ``size`` bytes."""
     for start in range(0, len(data), size):
         yield data[start : start + size]

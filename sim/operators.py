@@ -1,4 +1,4 @@
-"""People who run the cluster: they add, promote and remove members, and move the leader."""
+"""Simulated operators that add, promote and remove members, and transfer leadership."""
 
 from __future__ import annotations
 
@@ -16,18 +16,17 @@ if TYPE_CHECKING:
     from sim.member import SimMember
 
 MIN_MEMBERS: Final = 3
-"""Members that stay. Of two, the one that removes itself may be gone before the other has heard
-that this is decided; and that one can then never lead, in any raft that changes one member at a
-time.
-"""
+"""The cluster never shrinks below this size. In a two-member cluster, a member that removes itself
+may exit before the other learns that the removal was committed. The survivor can then never become
+leader. This affects any Raft that changes one member at a time."""
 MAX_MEMBERS: Final = 6
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 _NO_EFFECT_ERRORS: Final = (errors.Unhealthy.message, errors.MemberNotEnoughStarted.message)
-"""Answers which say that nothing was changed, nor will be."""
+"""Errors that guarantee the change was not applied and never will be."""
 
 
 class LeaderTransferClient:
-    """Moves the leader now and then."""
+    """Transfers leadership at random intervals."""
 
     def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False
@@ -49,7 +48,7 @@ class LeaderTransferClient:
         if leader is None or leader.process is None or not others:
             return
         target = self._rpc.random.choice(others)
-        cluster.trace(f"the lead is to move from {leader} to {target}")
+        cluster.trace(f"transferring leadership from {leader} to {target}")
         message = pb.MoveLeaderRequest(targetID=target.id or 0).SerializeToString()
         method = leader.methods[words.MOVE_LEADER]
         cluster.client_network.call_unary(
@@ -58,11 +57,11 @@ class LeaderTransferClient:
 
     def _on_response(self, outcome: CallResult) -> None:
         if outcome.code:
-            self._rpc.cluster.trace(f"the lead was not moved: {outcome.error}")
+            self._rpc.cluster.trace(f"leadership transfer failed: {outcome.error}")
 
 
 class MembershipChangeClient:
-    """Adds a learner and later promotes it, adds a voter, or removes a member: one at a time."""
+    """Adds, promotes and removes members, one change at a time."""
 
     def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False
@@ -72,7 +71,7 @@ class MembershipChangeClient:
         self._interval = interval
         self._learner: SimMember | None = None
         self._leaving: set[SimMember] = set()
-        """Removed, for all that is known, and perhaps still running."""
+        """Members that are presumed removed but may still be running."""
 
     def start(self) -> None:
         self._rpc.scheduler.call_later(
@@ -93,7 +92,7 @@ class MembershipChangeClient:
         if self._learner is not None:
             is_learner = False
         member = self._cluster.create_member()
-        self._cluster.trace(f"{member} is to be added{' as a learner' if is_learner else ''}")
+        self._cluster.trace(f"{member} is being added{' as a learner' if is_learner else ''}")
         request = pb.MemberAddRequest(peerURLs=[member.url], isLearner=is_learner)
 
         def on_done(outcome: CallResult) -> None:
@@ -101,7 +100,7 @@ class MembershipChangeClient:
             if outcome.from_server and outcome.error in _NO_EFFECT_ERRORS:
                 self._cluster.trace(f"{member} was not added: {outcome.error}")
             elif outcome.code:
-                self._cluster.trace(f"{member} was perhaps not added: {outcome.error}")
+                self._cluster.trace(f"{member} may not have been added: {outcome.error}")
                 self._cluster.unconfirmed.append(member)
             else:
                 self._start_added_member(
@@ -116,7 +115,7 @@ class MembershipChangeClient:
     def _start_added_member(
         self, member: SimMember, response: pb.MemberAddResponse, is_learner: bool
     ) -> None:
-        """As an operator would: with the list that the answer gave."""
+        """Start a new member with the member list from the MemberAdd response."""
         cluster = self._cluster
         member.id = MemberID(response.member.ID)
         cluster.members.append(member)
@@ -158,20 +157,20 @@ class MembershipChangeClient:
             self.start()
             return
         self._leaving.add(member)
-        self._cluster.trace(f"{member} is to be removed")
+        self._cluster.trace(f"{member} is being removed")
         request = pb.MemberRemoveRequest(ID=member.id).SerializeToString()
 
         def on_done(outcome: CallResult) -> None:
             self.start()
             if outcome.code:
-                self._cluster.trace(f"{member} was perhaps not removed: {outcome.error}")
+                self._cluster.trace(f"{member} may not have been removed: {outcome.error}")
                 if outcome.from_server and outcome.error in _NO_EFFECT_ERRORS:
                     self._leaving.discard(member)
                 return
             self._cluster.trace(f"{member} was removed")
             if self._learner is member:
                 self._learner = None
-            delay = self._random.uniform(0, 4)  # it may stay for a while, and should end itself
+            delay = self._random.uniform(0, 4)  # give the member a chance to exit on its own
             self._rpc.scheduler.call_later(delay, self._cluster.decommission, member)
 
         if not self._rpc.call_unary(words.MEMBER_REMOVE, request, on_done, REQUEST_TIMEOUT_SECONDS):

@@ -1,4 +1,4 @@
-"""The ways in which the data directories of a cluster come to be."""
+"""Creates the initial cluster by bootstrapping, joining, restoring or migrating from etcd."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SNAP_DIR: Final = "/data/member/snap"
 
 
 def set_up_cluster(cluster: SimCluster) -> None:
-    """Start a cluster as the plan says, and let time pass until it has all its members."""
+    """Start the cluster that the scenario describes, and run until all members have joined."""
     scenario = cluster.scenario
     corruption = scenario.corruption
     origin = "new" if corruption is None else corruption.origin
@@ -71,8 +71,8 @@ def _wait_until_serving(cluster: SimCluster) -> None:
 
 
 def _restore_from_backup(cluster: SimCluster, member: SimMember) -> None:
-    """Do what ``snapshot restore`` does, for a snapshot or an archive. The backup has a role, which
-    no entry of the log creates."""
+    """Simulate ``snapshot restore`` from a snapshot or an archive. The backup contains a role that
+    no log entry creates."""
     config = member.build_config()
     initial = build_initial_cluster(
         config.initial_cluster, config.name, config.initial_cluster_token
@@ -96,7 +96,7 @@ def _restore_from_backup(cluster: SimCluster, member: SimMember) -> None:
 
 
 def _restart_from_etcd_data_dirs(cluster: SimCluster) -> None:
-    """Leave each directory as etcd would: with a bbolt file, and without a manifest."""
+    """Restart each member from an etcd-style data directory, with a bbolt file and no manifest."""
     for member in cluster.members:
         cluster.crash_and_restart(member, power_cut=False, downtime=0.1)
         with member.run_as_offline_tool() as path:
@@ -114,8 +114,8 @@ def _restart_from_etcd_data_dirs(cluster: SimCluster) -> None:
 
 
 def _force_new_cluster(cluster: SimCluster) -> None:
-    """Lose all members but the leader, once it has nothing left to replicate. The flag stays in its
-    settings, as operators often leave it."""
+    """Wait for replication, shut down all followers, and restart the leader with
+    --force-new-cluster. The flag stays set, because operators often forget to remove it."""
     cluster.scheduler.run_until(cluster.scheduler.now + 1.0)
     survivor = cluster.find_leader()
     assert survivor is not None

@@ -1,7 +1,7 @@
-"""What a seed decides before anything happens: the cluster, its surroundings, its clients.
+"""Derives a run's cluster size, network conditions, workload and faults from its seed.
 
-Every run draws a different lot: one has five members on a bad network, the next three with slow
-disks and nothing else. Faults that come all at once in every run would hide each other.
+Each run gets a different mix: one has five members on a bad network, and the next has three with
+only slow disks. If every run enabled all faults, they would mask each other.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from random import Random
 from sim.network import NetworkConditions
 
 RUN_SECONDS = 6.0
-"""Seconds with clients and faults. What is found is found soon, so many short runs find more than
-few long ones."""
+"""Duration of the workload and faults. Bugs tend to show up early, so many short runs find more
+than a few long ones."""
 LONG_RUN_SECONDS = 20.0
-"""Of one run in `LONG_RUN_ONE_IN`, for what takes its time."""
+"""Duration of the occasional long run, for bugs that take longer to appear."""
 LONG_RUN_ONE_IN = 25
 
 
 @dataclass(slots=True)
 class FaultIntervals:
-    """Mean seconds between two faults of a kind; 0: there are none."""
+    """Mean seconds between faults of each type. 0 disables the fault."""
 
     kill: float = 0.0
     power_loss: float = 0.0
     blackout: float = 0.0
-    """Of all members at once."""
+    """All members crash at once."""
     pause: float = 0.0
     partition: float = 0.0
     slow_link: float = 0.0
@@ -34,24 +34,25 @@ class FaultIntervals:
     disk_error: float = 0.0
     client_disconnect: float = 0.0
     leader_isolation: float = 0.0
-    """Another member is made leader while the old one goes on writing its log."""
+    """A new leader is elected while the old one keeps appending to its log."""
     crash_after_send: float = 0.0
-    """Right after a message of some kind was sent."""
+    """A member crashes right after sending a certain type of message."""
     leader_transfer: float = 0.0
     membership: float = 0.0
     forgery: float = 0.0
-    """A message that no member has sent."""
+    """A member receives a forged message."""
     dial_fault: float = 0.0
-    """Some members cannot begin a connection to some others, who can."""
+    """Dialing between some members fails in one direction."""
     corruption: float = 0.0
-    """A disk changes or loses what is on it."""
+    """A disk corrupts or loses data."""
     etcd_proposal: float = 0.0
-    """An entry of a kind that only members of etcd's log."""
+    """A member receives a type of proposal that only etcd members send."""
 
 
 CLUSTER_ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
-"""How the directories came to be. In ``joined``, the first member founds the cluster alone, as with
-``kvorum up``. A restore from an archive writes the same files as one from a snapshot."""
+"""How the data directories are created. With ``joined``, the first member bootstraps the cluster
+alone, as with ``kvorum up``. ``restored`` covers both archives and snapshots, which produce the
+same files."""
 DATABASE_CORRUPTION = (
     *("record", "record", "record", "record", "flipped row", "flipped table", "older page"),
     *(f"{action} database" for action in ("missing", "empty", "older")),
@@ -60,12 +61,13 @@ DATABASE_CORRUPTION = (
 )
 LOG_CORRUPTION = ("flipped log", "missing log")
 SILENT_CORRUPTION = ("truncated log", "older directory", "older directory")
-"""These can only be detected by a member that remembers what was lost."""
+"""Data loss that only a peer that remembers the lost entries can detect."""
 
 
 @dataclass(slots=True)
 class CorruptionScenario:
-    """The circumstances in which a disk is damaged: see `sim.damage`."""
+    """Describes how a disk is corrupted, and the state of the cluster at the time. See
+    `sim.damage`."""
 
     origin: str
     role: str
@@ -81,23 +83,23 @@ class Scenario:
     duration: float = RUN_SECONDS
     clients: int = 8
     think_time: float = 0.05
-    """Seconds between two requests of a client, on average."""
+    """Mean seconds between a client's requests."""
     max_in_flight: int = 1
-    """Requests that a client has under way at the most."""
+    """Maximum number of concurrent requests per client."""
     keys: int = 8
     watchers: int = 3
     lease_clients: int = 2
     compaction_interval: float = 4.0
-    """Mean seconds between compactions; 0: none."""
+    """Mean seconds between compactions. 0 disables compaction."""
     network: NetworkConditions = field(default_factory=NetworkConditions)
     faults: FaultIntervals = field(default_factory=FaultIntervals)
     corruption: CorruptionScenario | None = None
     slow_disks: int = 0
-    """Members whose disks are no good from the start to the end of the run."""
+    """Number of members whose disks are slow for the entire run."""
     sync_ms: int = 0
-    """What each sync takes longer there."""
+    """Extra time per sync on the slow disks."""
     disks_stall: bool = False
-    """Whether they also stand still for some seconds now and then."""
+    """Whether the slow disks also stall periodically for several seconds."""
     clock_offset: float = 0.0
     clock_drift: float = 0.0
     snapshot_count: int = 200
@@ -107,7 +109,7 @@ class Scenario:
     pre_vote: bool = True
 
     def member_settings(self) -> dict[str, object]:
-        """Of each member."""
+        """Return the server settings that all members share."""
         return {
             "snapshot_count": self.snapshot_count,
             "snapshot_catchup_entries": self.catchup_entries,
@@ -121,7 +123,7 @@ class Scenario:
 
 
 def generate_scenario(seed: int) -> Scenario:
-    """The plan of a seed."""
+    """Generate the scenario for a seed."""
     random = Random(f"plan {seed}")
     scenario = Scenario(
         seed, duration=RUN_SECONDS if random.randrange(LONG_RUN_ONE_IN) else LONG_RUN_SECONDS
@@ -137,32 +139,32 @@ def generate_scenario(seed: int) -> Scenario:
     scenario.network = _generate_network_conditions(random)
     scenario.faults = _generate_fault_intervals(random)
     if scenario.faults.membership and random.random() < 0.5:
-        # Changes are refused while members are ill, so some runs let them be well.
+        # An unhealthy cluster rejects membership changes, so disable process faults in some runs.
         scenario.faults.kill = scenario.faults.power_loss = scenario.faults.blackout = 0.0
         scenario.faults.pause = scenario.faults.crash_after_send = 0.0
-    forgery_rng = Random(f"strangers {seed}")  # apart, so that the rest of a plan stays as it was
+    # Use a separate generator so that the other draws are unaffected.
+    forgery_rng = Random(f"strangers {seed}")
     if forgery_rng.random() < 0.2:
         scenario.faults.forgery = forgery_rng.choice([0.3, 1.0])
     if forgery_rng.random() < 0.2:
         scenario.faults.etcd_proposal = forgery_rng.choice([0.3, 1.0])
-    disk_rng = Random(f"disks {seed}")  # apart, too
+    disk_rng = Random(f"disks {seed}")  # also a separate generator
     if disk_rng.random() < 0.3:
         scenario.sync_ms = disk_rng.choice([1, 5, 20, 300, 300])
         scenario.disks_stall = disk_rng.random() < 0.2
-        # With 300 ms everywhere an election would take longer than who waits for it has patience.
+        # If every disk took 300 ms per sync, elections would keep timing out.
         is_very_slow = scenario.sync_ms == 300 or scenario.disks_stall
         scenario.slow_disks = 1 if is_very_slow else disk_rng.choice([1, scenario.members])
         if disk_rng.random() < 0.6:
-            scenario.faults = (
-                FaultIntervals()
-            )  # who is started again has nothing left that waits for its disk
+            scenario.faults = FaultIntervals()  # a restart would clear the backlog of disk writes
     corruption_rng = Random(f"decay {seed}")
     if corruption_rng.random() < 0.25:
         scenario.corruption = _generate_corruption_scenario(corruption_rng)
         if scenario.corruption.kinds == ["record"]:
-            scenario.keys = 60  # few keys are overwritten before their records reach the database
+            # With fewer keys, records are overwritten before they reach the database.
+            scenario.keys = 60
         scenario.members = 1 if scenario.corruption.role == "single" else max(scenario.members, 3)
-        # Other faults could keep the members that remember a lost log from saying so.
+        # Other faults could prevent peers from reporting the log loss.
         is_silent = not set(SILENT_CORRUPTION).isdisjoint(scenario.corruption.kinds)
         partition = 0.0 if is_silent else corruption_rng.choice([0.0, 0.0, 1.0])
         scenario.faults = FaultIntervals(
@@ -176,7 +178,8 @@ def generate_scenario(seed: int) -> Scenario:
     scenario.snapshot_count = random.choice([20, 50, 500])
     scenario.catchup_entries = random.choice([5, 20, 200])
     scenario.pre_vote = random.random() < 0.8
-    # Mostly so short that there are many elections; not where a vote takes longer to get to disk.
+    # Prefer short timeouts, which cause many elections, unless persisting a vote would take too
+    # long.
     has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
     short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
     scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
@@ -201,12 +204,13 @@ def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
         others, interruption = "healthy", random.choice(["none", "victim"])
         kinds = random.choice(groups[:-1])
     elif kinds is SILENT_CORRUPTION:
-        role = random.choice([role, "leader", "leader"])  # a leader has the most to forget
-        # Only a member that has missed the lost entries may be down, so that a witness remains.
+        role = random.choice([role, "leader", "leader"])  # a leader has the most to lose
+        # Only a member that missed the lost entries may be down, so that a running peer can detect
+        # the loss.
         others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
         interruption = random.choice(["none", "victim"])
     elif others == "damaged, one down":
-        kinds = ("record",)  # no running member has a whole database that is intact
+        kinds = ("record",)  # no running member could supply an intact database
     return CorruptionScenario(
         random.choice(CLUSTER_ORIGINS),
         role,
@@ -228,7 +232,7 @@ def _generate_network_conditions(random: Random) -> NetworkConditions:
 
 
 def _generate_fault_intervals(random: Random) -> FaultIntervals:
-    """Some kinds, more or less often."""
+    """Enable a random subset of the faults, at random frequencies."""
 
     def pick_interval(probability: float, *means: float) -> float:
         return random.choice(means) if random.random() < probability else 0.0

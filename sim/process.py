@@ -1,7 +1,7 @@
-"""One run of one member: its event loop, its threads, its clock, its open files.
+"""A simulated process, with its own event loop, threads, clock and open files.
 
-A process ends at any moment, and then nothing of it ever runs again: its events are passed over,
-its tasks are kept and never woken, and the blocking calls it was in are carried out only in part.
+A process can be killed at any time, and none of its code runs afterward. Its events are skipped,
+its tasks never resume, and blocking calls in progress are only partly executed.
 """
 
 from __future__ import annotations
@@ -30,35 +30,35 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_OPS_BEFORE_CRASH: Final = 12
-"""File operations after which a blocking call that was cut off may have stopped."""
+"""Upper bound on the file operations that an interrupted blocking call still completes."""
 MEAN_SYNC_SECONDS: Final = 0.002
 WRITE_SECONDS: Final = 0.0001
 WRITE_STALL_SECONDS: Final = 0.005
-"""Seconds that a write takes when the system's memory is full of what waits for the disk."""
+"""Extra time for a write that blocks because the page cache is full of dirty pages."""
 MEAN_EXECUTOR_SECONDS: Final = 0.003
 
 
 class SkewedClock:
-    """A clock that is off by ``offset`` seconds and gains ``drift`` seconds a second."""
+    """A clock that is off by ``offset`` seconds and gains ``drift`` seconds per second."""
 
     def __init__(self, offset: float = 0.0, drift: float = 0.0) -> None:
         self.offset = offset
         self.rate = 1.0 + drift
 
     def to_local_time(self, now: float) -> float:
-        """What it shows at a moment of the world."""
+        """Convert simulated time to this clock's time."""
         return self.offset + now * self.rate
 
     def to_simulated_duration(self, seconds: float) -> float:
-        """The world's seconds in which it goes on by ``seconds``."""
+        """Convert a duration on this clock to simulated time."""
         return seconds / self.rate
 
 
 class SimWorkerThread:
-    """A thread that does one piece of work after the other.
+    """A simulated thread that runs jobs sequentially.
 
-    A piece is carried out at the moment when it ends; were the process to end before, it is
-    carried out up to some file operation (`SimProcess.kill`).
+    Each job executes instantly at its scheduled completion time. If the process is killed earlier,
+    the job only runs up to a random file operation (see `SimProcess.kill`).
     """
 
     def __init__(self, process: SimProcess, sample_duration: Callable[[], float]) -> None:
@@ -69,7 +69,7 @@ class SimWorkerThread:
         process.threads.append(self)
 
     def submit(self, work: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
-        """``on_done`` gets the result or the exception, on the loop."""
+        """Queue a job. ``on_done`` is called on the event loop with its result or exception."""
         self._queue.append((work, on_done))
         if not self._busy:
             self._start_next_job()
@@ -79,13 +79,13 @@ class SimWorkerThread:
         return bool(self._queue)
 
     def drain_without_callbacks(self) -> None:
-        """Do all that was submitted now, and report nothing."""
+        """Run all queued jobs now, without calling their callbacks."""
         while self._queue:
             work, _ = self._queue.popleft()
             _call_capturing_error(work)
 
     def drain(self) -> None:
-        """Do all that was submitted now, and report it."""
+        """Run all queued jobs and their callbacks now."""
         while self._queue:
             work, on_done = self._queue.popleft()
             on_done(_call_capturing_error(work))
@@ -97,7 +97,7 @@ class SimWorkerThread:
         )
 
     def _complete_job(self) -> None:
-        if not self._queue:  # `drain_without_callbacks` was faster
+        if not self._queue:  # the queue was drained in the meantime
             self._busy = False
             return
         work, on_done = self._queue.popleft()
@@ -108,7 +108,7 @@ class SimWorkerThread:
             self._start_next_job()
 
     def interrupt_job(self, random: Random) -> None:
-        """The process has ended in the middle of this."""
+        """Run only part of the current job, because the process is being killed."""
         if self._busy and self._queue:
             self._process.disk.lose_power_after(random.randrange(MAX_OPS_BEFORE_CRASH))
             _call_capturing_error(self._queue[0][0])
@@ -122,7 +122,8 @@ def _call_capturing_error(work: Callable[[], T]) -> T | BaseException:
 
 
 class SimProcess:
-    """See the module. ``name`` is for traces; ``disk`` outlives the process."""
+    """A member's process from start to exit. ``name`` appears in traces. ``disk`` outlives the
+    process."""
 
     def __init__(
         self, scheduler: EventScheduler, name: str, disk: SimDisk, clock: SkewedClock
@@ -134,14 +135,14 @@ class SimProcess:
         self.alive = True
         self.paused_until = 0.0
         self.deferred_events: list[EventHandle] = []
-        """What waits for the end of a pause, in order."""
+        """Events that are waiting for the current pause to end, in order."""
         self.random = scheduler.derive_random(name)
         self.stall_probability = self.random.choice([0.0, 0.01, 0.2])
-        """The share of its writes that wait for the disk."""
+        """The fraction of writes that block on the disk."""
         self.files: dict[int, OpenFile] = {}
         self.threads: list[SimWorkerThread] = []
         self.calls: dict[SimClientCall, None] = {}
-        self.loop = SimEventLoop(self)  # type: ignore[abstract] # at run time nothing is
+        self.loop = SimEventLoop(self)  # type: ignore[abstract] # only abstract in the stubs
         scheduler.processes.append(self)
 
     def to_local_time(self, when: float) -> float:
@@ -151,17 +152,17 @@ class SimProcess:
         return START_UNIX_TIME + self.clock.to_local_time(self.scheduler.now)
 
     def sample_sync_duration(self) -> float:
-        """Seconds that a sync of its disk takes."""
+        """Return a random duration for a sync, in seconds."""
         base = self.random.expovariate(1 / MEAN_SYNC_SECONDS)
         return self.disk.slowness * base + self.disk.extra_sync_delay(self.scheduler.now)
 
     def sample_write_duration(self) -> float:
-        """Seconds that a write takes."""
+        """Return a random duration for a write, in seconds."""
         stall = WRITE_STALL_SECONDS if self.random.random() < self.stall_probability else 0.0
         return self.disk.slowness * WRITE_SECONDS + stall
 
     def run_in_context(self, work: Callable[[], T]) -> T:
-        """Run something as this process, from outside."""
+        """Call a function from simulator code as if this process were running it."""
         assert self.alive, f"{self.name} has ended"
         enter_process_context(self, self.scheduler)
         try:
@@ -170,22 +171,22 @@ class SimProcess:
             exit_process_context(self.scheduler)
 
     def run_event(self, work: Callable[[], object]) -> None:
-        """Have something happen here now, as an event of its own."""
+        """Dispatch a callback immediately as a separate event of this process."""
         if self.alive:
             self.scheduler.dispatch(EventHandle(work, (), self, self.scheduler.now))
 
     def pause(self, seconds: float) -> None:
-        """Stand still; what happens meanwhile happens here afterwards, in order."""
+        """Freeze the process. Its events are deferred and run in order when it resumes."""
         self.paused_until = max(self.paused_until, self.scheduler.now + seconds)
         self.scheduler.call_later(seconds, self._resume_if_due)
 
     def resume(self) -> None:
-        """End a pause before its time."""
+        """End a pause early."""
         self.paused_until = self.scheduler.now
         self._resume_if_due()
 
     def _resume_if_due(self) -> None:
-        if self.scheduler.now >= self.paused_until:  # not if the pause has become longer since
+        if self.scheduler.now >= self.paused_until:  # the pause may have been extended
             events, self.deferred_events = self.deferred_events, []
             self.scheduler.prepend_events(events)
 
@@ -193,8 +194,7 @@ class SimProcess:
         return self.run_in_context(lambda: self.loop.create_task(coro))
 
     def kill(self, *, power_cut: bool) -> None:
-        """End it now: by a kill, or together with the power, so that what was not synced is lost
-        in part."""
+        """Kill the process immediately. With ``power_cut``, some unsynced data is also lost."""
         assert self.alive, f"{self.name} has ended"
         enter_process_context(self, self.scheduler)
         try:
@@ -211,7 +211,7 @@ class SimProcess:
 
 
 class DeterministicFuture(asyncio.Future[Any]):
-    """One whose place in a set is the same in every run: who is woken first depends on it."""
+    """A future with a deterministic hash, because set order can determine wake-up order."""
 
     def __init__(self, loop: SimEventLoop) -> None:
         super().__init__(loop=loop)
@@ -222,12 +222,12 @@ class DeterministicFuture(asyncio.Future[Any]):
 
 
 class DeterministicTask(asyncio.Task[Any]):
-    """See `DeterministicFuture`."""
+    """A task with a deterministic hash. See `DeterministicFuture`."""
 
     def __init__(
         self, loop: SimEventLoop, coro: Coroutine[Any, Any, Any], name: str | None
     ) -> None:
-        self._id = loop.next_id()  # the base class puts it into a set
+        self._id = loop.next_id()  # set first: the base class adds the task to a set
         super().__init__(coro, loop=loop, name=name)
 
     def __hash__(self) -> int:
@@ -235,7 +235,7 @@ class DeterministicTask(asyncio.Task[Any]):
 
 
 class SimEventLoop(asyncio.AbstractEventLoop):
-    """asyncio's loop, as far as members use it, on the world's time."""
+    """The subset of asyncio's event loop that members use, running on simulated time."""
 
     def __init__(self, process: SimProcess) -> None:
         self._process = process
@@ -253,17 +253,17 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self._process.clock.to_local_time(self._scheduler.now)
 
-    def call_soon(  # type: ignore[override] # a handle of ours is as good
+    def call_soon(  # type: ignore[override] # returns a compatible handle
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> EventHandle:
         return self._scheduler.call_soon(callback, *args, process=self._process, context=context)
 
-    def call_soon_threadsafe(  # type: ignore[override] # a handle of ours is as good
+    def call_soon_threadsafe(  # type: ignore[override] # returns a compatible handle
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> EventHandle:
         return self._scheduler.call_soon(callback, *args, process=self._process, context=context)
 
-    def call_later(  # type: ignore[override] # a handle of ours is as good
+    def call_later(  # type: ignore[override] # returns a compatible handle
         self,
         delay: float,
         callback: Callable[..., object],
@@ -275,7 +275,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
             duration, callback, *args, process=self._process, context=context
         )
 
-    def call_at(  # type: ignore[override] # a handle of ours is as good
+    def call_at(  # type: ignore[override] # returns a compatible handle
         self,
         when: float,
         callback: Callable[..., object],
@@ -290,8 +290,8 @@ class SimEventLoop(asyncio.AbstractEventLoop):
     def create_task(  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Any = None
     ) -> asyncio.Task[T]:
-        """Kept until it is done: were one that sleeps for ever collected, its ``finally`` would
-        run, after the end of its process and whenever the collector likes."""
+        """Create a task and keep a reference until it is done. Otherwise, garbage collection could
+        run its ``finally`` blocks at an arbitrary time after the process was killed."""
         task = DeterministicTask(self, coro, name)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -314,7 +314,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         return future
 
     def report_failure(self, message: str, error: BaseException | None = None) -> None:
-        """Something went wrong that nobody has caught."""
+        """Record an unhandled error, which fails the run."""
         text = f"{self._process.name}: {message}"
         if error is not None:
             text += "\n" + "".join(traceback.format_exception(error))

@@ -1,4 +1,4 @@
-"""One run: a plan is carried out, everything heals, and what came of it is judged."""
+"""Runs one simulation: executes a scenario, heals the cluster, and checks the results."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ from sim.watchers import WatchClient
 from sim.world import EventScheduler, enter_process_context, exit_process_context
 
 RECOVERY_TIMEOUT_SECONDS: Final = 30.0
-"""Seconds within which a healed cluster has to serve at every member, and agree."""
+"""Time allowed for all members to serve and converge after the faults stop."""
 MAX_APPLY_LAG_SECONDS: Final = 10.0
-"""Seconds within which every member applies what another one has applied, however slow its disk."""
+"""Time allowed for every member to catch up with the others, even on a slow disk."""
 MAX_CPU_SECONDS: Final = 300.0
-"""Seconds of it for a run; they take one to three."""
+"""CPU time limit per run. A typical run takes one to three seconds."""
 POLL_INTERVAL_SECONDS: Final = 0.005
 SILENT_LOG_LEVEL: Final = 6
 
 
 @dataclass(slots=True)
 class RunReport:
-    """What came of a seed."""
+    """The result of running one seed."""
 
     seed: int
     violations: list[str] = field(default_factory=list)
@@ -82,7 +82,8 @@ def run_seed(
     on_trace: Callable[[str], None] | None = None,
     prepare: Callable[[Simulation], None] | None = None,
 ) -> RunReport:
-    """Run a seed. ``on_trace`` gets each line of the trace, ``prepare`` the run before it begins."""
+    """Run the simulation for a seed. ``on_trace`` receives each trace line. ``prepare`` is called
+    with the simulation before it starts."""
     started_at = time.process_time()
     scheduler = EventScheduler(seed)
     scenario = scenario or generate_scenario(seed)
@@ -106,7 +107,7 @@ def run_seed(
 
 
 class WorkloadActor(Protocol):
-    """Somebody who does things until stopped."""
+    """A client that generates load until it is stopped."""
 
     stopped: bool
 
@@ -114,7 +115,7 @@ class WorkloadActor(Protocol):
 
 
 class Simulation:
-    """A cluster with its clients and its troubles."""
+    """A cluster together with its clients and fault injectors."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self.cluster = cluster
@@ -163,11 +164,11 @@ class Simulation:
         return self.cluster.invariants.violations + self.scheduler.failures
 
     def _has_violations(self) -> bool:
-        """Asked after every event."""
+        """Return whether the run has failed. This must be fast, as it runs after every event."""
         return bool(self.scheduler.failures or self._invariant_violations)
 
     def run(self) -> RunReport:
-        """Do all of it."""
+        """Run all phases and return the report."""
         try:
             with limit_cpu_time(MAX_CPU_SECONDS):
                 for step in (
@@ -194,7 +195,7 @@ class Simulation:
         )
 
     def _run_workload_with_faults(self) -> None:
-        """Clients and faults."""
+        """Start the cluster, then run the clients and inject faults."""
         scenario, scheduler = self.scenario, self.scheduler
         set_up_cluster(self.cluster)
         scheduler.run_until(
@@ -217,7 +218,7 @@ class Simulation:
         scheduler.run_until(scheduler.now + scenario.duration, self._has_violations)
 
     def _purge_logs(self) -> None:
-        """Keep only the newest segment, and much more often than members do by themselves."""
+        """Purge all but the newest WAL segment, far more often than members normally do."""
         for member in self.cluster.serving_members():
             assert member.server is not None
             self.scheduler.call_later(
@@ -226,15 +227,15 @@ class Simulation:
                 member.server.maintenance.snapshots,
                 process=member.process,
             )
-        # Each purge syncs, so a slow disk would never catch up.
+        # Stop together with the faults. Each purge syncs, so a slow disk would never catch up.
         if not self.fault_injector.stopped:
             self.scheduler.call_later(0.5, self._purge_logs)
 
-    # The end
+    # Recovery and final checks
 
     def _has_unrecoverable_data_loss(self) -> bool:
-        """Whether a single member has lost data that no other member can replace. It must not
-        serve, so the run can only be judged up to here."""
+        """Return whether a single-member cluster has lost data. It must then refuse to serve, so
+        only the history up to this point can be checked."""
         members = self.cluster.members
         return len(members) == 1 and (
             bool(members[0].repair_error) or self._has_lost_records(members[0])
@@ -248,7 +249,7 @@ class Simulation:
         )
 
     def _heal_and_await_recovery(self) -> None:
-        """No more faults: all members are started, everybody hears everybody."""
+        """Stop all faults, restart crashed members, and wait for the cluster to converge."""
         self.fault_injector.stopped = self.membership_client.stopped = self.leader_mover.stopped = (
             True
         )
@@ -276,7 +277,7 @@ class Simulation:
             return
         if not self._is_healed() or not self._is_repaired():
             self._report_first_violation(
-                f"no recovery {RECOVERY_TIMEOUT_SECONDS} s after all has healed: {self._describe_cluster_state()}"
+                f"no recovery {RECOVERY_TIMEOUT_SECONDS} s after the faults stopped: {self._describe_cluster_state()}"
             )
         self._check_apply_lag()
         self._block_follower_dialing()
@@ -284,7 +285,7 @@ class Simulation:
         self._wait_until(all_succeeded)
         if not all_succeeded():
             self._report_first_violation(
-                f"not everybody takes a write within {RECOVERY_TIMEOUT_SECONDS} s: {self._describe_cluster_state()}"
+                f"a member accepted no write within {RECOVERY_TIMEOUT_SECONDS} s: {self._describe_cluster_state()}"
             )
         actors: list[WorkloadActor] = [*self.clients, *self.lease_clients]
         for actor in actors:
@@ -294,17 +295,17 @@ class Simulation:
         self._wait_until(self._is_quiescent)
         if not self._is_quiescent():
             self._report_first_violation(
-                f"no calm {RECOVERY_TIMEOUT_SECONDS} s after the last request: {self._describe_cluster_state()}"
+                f"not quiescent {RECOVERY_TIMEOUT_SECONDS} s after the last request: {self._describe_cluster_state()}"
             )
 
     def _finish_requests(self) -> None:
-        """A request is only recorded when it ends, but may have taken effect before that."""
+        """Wait for requests in flight, which may have taken effect but are not yet recorded."""
         for client in self.clients:
             client.stopped = True
         self._wait_until(lambda: not any(client.in_flight for client in self.clients))
 
     def _check_apply_lag(self) -> None:
-        """Nobody is far behind, though the clients go on."""
+        """Check that no member falls far behind while the clients are still running."""
         newest = max(self._get_applied_indexes())
         self._wait_until(lambda: min(self._get_applied_indexes()) >= newest, MAX_APPLY_LAG_SECONDS)
         if min(self._get_applied_indexes()) < newest:
@@ -318,7 +319,7 @@ class Simulation:
         return [0 if server is None else server.consensus.applier.index for server in servers]
 
     def _block_follower_dialing(self) -> None:
-        """A follower can dial nobody any more, for good: it has to serve all the same."""
+        """Permanently block one follower's outgoing connections. It must still serve clients."""
         cluster, leader = self.cluster, self.cluster.find_leader()
         followers = [
             m.id for m in cluster.serving_members() if m is not leader and m.id is not None
@@ -327,13 +328,14 @@ class Simulation:
             return
         follower = followers[0]
         others = [m.id for m in cluster.members if m.id not in (follower, None)]
-        cluster.trace(f"{cluster.find_member(follower)} can dial nobody any more")
+        cluster.trace(f"{cluster.find_member(follower)} can no longer dial its peers")
         cluster.network.firewall.set_fault(
             [(follower, other) for other in others if other], DialFault.REFUSED
         )
 
     def _start_write_probes(self) -> Callable[[], bool]:
-        """Has each member propose something that changes nothing, until it is done."""
+        """Send a no-op write to each member, with retries. Return a predicate that is true once all
+        have succeeded."""
         clients, waiting = self.cluster.client_network, set(self.cluster.serving_members())
         message = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.NOSPACE)
 
@@ -362,7 +364,7 @@ class Simulation:
             send_probe(member)
 
         def all_succeeded() -> bool:
-            self._decommission_removed_members()  # one whose removal was decided meanwhile need not answer
+            self._decommission_removed_members()  # members removed in the meantime need not respond
             return not waiting
 
         return all_succeeded
@@ -370,8 +372,8 @@ class Simulation:
     def _wait_until(
         self, condition: Callable[[], bool], timeout: float = RECOVERY_TIMEOUT_SECONDS
     ) -> None:
-        """Let time pass until something holds, or for as long as that may take. It is not asked
-        after every event, since it looks at all members."""
+        """Run until a condition holds or the timeout expires. Conditions inspect all members, so
+        they are polled at intervals rather than after every event."""
         scheduler, last_polled_at = self.scheduler, 0.0
 
         def should_stop() -> bool:
@@ -384,7 +386,7 @@ class Simulation:
         scheduler.run_until(scheduler.now + timeout, should_stop)
 
     def _is_healed(self) -> bool:
-        """There is a leader, every member serves, and nobody is left over from a change."""
+        """Return whether there is a leader, and exactly the configured members are serving."""
         cluster = self.cluster
         self._decommission_removed_members()
         self._start_unconfirmed_members()
@@ -395,7 +397,8 @@ class Simulation:
         return len(cluster.serving_members()) == len(members) == len(cluster.members)
 
     def _is_repaired(self) -> bool:
-        """Whether scrubs have found all damage that no client has read."""
+        """Return whether all corruption is repaired, including records that only a scrub would
+        find."""
         for member in self.cluster.members:
             if member.may_be_corrupt:
                 assert member.server is not None
@@ -410,8 +413,8 @@ class Simulation:
                 self.cluster.decommission(member)
 
     def _start_unconfirmed_members(self) -> None:
-        """Start those of whom their operator does not know whether they were added, if they were:
-        there may be no leader without them."""
+        """Start members that were added even though their MemberAdd call failed. The cluster may
+        need them to elect a leader."""
         urls = self.cluster.member_peer_urls()
         for member in [member for member in self.cluster.unconfirmed if member.url in urls]:
             self.cluster.unconfirmed.remove(member)
@@ -420,10 +423,12 @@ class Simulation:
             self.cluster.restart(member)
 
     def _is_quiescent(self) -> bool:
-        """Everything is applied everywhere, committed to the backend, and told to who watches."""
-        self._decommission_removed_members()  # whose removal took longer than healing
+        """Return whether all entries are applied and flushed everywhere, and all watches have
+        caught up."""
+        self._decommission_removed_members()  # a removal may complete after the cluster has healed
         servers = [m.server for m in self.cluster.members if m.server is not None]
-        is_starting = len(servers) < len(self.cluster.members)  # added so late that it still starts
+        # A recently added member may still be starting.
+        is_starting = len(servers) < len(self.cluster.members)
         if is_starting or any(client.in_flight for client in self.clients):
             return False
         first = servers[0]
@@ -466,7 +471,7 @@ class Simulation:
             for w in self.watchers
         ]
         busy = sum(client.in_flight > 0 for client in self.clients)
-        return "; ".join(parts) + f"; {busy} clients wait"
+        return "; ".join(parts) + f"; {busy} clients waiting"
 
     def _report_first_violation(self, text: str) -> None:
         if not self.violations:
@@ -484,7 +489,7 @@ class Simulation:
             exit_process_context(self.scheduler)
 
     def _run_final_checks(self) -> None:
-        """Every property that is one of the whole run."""
+        """Check the properties that depend on the complete run."""
         cluster, history = self.cluster, self.cluster.invariants.history
         members = cluster.members
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
@@ -518,7 +523,7 @@ class Simulation:
 
 @contextmanager
 def _disable_gc() -> Iterator[None]:
-    """Without a search for cycles meanwhile: it takes a sixth of the time, for a few megabytes."""
+    """Disable the cycle collector, which takes a sixth of the run time to free a few megabytes."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -530,7 +535,7 @@ def _disable_gc() -> Iterator[None]:
 
 @contextmanager
 def _silence_logs() -> Iterator[None]:
-    """The members' logs go nowhere."""
+    """Discard the members' log output."""
     log = get_log_core()
     level, log.level = log.level, SILENT_LOG_LEVEL
     try:
@@ -541,7 +546,7 @@ def _silence_logs() -> Iterator[None]:
 
 @contextmanager
 def _suppress_unraisable_errors() -> Iterator[None]:
-    """What ended in the middle is cleared away now, and complains of that."""
+    """Suppress the errors and warnings caused by garbage-collecting unfinished coroutines."""
     hook: Any = sys.unraisablehook
     sys.unraisablehook = lambda _: None
     try:

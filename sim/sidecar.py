@@ -1,8 +1,7 @@
-"""The sidecar of a simulated member: it reads the member's files, and compares them with what the
-server knows and reports.
+"""A simulated sidecar that checks the member's files and reports against the server's state.
 
-The connection has delays. Sometimes the sidecar pauses in the middle of its work, or is killed and
-started again. The server must neither notice nor wait.
+Its connection has latency, and it is randomly paused or killed. None of this may affect or block
+the server.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ if TYPE_CHECKING:
     from sim.process import SimProcess
 
 MEAN_LATENCY_SECONDS: Final = 0.001
-"""Seconds that a message takes on average."""
+"""Mean delay of a message between the server and the sidecar."""
 ALL_KEYS: Final = (b"\0", b"\0")
 
 
 class SimIpcTransport:
-    """One direction of the connection. What is written arrives in order."""
+    """One direction of the sidecar connection. Messages arrive in order."""
 
     def __init__(self, process: SimProcess, random: Random) -> None:
         self.peer: SimIpcTransport
@@ -50,7 +49,8 @@ class SimIpcTransport:
         )
 
     def _deliver_next(self) -> None:
-        # Times are rounded, so messages for the same moment may swap their places.
+        # Take messages from a queue, because rounding can reorder events scheduled for the same
+        # time.
         self.peer.connection.data_received(self._in_flight.popleft())
 
     def get_write_buffer_size(self) -> int:
@@ -63,8 +63,8 @@ class SimIpcTransport:
 
 
 class SimSidecarLauncher:
-    """Starts sidecars of one server, as `SidecarSupervisor.launch`. Whatever is wrong is a failure of the
-    member's loop."""
+    """Replaces `SidecarSupervisor.launch` for one server. Failed checks are reported through the
+    member's event loop."""
 
     def __init__(self, server: Server, process: SimProcess, random: Random) -> None:
         self._server = server
@@ -82,13 +82,13 @@ class SimSidecarLauncher:
             self._server, self._process, self._random, (server_side, sidecar_side)
         )
         sidecar_side.connection = sidecar.connection
-        connection.connection_made(server_side)  # type: ignore[arg-type] # it has what is used of one
+        connection.connection_made(server_side)  # type: ignore[arg-type] # duck-typed fake
         sidecar.connection.connection_made(sidecar_side)  # type: ignore[arg-type]
         return sidecar
 
 
 class SimSidecarProcess:
-    """One life of a sidecar."""
+    """A simulated sidecar process, from launch to exit."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class SimSidecarProcess:
         return "killed"
 
     def check_report(self, data: bytes) -> None:
-        """Reports come in order, and each revision has one writer."""
+        """Check that reports arrive in order and that no revision is reported twice."""
         report = decode_activity_report(marshal.loads(data))
         previous, self._last_report = self._last_report, report
         if previous is not None and report.sequence == previous.sequence + 1:
@@ -164,11 +164,11 @@ class SimSidecarProcess:
                     self._report_failure(error.message)
 
     def _compare_with_server(self, file_store: Any) -> None:
-        """The files have the same keys as the server's memory, as of some moments ago."""
+        """Check that the files contain the same keys as the server's store at the same revision."""
         store, revision = self._server.state.store, int(file_store.rev)
         if not store.compact_rev <= revision <= store.rev:
-            return  # a compaction came first, or another database
+            return  # the revision was compacted, or the database was replaced
         actual = file_store.range_kvs(*ALL_KEYS, rev=revision)
         expected = store.range_kvs(*ALL_KEYS, rev=revision)
         if actual.kvs != expected.kvs or len(file_store.index) != expected.count:
-            self._report_failure(f"other keys at revision {revision}")
+            self._report_failure(f"keys differ at revision {revision}")

@@ -1,8 +1,8 @@
-"""Puts the simulated machine in the place of the real one in every module of Kvorum.
+"""Patches Kvorum's modules to use the simulated machine instead of the real one.
 
-Members are not written for a simulation: they import ``os``, ``lmdb`` or a thread class like any
-program. So whatever global of a module *is* one of these is replaced while a simulation runs, by
-identity and wherever it is: a module that is new tomorrow needs nothing to be done for it.
+The server code is unaware of the simulator, and imports ``os``, ``lmdb`` and thread classes
+directly. During a simulation, every module global that refers to one of these objects is replaced
+with a fake. Globals are matched by identity, so new modules are covered automatically.
 """
 
 from __future__ import annotations
@@ -44,14 +44,15 @@ from sim.system import FakeSystem
 from sim.world import EventScheduler
 
 WAL_SEGMENT_BYTES: Final = 16 * 1024
-"""Of the log: small enough that every run cuts and purges segments."""
+"""Small enough that every run rotates and purges WAL segments."""
 
 MAX_UNCOMMITTED_BYTES: Final = 30_000
-"""Uncommitted bytes from which on nothing is applied: so that slow databases are met."""
+"""Applying pauses at this many uncommitted bytes. The limit is low to exercise backpressure."""
 KEYS_PER_STEP: Final = 2
 """Keys per step, so that runs include long reads and prepared deletes."""
 INDEX_FLUSH_CHANGES: Final = 40
-"""Changes with which the index is written: so that members start with one that lags."""
+"""The key index is flushed after this many changes, so that members restart with a lagging
+index."""
 _UNPATCHED_MODULES: Final = (
     "kvorum.testing",
     "kvorum.common.h2",
@@ -59,13 +60,13 @@ _UNPATCHED_MODULES: Final = (
     "kvorum.common.logsink",
     "kvorum.commands.cli",
 )
-"""Modules that are none of a member's, or that look at the real machine to no effect."""
+"""Modules that simulated members do not use, or whose access to the real machine is harmless."""
 
 
 @contextmanager
 def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> Iterator[FakeSystem]:
-    """All of Kvorum runs on ``scheduler`` meanwhile. One at a time. ``checks_index`` lets starting
-    members check their index."""
+    """Run Kvorum on the simulated machine for the duration of the block. This is not reentrant.
+    ``checks_index`` enables the key index check at startup."""
     system = FakeSystem(scheduler)
     fakes = _build_fakes(scheduler, system)
     undo: list[tuple[dict[str, Any], str, Any]] = []
@@ -77,7 +78,7 @@ def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> I
                 undo += _patch_globals(vars(module), fakes)
                 namespaces.append(vars(module))
         for namespace in namespaces:
-            namespace["open"] = system.open_file  # hides the builtin
+            namespace["open"] = system.open_file  # shadows the builtin
         for defaults in wal_defaults:
             defaults["segment_size"] = WAL_SEGMENT_BYTES
         for module, name, value in (
@@ -142,7 +143,7 @@ def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[...,
 
 
 def _build_fakes(scheduler: EventScheduler, system: FakeSystem) -> dict[int, tuple[object, object]]:
-    """What replaces what, by the identity of the real thing."""
+    """Return (real object, fake) pairs, keyed by the ``id`` of the real object."""
     pairs: list[tuple[object, object]] = [
         (os, system.os),
         (fcntl, system.fcntl),
@@ -184,14 +185,14 @@ def _patch_globals(
 
 
 def _get_wal_kwdefaults() -> list[dict[str, Any]]:
-    """Where the size of a log's segments is a default."""
+    """Return the keyword defaults of all functions that take a WAL segment size."""
     wal: Any = WAL
     functions = [wal.__init__, wal.create.__func__, wal.open.__func__, log.open_log]
     return [function.__kwdefaults__ for function in functions]
 
 
 def _get_current_process(scheduler: EventScheduler) -> SimProcess:
-    assert scheduler.current_process is not None, "made by nobody"
+    assert scheduler.current_process is not None, "no simulated process is running"
     return scheduler.current_process
 
 
@@ -200,8 +201,8 @@ def _make_fake_system_random(scheduler: EventScheduler) -> Callable[[], random.R
 
 
 class InlineExecutor:
-    """``ThreadPool``: for the loop it only stands for a name; what is submitted to it
-    directly is done at once."""
+    """A fake ``ThreadPool`` that runs submitted jobs immediately. The simulated event loop ignores
+    it in ``run_in_executor``."""
 
     def __init__(self, size: int | None, name: str) -> None:
         pass
@@ -226,7 +227,7 @@ class InlineExecutor:
 
 def _make_disk_thread_class(scheduler: EventScheduler) -> type:
     class FakeDiskThread:
-        """`kvorum.member.server.disk.diskthread.DiskThread`."""
+        """A fake `kvorum.member.server.disk.diskthread.DiskThread`."""
 
         def __init__(self, name: str, loop: object) -> None:
             process = _get_current_process(scheduler)
@@ -243,7 +244,7 @@ def _make_disk_thread_class(scheduler: EventScheduler) -> type:
 
 def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> type:
     class FakeKernelSync:
-        """`kvorum.member.server.disk.kernelsync.AioFileSyncer`."""
+        """A fake `kvorum.member.server.disk.kernelsync.AioFileSyncer`."""
 
         def __init__(self) -> None:
             process = _get_current_process(scheduler)
@@ -254,11 +255,11 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> ty
 
         @classmethod
         def open_if_supported(cls, loop: object) -> FakeKernelSync | None:
-            """Not every machine has it."""
+            """Return an instance, or sometimes None to simulate a kernel without support."""
             return cls() if _get_current_process(scheduler).random.random() < 0.7 else None
 
         def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
-            """It may have no room just now, or not do it any more."""
+            """Start a sync. Occasionally fail with EAGAIN (queue full) or EINVAL (unsupported)."""
             assert not self._kernel.pending, "one sync at a time"
             if self._random.random() < self._eagain_probability:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -277,7 +278,7 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> ty
 
 def _make_worker_class(scheduler: EventScheduler) -> type:
     class FakeWorker:
-        """`kvorum.member.backend.worker.CommitThread`."""
+        """A fake `kvorum.member.backend.worker.CommitThread`."""
 
         def __class_getitem__(cls, item: object) -> type:
             return cls

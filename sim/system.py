@@ -1,7 +1,8 @@
-"""What members see in place of ``os``, ``pathlib``, ``fcntl``, ``shutil``, ``time`` and
-``threading``: the same calls, on the disk and the clock of the process that makes them.
+"""Fakes of ``os``, ``pathlib``, ``fcntl``, ``shutil``, ``time`` and ``threading`` that use the
+calling process's simulated disk and clock.
 
-Only what is used is here. Anything else is an error, so that nothing reaches the real machine.
+Only the calls that Kvorum uses are implemented. All others fail, so nothing reaches the real
+machine.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ FREE_SPACE_BYTES: Final = 1 << 40
 
 
 class FakeSystem:
-    """All of it for one world."""
+    """Holds the fake modules and allocates file descriptors for one simulation."""
 
     def __init__(self, scheduler: EventScheduler) -> None:
         self._scheduler = scheduler
@@ -53,7 +54,7 @@ class FakeSystem:
         system = self
 
         class Path(SimPath):
-            """A path on the disk of whoever uses it."""
+            """A path on the calling process's disk."""
 
             __slots__ = ()
             _system = system
@@ -67,8 +68,8 @@ class FakeSystem:
 
     @property
     def current_process(self) -> SimProcess:
-        """Whose code is running. An ended one's may no longer do anything: what is left of it is
-        cleared away when nobody looks."""
+        """The process whose code is running. Raises if there is none, so that a killed process's
+        cleanup code has no effect during garbage collection."""
         process = self._scheduler.current_process
         if process is None:
             raise PowerLossInterrupt
@@ -110,10 +111,10 @@ class FakeSystem:
         return self._last_fd
 
     def open_file(self, path: AnyPath, mode: str = "r", *_: object) -> SimFile:
-        """The builtin ``open``."""
+        """Open a simulated file, like the builtin ``open``."""
         flags = os.O_RDONLY if mode.startswith("r") else os.O_CREAT | os.O_TRUNC
         fd = self.open(path, flags)
-        assert "b" in mode, "only files of bytes are simulated"
+        assert "b" in mode, "only binary files are simulated"
         return SimFile(self, fd, closefd=True)
 
     def close(self, fd: int) -> None:
@@ -131,7 +132,7 @@ class FakeSystem:
 
 
 class FakeOs:
-    """``os``."""
+    """Replaces the ``os`` module."""
 
     def __init__(self, system: FakeSystem) -> None:
         self._system = system
@@ -140,7 +141,7 @@ class FakeOs:
         self._random = Random(0)
 
     def urandom(self, size: int) -> bytes:
-        """The same bytes in each run, and others each time."""
+        """Return pseudorandom bytes from a sequence that is the same in every run."""
         return self._random.randbytes(size)
 
     def __getattr__(self, name: str) -> Any:
@@ -196,7 +197,7 @@ class FakeOs:
             file.resize(offset + size)
 
     def posix_fadvise(self, fd: int, offset: int, size: int, advice: int) -> None:
-        """Nothing is cached for real."""
+        """Do nothing: there is no real page cache."""
 
     def fstat(self, fd: int) -> os.stat_result:
         return _make_stat_result(self._system.get_node(fd))
@@ -242,7 +243,7 @@ class FakeOs:
 
 
 class SimFile:
-    """What ``os.fdopen`` gives."""
+    """A binary file object on the simulated disk, as returned by ``os.fdopen``."""
 
     def __init__(self, system: FakeSystem, fd: int, closefd: bool) -> None:
         self._system = system
@@ -264,7 +265,7 @@ class SimFile:
         self._system.os.ftruncate(self._fd, self.tell())
 
     def flush(self) -> None:
-        """Nothing is held back."""
+        """Do nothing: writes are unbuffered."""
 
     def tell(self) -> int:
         return self._system.get_open_file(self._fd).position
@@ -285,7 +286,7 @@ class SimFile:
 
 
 class SimPath(PurePosixPath):
-    """``pathlib.Path``."""
+    """Replaces ``pathlib.Path``."""
 
     __slots__ = ()
     _system: FakeSystem
@@ -351,7 +352,7 @@ class SimPath(PurePosixPath):
 
 
 class FakeFcntl:
-    """``fcntl``: locks of open file descriptions, which are all that is used."""
+    """Replaces the ``fcntl`` module. Only open file description locks are supported."""
 
     F_WRLCK = 1
     F_OFD_SETLK = 37
@@ -361,7 +362,7 @@ class FakeFcntl:
         self._system = system
 
     def flock(self, fd: int, operation: int) -> None:
-        """Shared locks are never held by two in a simulation, so they are as good as exclusive."""
+        """Lock a file exclusively. Shared locks never have two holders in a simulation."""
         if not self._system.try_lock(fd):
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
@@ -371,7 +372,7 @@ class FakeFcntl:
 
 
 class FakeShutil:
-    """``shutil``."""
+    """Replaces the ``shutil`` module."""
 
     def __init__(self, system: FakeSystem) -> None:
         self._system = system
@@ -392,7 +393,7 @@ class FakeShutil:
 
 
 class FakeTime:
-    """``time``."""
+    """Replaces the ``time`` module."""
 
     def __init__(self, system: FakeSystem) -> None:
         self._system = system
@@ -408,7 +409,7 @@ class FakeTime:
         return process.to_local_time(process.scheduler.now)
 
     def perf_counter(self) -> float:
-        """Goes on within an event too, by what its writes and syncs cost."""
+        """Return simulated time plus total I/O time, so that it also advances within an event."""
         process = self._system.current_process
         return process.scheduler.now + process.disk.io_seconds
 
@@ -418,11 +419,11 @@ class FakeTime:
         return time.strftime(*arguments)
 
     def sleep(self, seconds: float) -> None:
-        """Only threads sleep, and those take their time as a whole."""
+        """Do nothing: only threads sleep, and their jobs already have a simulated duration."""
 
 
 class FakeThreading:
-    """``threading``: a thread runs when it is started, to its end."""
+    """Replaces the ``threading`` module. A thread runs to completion as soon as it is started."""
 
     class Thread:
         def __init__(
@@ -434,7 +435,7 @@ class FakeThreading:
             self._target()
 
         def join(self, timeout: float | None = None) -> None:
-            """It has ended."""
+            """Do nothing: the thread finished during ``start``."""
 
     class Event:
         def __init__(self) -> None:
@@ -447,14 +448,14 @@ class FakeThreading:
             return self._set
 
     class Lock:
-        """There is one thread."""
+        """A lock that never blocks, because the simulation is single-threaded."""
 
         def __init__(self) -> None:
             self._held = False
 
         def acquire(self, blocking: bool = True) -> bool:
             if self._held:
-                assert not blocking, "a lock that nobody would release"
+                assert not blocking, "deadlock: the lock is already held"
                 return False
             self._held = True
             return True

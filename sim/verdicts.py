@@ -1,4 +1,4 @@
-"""What is looked at when everything has healed and all is quiet."""
+"""Checks that run after the cluster has recovered and gone idle."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAX_REPORTED_VIOLATIONS: Final = 5
 
 
 def check_member_states_equal(members: list[SimMember]) -> list[str]:
-    """All members hold the same: in the backend, bucket by bucket, and in memory."""
+    """Check that all members have the same backend buckets and in-memory state."""
     violations: list[str] = []
     first, *others = members
     for other in others:
@@ -53,7 +53,7 @@ def _read_bucket(member: SimMember, bucket: str) -> dict[bytes, bytes]:
 
 
 def _get_in_memory_state(member: SimMember) -> dict[str, object]:
-    """What is kept beside the backend, where it must not differ."""
+    """Return the in-memory state that must be identical on all members."""
     server = member.server
     assert server is not None
     live = server.state.store.range_kvs(b"", b"\0").kvs
@@ -69,7 +69,7 @@ def _get_in_memory_state(member: SimMember) -> dict[str, object]:
 
 
 def check_acked_writes_survive(members: Iterable[SimMember], acknowledged: int) -> list[str]:
-    """Durability: nobody ends below what a client was told."""
+    """Check that every member has reached the highest revision acknowledged to a client."""
     return [
         f"{member} ends at revision {member.server.state.store.rev},"
         f" {acknowledged} was acknowledged"
@@ -79,7 +79,7 @@ def check_acked_writes_survive(members: Iterable[SimMember], acknowledged: int) 
 
 
 def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ...]]:
-    """The events of each revision, with the pairs before, from the records of all members."""
+    """Rebuild each revision's events, including previous values, from the applied records."""
     events: dict[int, list[Event]] = {}
     kvs: dict[bytes, KeyValue] = {}
     previous_kvs: dict[bytes, KeyValue | None] = {}
@@ -89,7 +89,8 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
         if revision != current:
             current, previous_kvs = revision, {}
         kv = words.convert_key_value(mvccpb.KeyValue.FromString(records[key]))
-        # Of two changes of a key in one revision, both have the pair before the revision.
+        # If a key changes twice in one revision, both events have the value from before that
+        # revision.
         prev = previous_kvs.setdefault(kv.key, kvs.get(kv.key))
         if len(key) > 17:
             kvs.pop(kv.key, None)
@@ -104,8 +105,8 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
 def check_watch_guarantees(
     watches: list[Watch], writes: EventsByRevision, members: list[SimMember]
 ) -> list[str]:
-    """The pair before may be missing where the history was compacted before it was read. Whether it
-    was is known by the members: who asked for it may not have been answered."""
+    """Check the watch guarantees, tolerating ``prev_kv`` mismatches after a compaction. Compaction
+    is detected from the members' state, because the client may not have received a response."""
     compacted = any(m.server is not None and m.server.state.store.compact_rev > 0 for m in members)
     violations = check_watches(watches, writes)
     reported = [
@@ -122,11 +123,11 @@ def check_watch_guarantees(
 def check_linearizability(
     history: list[Operation], watches: list[Watch], writes: EventsByRevision
 ) -> list[str]:
-    """Judge the history, with what watches saw and what members did as evidence: it tells what
-    became of requests of which no client knows, which may be too many to try all there is."""
+    """Check that the history is linearizable. Watch events and applied writes resolve the requests
+    with unknown outcomes, which could otherwise make the search too large."""
     events = [event for watch in watches for event in watch.events()]
     try:
         result = check(history, events=events, applied=writes)
     except SearchLimitExceededError as error:
-        return [f"the history could not be judged: {error}"]
+        return [f"the linearizability check was inconclusive: {error}"]
     return [] if result.ok else [result.explanation]

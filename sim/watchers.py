@@ -1,4 +1,4 @@
-"""Clients that watch, lose their stream, and go on at another member where they were."""
+"""Simulated watch clients that resume on any serving member when their stream breaks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from sim.workload import (
 )
 
 PROGRESS_INTERVAL_SECONDS: Final = 1.0
-"""Seconds."""
+"""Interval between progress requests at the end of a run."""
 
 
 class WatchClient:
-    """One range, watched in a chain of watches; ``watches`` has them all."""
+    """Watches one key range across reconnects. ``watches`` has one entry per stream."""
 
     def __init__(self, rpc: RpcClient, key: bytes, end: bytes, *, prev: bool) -> None:
         self.stopped = False
@@ -68,7 +68,7 @@ class WatchClient:
             self._call.end(CallResult(CODE_UNAVAILABLE, error="canceled"))
 
     def _on_stream_end(self, watch: Watch, outcome: CallResult) -> None:
-        """The stream has ended: go on after the last revision that is whole."""
+        """Resume the watch after the last revision that was received in full."""
         if self.stopped or watch is not self.current_watch:
             return
         self._open_watch(make_resumed_watch(watch))
@@ -79,7 +79,7 @@ class WatchClient:
         )
 
     def _request_progress_or_reconnect(self) -> None:
-        """Ask for progress, or leave and come back."""
+        """Randomly either request a progress notification or reconnect."""
         if self.stopped or self._stays_connected:
             return
         self._schedule_random_action()
@@ -91,8 +91,8 @@ class WatchClient:
             self._call.end(CallResult(CODE_UNAVAILABLE, error="left"))
 
     def start_progress_polling(self) -> None:
-        """From now on stay, and ask for progress regularly: left to chance, the next time may be
-        after the end of the run."""
+        """Stop reconnecting, and request progress at fixed intervals. With random intervals, the
+        next request might come after the run has ended."""
         self._stays_connected = True
         self._poll_progress()
 

@@ -1,4 +1,4 @@
-"""Between etcd's messages and the words in which histories are written."""
+"""Converts between etcd's protobuf messages and the types in `kvorum.testing.history`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _COMPARE_OPERATORS: Final = {
 
 
 def encode_request(request: Request) -> tuple[str, bytes]:
-    """The method and the message of a request."""
+    """Return the gRPC method path and serialized message for a request."""
     path, message = _build_request_message(request)
     return path, message.SerializeToString()
 
@@ -104,7 +104,7 @@ def _build_request_op(request: Request) -> pb.RequestOp:
 
 
 def decode_response(request: Request, message: bytes) -> Result:
-    """The answer to a request."""
+    """Parse the serialized response to a request."""
     if isinstance(request, Put):
         return _convert_put_response(pb.PutResponse.FromString(message))
     if isinstance(request, Get):
@@ -149,12 +149,12 @@ def _convert_response_op(response: Any) -> Result:
 
 
 def convert_key_value(kv: Any) -> KeyValue:
-    """A pair as histories have it."""
+    """Convert a protobuf KeyValue to its history representation."""
     return KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
 def convert_watch_event(message: Any) -> Event:
-    """An event of a watch."""
+    """Convert a protobuf watch event to its history representation."""
     prev = convert_key_value(message.prev_kv) if message.HasField("prev_kv") else None
     if message.type == mvccpb.Event.DELETE:
         return Event("delete", KeyValue(message.kv.key, b"", mod=message.kv.mod_revision), prev)

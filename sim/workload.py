@@ -1,4 +1,4 @@
-"""The requests and watches whose history is checked, both here and in the chaos tests."""
+"""Generates the requests and watches for both the simulator and the chaos tests."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ NO_EFFECT_ERRORS: Final = frozenset(
         errors.RequestTooManyRequests,
     )
 )
-"""The errors after which a request has had no effect, and never will."""
+"""Errors that guarantee the request was not applied and never will be."""
 
 
 class RequestGenerator:
-    """One client's requests. There are few keys, so that clients conflict. ``next_value`` must never
-    repeat itself, so that each read identifies a write."""
+    """Generates one client's requests, on a small set of keys so that clients conflict.
+    ``next_value`` must return unique values, so that each read identifies a write."""
 
     def __init__(
         self, random: Random, keys: int, next_value: Callable[[], bytes], *, read_only: bool = False
@@ -54,7 +54,7 @@ class RequestGenerator:
             self._mod_revisions[operation.request.key] = result.revision
 
     def next_request(self, newest: int = 0) -> Request:
-        """Return a request. Some reads ask for a revision shortly before ``newest``."""
+        """Return a random request. Some reads target a revision shortly before ``newest``."""
         random = self._random
         key = random.choice(self._keys)
         roll = random.uniform(0.35, 0.65) if self._read_only else random.random()
@@ -92,7 +92,8 @@ class RequestGenerator:
         if other != key:
             extra_ops: list[Request] = [Put(other, self._next_value()), Delete(other), Get(other)]
             success.append(random.choice(extra_ops))
-        read_all = self._random.random() < 0.3  # long for a simulated member: it is read afterwards
+        # Large enough to trigger a deferred read in the simulator.
+        read_all = self._random.random() < 0.3
         success.append(Get(b"k", b"l") if read_all else Get(key))
         failure: list[Request] = [Get(key)]
         if random.random() < 0.2:
@@ -127,7 +128,7 @@ def record_watch_response(watch: Watch, response: pb.WatchResponse) -> None:
 
 
 def drop_trailing_fragments(responses: Sequence[Response]) -> list[Response]:
-    """Omit the fragments at the end whose rest has never arrived."""
+    """Return the responses without the trailing fragments of an incomplete response."""
     complete = list(responses)
     while complete and complete[-1].fragment:
         complete.pop()
@@ -135,7 +136,7 @@ def drop_trailing_fragments(responses: Sequence[Response]) -> list[Response]:
 
 
 def make_resumed_watch(watch: Watch) -> Watch:
-    """Return the watch that continues one whose stream has ended."""
+    """Return a new watch that resumes where ``watch`` left off."""
     last = watch.responses[-1] if watch.responses else None
     if last is not None and last.canceled:  # its history has been compacted
         return Watch(watch.key, watch.end, max(last.compacted, 1), prev=watch.prev)

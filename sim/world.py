@@ -1,7 +1,7 @@
-"""Time, and what happens in it: everything that a simulation does is an event of one queue.
+"""A discrete-event scheduler. Everything in a simulation runs from its queue.
 
-Nothing here looks at a real clock, and all chance comes from one generator, so that a seed gives
-the same run every time.
+No real clock is used, and all randomness derives from one generator, so a seed always produces the
+same run.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from sim.process import SimProcess
 
 START_UNIX_TIME: Final = 1_700_000_000.0
-"""The wall clock's time at the start of every run."""
+"""The wall-clock time at the start of every run."""
 
 _Args = TypeVarTuple("_Args")
 
 
 class EventHandle:
-    """An event that waits. ``process`` None: it belongs to the world itself."""
+    """A scheduled event. ``process`` is None for the simulator's own events."""
 
     __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "process")
 
@@ -50,7 +50,7 @@ class EventHandle:
         return self._cancelled
 
     def when(self) -> float:
-        """In the loop's own time, as asyncio wants it."""
+        """Return the scheduled time on the event loop's clock, as asyncio expects."""
         return self._when if self.process is None else self.process.to_local_time(self._when)
 
     def __repr__(self) -> str:
@@ -58,12 +58,11 @@ class EventHandle:
 
 
 class EventScheduler:
-    """The clock and the queue. ``now`` is in seconds from the start of the run.
+    """The simulated clock and event queue. ``now`` is in seconds since the start of the run.
 
-    ``current_process`` is the process whose code is running. ``after_event`` is called with a process after
-    each of its events. ``failures`` gets whatever code let escape. ``processes`` keeps all that
-    there were: were an ended one's tasks collected, what they do at their end would happen in the
-    middle of something else.
+    ``after_event`` is called with a process after each of its events. ``failures`` collects
+    unhandled errors. ``processes`` also retains killed processes, so that garbage collection cannot
+    run their tasks' cleanup code in the middle of another event.
     """
 
     def __init__(self, seed: int) -> None:
@@ -79,7 +78,8 @@ class EventScheduler:
         self._sequence = 0
 
     def derive_random(self, name: str) -> random.Random:
-        """A generator of its own for a part, so that its draws do not move those of the others."""
+        """Return a separate generator for a component, so that its draws do not affect the
+        others."""
         return random.Random(f"{self.random.random()} {name}")
 
     # Scheduling
@@ -91,7 +91,7 @@ class EventScheduler:
         process: SimProcess | None = None,
         context: Context | None = None,
     ) -> EventHandle:
-        """At this very moment, after what was asked for before."""
+        """Schedule a callback at the current time, after the events that are already ready."""
         handle = EventHandle(callback, args, process, self.now, context)
         self._ready.append(handle)
         return handle
@@ -104,7 +104,7 @@ class EventScheduler:
         process: SimProcess | None = None,
         context: Context | None = None,
     ) -> EventHandle:
-        """``delay`` seconds from now."""
+        """Schedule a callback ``delay`` seconds from now."""
         when = self.now + max(0.0, delay)
         handle = EventHandle(callback, args, process, when, context)
         self._sequence += 1
@@ -112,13 +112,13 @@ class EventScheduler:
         return handle
 
     def prepend_events(self, handles: Sequence[EventHandle]) -> None:
-        """At this very moment, before all that waits."""
+        """Schedule events at the current time, ahead of all others."""
         self._ready.extendleft(reversed(handles))
 
     # Running
 
     def run_until(self, when: float, should_stop: Callable[[], bool] = lambda: False) -> None:
-        """Let everything happen that happens before ``when``, or until ``should_stop``."""
+        """Run events until the clock reaches ``when`` or ``should_stop`` returns True."""
         while not should_stop():
             if self._ready:
                 self.dispatch(self._ready.popleft())
@@ -131,7 +131,8 @@ class EventScheduler:
                 return
 
     def dispatch(self, handle: EventHandle) -> None:
-        """Let an event happen."""
+        """Run an event, unless it is canceled or its process is dead. Defer it if the process is
+        paused."""
         process = handle.process
         if handle._cancelled or (process is not None and not process.alive):
             return
@@ -142,7 +143,7 @@ class EventScheduler:
         if process is None:
             handle._callback(*handle._args)
             return
-        # `enter_process_context`, and below `exit_process_context`: written out, as everything passes here.
+        # This is the hot path, so `enter_process_context` and `exit_process_context` are inlined.
         self.current_process = process
         _set_running_loop(process.loop)
         try:
@@ -160,12 +161,12 @@ class EventScheduler:
 
 
 def enter_process_context(process: SimProcess, scheduler: EventScheduler) -> None:
-    """What runs from here on is code of ``process``."""
+    """Set ``process`` as the current process, and its event loop as the running loop."""
     scheduler.current_process = process
     _set_running_loop(process.loop)
 
 
 def exit_process_context(scheduler: EventScheduler) -> None:
-    """What runs from here on is code of nobody."""
+    """Clear the current process and the running event loop."""
     scheduler.current_process = None
     _set_running_loop(None)

@@ -1,7 +1,7 @@
-"""Generate the blocking form of the client and its recipes from the async form.
+"""Generate the blocking versions of the client and its recipes from the async versions.
 
 Run ``make blocking`` after you change one of the modules listed here. The results are committed, so
-that debuggers, type checkers and readers find ordinary code.
+that debuggers, type checkers and readers see ordinary code.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ GENERATED_MODULES: Final = {
     "client": ("admin", "changes", "client", "handles", "held", "watch"),
     "recipes": ("barriers", "counters", "limiters", "locks", "partitions", "queues", "waiting"),
 }
-"""The modules in the folder ``aio`` of each package."""
+"""The modules to convert from each package's ``aio`` directory."""
 
 REPLACEMENTS: Final = (
     (r"\ban(\s+)``async ", r"a\1``"),
@@ -42,11 +42,11 @@ REPLACEMENTS: Final = (
         "    in a separate thread, and may wait.",
     ),
 )
-"""Patterns in the async form, and what replaces them in the blocking form."""
+"""Patterns in the async code, and their replacements in the blocking code."""
 
 
 def generate_blocking_modules() -> dict[Path, str]:
-    """Return the blocking modules, by their paths."""
+    """Return the source of each blocking module, keyed by path."""
     return {
         PACKAGE_DIR / package / "blocking" / f"{name}.py": _convert_to_blocking(package, name)
         for package, names in GENERATED_MODULES.items()
@@ -75,7 +75,7 @@ def _convert_to_blocking(package: str, name: str) -> str:
 
 
 def _rewrite_module_name(match: re.Match[str]) -> str:
-    """Return the blocking module for an async one, or the async one if both forms share it."""
+    """Return the name of an async module's blocking version, or the same name if it is shared."""
     package, name = match.groups()
     has_blocking_version = (
         name in GENERATED_MODULES[package]

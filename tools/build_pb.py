@@ -1,7 +1,7 @@
-"""Compile ``proto/`` into what ``kvorum.common.pb`` loads: one descriptor set, and type stubs.
+"""Compile ``proto/`` into a descriptor set and type stubs for ``kvorum.common.pb``.
 
-Run ``make pb`` after a change to a .proto file; the results are committed, so that neither users
-nor the tests need protoc.
+Run ``make pb`` after changing a .proto file. The results are committed, so that neither users nor
+the tests need protoc.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def main() -> int:
             )
             module = OUTPUT_DIR / f"{name}.py"
             if not module.exists():
-                print(f"{module} is missing: add it by the pattern of its neighbours")
+                print(f"{module} is missing: create it, using a sibling module as a template")
                 return 1
     return 0
 

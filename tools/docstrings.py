@@ -1,4 +1,4 @@
-"""Docstrings as Markdown, for `make docs`. Ours announce code with ``::``, as Python's own do."""
+"""A Griffe extension for `make docs` that converts ``::`` code blocks in docstrings to Markdown."""
 
 from __future__ import annotations
 

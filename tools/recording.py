@@ -1,10 +1,9 @@
-"""``make recording``: the way from etcd to Kvorum and back, as a recorded terminal session.
+"""``make recording``: record a terminal session that migrates from etcd to Kvorum and back.
 
-A shell is given the commands of `DEMO_COMMANDS`, each when the one before has ended. What they print, and
-how long they take, is as it was; only the typing is made up. tests/e2e/docs records it anew each
-time, so that the session in the README is one that anybody can have.
+A shell runs `DEMO_COMMANDS` one at a time. The output and timing are real, and only the typing is
+simulated. tests/e2e/docs repeats the recording to check that the README's session is reproducible.
 
-It becomes a file for asciinema (docs.asciinema.org/manual/asciicast/v2), and a picture that moves.
+The results are an asciinema file (docs.asciinema.org/manual/asciicast/v2) and an animated SVG.
 """
 
 from __future__ import annotations
@@ -86,35 +85,35 @@ wait %?puts.py
 COLUMNS: Final = 100
 ROWS: Final = 28
 KEYSTROKE_SECONDS: Final = 0.03
-"""Between two letters that are typed."""
+"""The delay between simulated keystrokes."""
 COMMAND_DELAY_SECONDS: Final = 1.0
-"""Before the next command is typed."""
+"""The delay before the next command is typed."""
 OUTPUT_TIMEOUT_SECONDS: Final = 90.0
-"""For a command."""
+"""How long a command may run without producing output."""
 ALLOWED_EXIT_CODES: Final = ("0", "143", "137")
-"""Exit codes: of a program that ended well, and of those that were asked or made to end."""
+"""The exit codes for success, SIGTERM and SIGKILL."""
 PROMPT: Final = "\x1b]133;D;$?\a"
-"""How terminals are told that a command has ended, and how. Nobody sees it."""
+"""An invisible escape sequence that marks the end of a command and carries its exit code."""
 PROMPT_PATTERN: Final = re.compile("\x1b]133;D;([0-9]+)\a")
 
 
 class AsciicastEvent(NamedTuple):
-    """A line of asciinema's file."""
+    """One line of an asciinema file."""
 
     seconds: float
     kind: str
-    """"o" for output, "i" for what was typed, "m" for the beginning of a chapter."""
+    """The event type: "o" for output, "i" for input, "m" for a chapter marker."""
     text: str
 
 
 class ShellRecorder:
-    """A shell in a terminal, and what was seen there."""
+    """Runs a shell in a pseudo-terminal and records its input and output."""
 
     def __init__(self, directory: str, environment: dict[str, str]) -> None:
         self.events: list[AsciicastEvent] = []
         self._clock = 0.0
         self._buffer = ""
-        """What was printed, and is not noted yet."""
+        """Output that has been read but not yet recorded."""
         self._last_read_at = time.monotonic()
         pid, self._pty_fd = pty.fork()
         if not pid:
@@ -123,10 +122,10 @@ class ShellRecorder:
             shell = ["bash", "--noprofile", "--norc", "--noediting", "-i"]
             os.execvpe("bash", shell, environment | {"PS1": PROMPT, "HISTFILE": ""})
         self._wait_for_prompt()
-        self.events.clear()  # what bash says of itself
+        self.events.clear()  # discard bash's startup output
 
     def run_command(self, command: str) -> None:
-        """Type a command, and wait until it has ended. A failure ends the recording."""
+        """Type a command and wait for it to finish. Abort the recording if it fails."""
         self._clock += COMMAND_DELAY_SECONDS
         if command.startswith("#"):
             self._record_event("m", command.removeprefix("# "))
@@ -140,30 +139,28 @@ class ShellRecorder:
         os.write(self._pty_fd, f"{command}\n".encode())
         code = self._wait_for_prompt()
         if code not in ALLOWED_EXIT_CODES:
-            sys.exit(f"{command!r} has ended with {code}:\n{self.get_output()}")
+            sys.exit(f"{command!r} exited with {code}:\n{self.get_output()}")
 
     def get_output(self) -> str:
         return "".join(event.text for event in self.events if event.kind == "o")
 
     def close(self) -> None:
-        """The shell and all that runs in it are told that their terminal has gone."""
+        """Close the terminal, which sends SIGHUP to the shell and its jobs."""
         os.close(self._pty_fd)
         os.wait()
 
     def _wait_for_prompt(self) -> str:
-        """Note what is printed until the shell asks for the next command. Returns the exit code."""
+        """Record output until the next prompt, and return the command's exit code."""
         while True:
             if match := PROMPT_PATTERN.search(self._buffer):
                 self._record_event("o", self._buffer[: match.start()])
-                self._buffer = self._buffer[match.end() :]  # of programs in the background
+                self._buffer = self._buffer[match.end() :]  # output from background jobs
                 return match[1]
-            text, escape_key, rest = self._buffer.rpartition(
-                "\x1b"
-            )  # perhaps the mark begins there
+            text, escape_key, rest = self._buffer.rpartition("\x1b")  # may be a partial prompt
             self._record_event("o", text if escape_key else rest)
             self._buffer = escape_key + rest if escape_key else ""
             if not select.select([self._pty_fd], [], [], OUTPUT_TIMEOUT_SECONDS)[0]:
-                sys.exit(f"nothing has come for {OUTPUT_TIMEOUT_SECONDS:g} s:\n{self.get_output()}")
+                sys.exit(f"no output for {OUTPUT_TIMEOUT_SECONDS:g} s:\n{self.get_output()}")
             self._buffer += os.read(self._pty_fd, 1 << 16).decode(errors="replace")
             now = time.monotonic()
             self._clock += now - self._last_read_at
@@ -175,7 +172,7 @@ class ShellRecorder:
 
 
 def _configure_terminal() -> None:
-    """In the terminal of this process: what is typed is noted by `ShellRecorder.run_command`."""
+    """Set the terminal size and disable echo, because `ShellRecorder` simulates the typing."""
     termios.tcsetwinsize(0, (ROWS, COLUMNS))
     attributes = termios.tcgetattr(0)
     attributes[3] &= ~termios.ECHO
@@ -183,8 +180,8 @@ def _configure_terminal() -> None:
 
 
 def record_session(etcd: Path, network: str, put_delay: float) -> list[AsciicastEvent]:
-    """Live through the story. ``network`` is what the members' addresses begin with, ``put_delay`` are
-    the seconds between two puts."""
+    """Run and record the demo. ``network`` is the prefix of the members' IP addresses, and
+    ``put_delay`` is the delay between puts, in seconds."""
     paths = (str(etcd.parent), str(Path(sys.executable).parent), os.environ["PATH"])
     inherited = {name: os.environ[name] for name in ("KVORUM_PLAIN", "HOME") if name in os.environ}
     environment = inherited | {"PATH": os.pathsep.join(paths), "TERM": "xterm-256color"}
@@ -210,7 +207,7 @@ def record_session(etcd: Path, network: str, put_delay: float) -> list[Asciicast
 
 
 def format_asciicast(events: Iterable[AsciicastEvent]) -> str:
-    """The file for asciinema."""
+    """Format the events as an asciinema file."""
     header = {
         "version": 2,
         "width": COLUMNS,
@@ -221,17 +218,17 @@ def format_asciicast(events: Iterable[AsciicastEvent]) -> str:
 
 
 def parse_asciicast(text: str) -> list[AsciicastEvent]:
-    """Of such a file."""
+    """Parse the events of an asciinema file."""
     return [AsciicastEvent(*json.loads(line)) for line in text.splitlines()[1:]]
 
 
-# --- the picture --------------------------------------------------------------------------------
+# --- SVG output - --------------------------------------------------------------------------------
 
 CHAR_WIDTH_PX: Final = 7.8
 LINE_HEIGHT_PX: Final = 17
 MARGIN_PX: Final = 12
 FINAL_FRAME_SECONDS: Final = 6.0
-"""How long the end is shown, before it begins anew."""
+"""How long the final frame is shown before the animation restarts."""
 
 SVG_TEMPLATE: Final = """\
 <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:g} {height:g}" font-size="13" \
@@ -253,8 +250,8 @@ text{{fill:#c9d1d9;white-space:pre}}.c{{fill:#fff;font-weight:bold}}.n{{fill:#7e
 
 
 def render_animated_svg(events: Iterable[AsciicastEvent]) -> str:
-    """The session as an SVG: a page with all lines, of which the next ones are hidden, and which
-    moves up when the screen is full. What shows no moving pictures shows its end."""
+    """Render the session as an SVG that reveals the lines one by one, and scrolls when the screen
+    is full. Viewers that do not support animation show the final frame."""
     lines = _split_output_lines(events)
     seconds = lines[-1].seconds + FINAL_FRAME_SECONDS
     line_counts = {100 * line.seconds / seconds: number for number, line in enumerate(lines, 1)}
@@ -281,7 +278,7 @@ def render_animated_svg(events: Iterable[AsciicastEvent]) -> str:
 
 
 def _format_css_keyframes(offsets: dict[float, int]) -> str:
-    """By how many lines something is moved, from so many percent of the time on."""
+    """Format CSS keyframes. ``offsets`` maps percentages of the duration to offsets in lines."""
     keyframes, last = ["0%{transform:none}"], 0
     for percent, offset in offsets.items():
         if offset != last:
@@ -291,7 +288,7 @@ def _format_css_keyframes(offsets: dict[float, int]) -> str:
 
 
 def _split_output_lines(events: Iterable[AsciicastEvent]) -> list[AsciicastEvent]:
-    """What the terminal has shown, each line with the time at which it was complete."""
+    """Split the output into screen lines, each with the time at which it was completed."""
     lines, partial = [], ""
     for event in events:
         if event.kind == "o":
@@ -303,7 +300,7 @@ def _split_output_lines(events: Iterable[AsciicastEvent]) -> list[AsciicastEvent
 
 
 def _format_css_class(text: str) -> str:
-    """Notes and commands stand out."""
+    """Return the class attribute that highlights a comment or a command."""
     kind = "n" if text.startswith("$ #") else "c" if text.startswith("$ ") else ""
     return f' class="{kind}"' if kind else ""
 
@@ -311,10 +308,12 @@ def _format_css_class(text: str) -> str:
 def main() -> None:
     doc: Any = __doc__
     parser = argparse.ArgumentParser(description=doc.partition("\n")[0])
-    parser.add_argument("etcd", type=Path, help="the program, of 3.7 or later")
-    parser.add_argument("--network", default="127.0.0.", help="what addresses begin with")
-    parser.add_argument("--rest", type=float, default=0, help="seconds between two puts")
-    parser.add_argument("--folder", type=Path, default=ROOT / "docs/assets", help="for the files")
+    parser.add_argument("etcd", type=Path, help="the etcd binary, version 3.7 or later")
+    parser.add_argument("--network", default="127.0.0.", help="IP address prefix")
+    parser.add_argument("--rest", type=float, default=0, help="seconds between puts")
+    parser.add_argument(
+        "--folder", type=Path, default=ROOT / "docs/assets", help="output directory"
+    )
     options = parser.parse_args()
     events = record_session(options.etcd, options.network, options.rest)
     (options.folder / f"{RECORDING_NAME}.cast").write_text(format_asciicast(events))

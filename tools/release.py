@@ -38,10 +38,10 @@ SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
 FALLBACK_UPGRADE_COMMIT: Final = "7dce4d9c"
-"""The commit that the upgrade test starts from as long as no release is tagged."""
+"""The commit that the upgrade test starts from until a release has been tagged."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 MAX_CLIENT_BYTES: Final = 5_000_000
-"""The most that installing the client may add, including dependencies and bytecode."""
+"""The maximum installed size of the client, including dependencies and bytecode."""
 
 EXCLUDED_ENV_VARS: Final = (
     "PYTHONPATH",
@@ -50,11 +50,12 @@ EXCLUDED_ENV_VARS: Final = (
     "MAKEFLAGS",
     "MAKELEVEL",
 )
-"""Variables of the caller that would change what is built or tested."""
+"""Environment variables that are not passed on, because they would affect the build or the
+tests."""
 
 
 def check_version() -> None:
-    """Check that the tag, if there is one, names this version."""
+    """Check that the tag, if there is one, matches this version."""
     tags = run_git("tag", "--points-at=HEAD", "--list", "v*").split()
     if os.environ.get("GITHUB_REF_TYPE") == "tag":
         tags = [os.environ["GITHUB_REF_NAME"]]
@@ -122,7 +123,7 @@ def check_installation() -> None:
     print(f"The client takes {size / 1e6:.1f} MB, with {', '.join(dependencies)}.")
     require(
         len(dependencies) <= MAX_CLIENT_DEPENDENCIES and size <= MAX_CLIENT_BYTES,
-        "That is too much.",
+        "The client is too large.",
     )
     run_command(
         install_in_new_venv("etcd3", "kvorum-etcd3") / "bin" / "python", "-c", "import etcd3"
@@ -216,7 +217,7 @@ def run_test_suite() -> None:
 
 
 def run_cibuildwheel() -> None:
-    """Build the compiled wheels for this processor in containers, and one of them twice."""
+    """Build the compiled wheels for this architecture in containers, and rebuild one."""
     command = (ensure_tool("cibuildwheel"), SERVER_SDIST)
     # The wheel's test needs the client, which is not on PyPI yet. /host is this machine's root.
     env = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT_WHEEL}", **get_reproducible_build_env()}
@@ -286,14 +287,14 @@ def copy_sources(target: Path) -> Path:
 
 
 def get_reproducible_build_env() -> dict[str, str]:
-    """Return the variables that keep the current time and the order of sets out of a build."""
+    """Return environment variables that make a build independent of the time and set ordering."""
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run_git("log", "-1", "--format=%ct").strip()
     return {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
 
 
 def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
     for project in (sources, sources / "server", sources / "compat"):
-        if (project / "pyproject.toml").exists():  # there was only the first before 1.0
+        if (project / "pyproject.toml").exists():  # before 1.0, only the root project existed
             run_build("--sdist", project, output)
     for sdist in sorted(output.glob("*.tar.gz")):
         normalize_sdist(sdist)
@@ -331,7 +332,7 @@ def unpack_sdist(sdist: Path, directory: Path) -> Path:
 
 
 def normalize_sdist(sdist: Path) -> None:
-    """Remove the times, owners and permissions of this machine, which setuptools records."""
+    """Remove the local timestamps, owners and permissions that setuptools records."""
     epoch = int(get_reproducible_build_env()["SOURCE_DATE_EPOCH"])
     buffer = io.BytesIO()
     with tarfile.open(sdist) as old, tarfile.open(fileobj=buffer, mode="w") as new:
@@ -420,7 +421,8 @@ def create_test_venv(name: str) -> Path:
 
 
 def create_pytest_venv(name: str, *wheels: Path) -> Path:
-    """Return the Python of a new environment with these wheels. This works on all platforms."""
+    """Create an environment with pytest and these wheels, and return its interpreter. This works on
+    all platforms."""
     venv = create_venv(name, with_pip=True)
     python = venv / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
     packages = (*wheels, "pytest", "pytest-asyncio", "pytest-timeout")
@@ -443,7 +445,7 @@ def run_etcd() -> Iterator[str]:
     command = [binary, *urls, "--listen-peer-urls=http://127.0.0.1:0", "--log-level=error"]
     with subprocess.Popen(command, cwd=directory) as process:
         try:
-            yield endpoint  # the client waits until it is ready
+            yield endpoint  # the client waits until etcd is ready
         finally:
             process.kill()
 
@@ -477,7 +479,7 @@ def require(condition: bool, message: str) -> None:
 
 
 def main() -> None:
-    sys.stdout.reconfigure(line_buffering=True)  # keep the order with the output of subprocesses
+    sys.stdout.reconfigure(line_buffering=True)  # stay in order with subprocess output
     parser = argparse.ArgumentParser(
         description=__doc__,
         epilog="\n".join(f"  {name:13}{step.__doc__}" for name, step in STEPS.items()),

@@ -1,6 +1,6 @@
-"""``make run`` starts a member to try Kvorum, and then prints what to do next.
+"""``make run``: start a member for trying out Kvorum, and print the next steps.
 
-The member reports that it is ready in the same way as to systemd: with a datagram.
+The member reports readiness through systemd's notification protocol.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvorum.compiled import is_compiled
 
 BIN_DIR: Final = Path(sys.executable).parent
 POLL_INTERVAL_SECONDS: Final = 0.2
-"""The interval between checks whether the member has exited before it was ready, in seconds."""
+"""How often to check whether the member has exited during startup."""
 
 NOT_COMPILED_HINT: Final = """\
 It runs as plain Python, which is half as fast as the compiled version. To compile it, run
@@ -58,7 +58,7 @@ def main() -> int:
 
 
 def wait_until_ready(member: subprocess.Popen[bytes], notify_socket: socket.socket) -> bool:
-    """Wait until the member is ready. Return False if it exits before."""
+    """Wait until the member is ready. Return False if it exits first."""
     while member.poll() is None:
         try:
             return bool(notify_socket.recv(64))
@@ -68,7 +68,7 @@ def wait_until_ready(member: subprocess.Popen[bytes], notify_socket: socket.sock
 
 
 def format_next_steps() -> str:
-    """Return a text that explains how to use the member."""
+    """Return instructions for using the member."""
     config = make_config()
     venv_etcdctl = BIN_DIR / "etcdctl"
     only_in_venv = shutil.which("etcdctl") is None and venv_etcdctl.exists()

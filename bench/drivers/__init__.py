@@ -1,5 +1,5 @@
-"""Clients of etcd at work, each in a process of its own.
+"""Benchmark drivers for etcd client libraries. Each driver runs in its own process.
 
-``python -m bench.drivers.aetcd PORT put 2`` prints what a put costs that client. These modules run
-where the client is installed, which may be an environment without Kvorum: they need nothing else.
+``python -m bench.drivers.aetcd PORT put 2`` prints the cost of a put with that client. A driver
+must depend only on its client, because Kvorum may not be installed in the client's environment.
 """

@@ -1,4 +1,4 @@
-"""aetcd: for asyncio, on grpcio."""
+"""Driver for aetcd, an asyncio client based on grpcio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""etcd3aio: for asyncio, on grpcio."""
+"""Driver for etcd3aio, an asyncio client based on grpcio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""etcd3gw: blocking, on the JSON gateway."""
+"""Driver for etcd3gw, a blocking client that uses the JSON gateway."""
 
 from __future__ import annotations
 

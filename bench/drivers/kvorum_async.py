@@ -1,4 +1,4 @@
-"""Kvorum's client for asyncio."""
+"""Driver for Kvorum's asyncio client."""
 
 from __future__ import annotations
 

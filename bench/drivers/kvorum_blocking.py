@@ -1,4 +1,4 @@
-"""Kvorum's client, blocking form."""
+"""Driver for Kvorum's blocking client."""
 
 from __future__ import annotations
 

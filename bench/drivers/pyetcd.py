@@ -1,4 +1,4 @@
-"""etcd-sdk-python, the fork of python-etcd3 that is looked after: blocking, on grpcio."""
+"""Driver for etcd-sdk-python, a maintained fork of python-etcd3 (blocking, based on grpcio)."""
 
 from __future__ import annotations
 

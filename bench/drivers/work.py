@@ -1,7 +1,7 @@
-"""What each client has to do, and what that costs its process.
+"""Base classes for client drivers, and the code that runs and measures them.
 
-The work is ``put`` or ``get``, over and over for some seconds; or ``watch``, until so many events
-have come that were made after a revision.
+A driver either repeats ``put`` or ``get`` for a number of seconds, or runs a ``watch`` from a
+revision until a given number of events has arrived.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from itertools import count
 from typing import Final, TypeAlias
 
 CALLS_IN_FLIGHT: Final = 100
-"""Calls that an asynchronous client has open."""
+"""The number of concurrent calls for an async client."""
 WARM_UP_SECONDS: Final = 0.3
-"""Seconds before calls are counted."""
+"""How long to run before calls are counted."""
 WARM_UP_DIVISOR: Final = 10
-"""The first of so many events that come before they are counted."""
+"""The first 1/N of a watch's events serve as a warm-up and are not counted."""
 KEY: Final = "clients/one"
 VALUE: Final = b"v" * 256
 KeyValue: TypeAlias = tuple[str | bytes, bytes]
 
 
 class BlockingDriver(ABC):
-    """A client whose calls wait."""
+    """An adapter for a blocking client."""
 
     @abstractmethod
     def put(self, key: str, value: bytes) -> object: ...
@@ -38,11 +38,11 @@ class BlockingDriver(ABC):
 
     @abstractmethod
     def watch_prefix(self, prefix: str, after: int) -> Iterator[KeyValue]:
-        """The keys and values that were written after a revision, those to come, too."""
+        """Yield the keys and values written after a revision, including future writes."""
 
 
 class AsyncDriver(ABC):
-    """A client for asyncio."""
+    """An adapter for an asyncio client."""
 
     @abstractmethod
     async def put(self, key: str, value: bytes) -> object: ...
@@ -55,14 +55,14 @@ class AsyncDriver(ABC):
 
 
 class CostMeter:
-    """The cost of what is done between its making and ``report_and_exit``."""
+    """Measures wall-clock and CPU time from its creation until `report_and_exit`."""
 
     def __init__(self) -> None:
         self._cpu = time.process_time()
         self._started_at = time.perf_counter()
 
     def report_and_exit(self, operations: int) -> None:
-        """Print it. The process ends here: how long a client takes to close is not looked at."""
+        """Print the results and exit immediately, without waiting for the client to close."""
         seconds = time.perf_counter() - self._started_at
         cost = {
             "rate": operations / seconds,
@@ -73,8 +73,8 @@ class CostMeter:
 
 
 def run_blocking_benchmark(make_driver: Callable[[int], BlockingDriver]) -> None:
-    """What the command line asks for, one call after the other. The first line says that it has
-    begun, the second what it cost."""
+    """Run the operation from the command line, one call at a time. Print "ready" on the first line
+    and the results on the second."""
     client = make_driver(int(sys.argv[1]))
     print("ready", flush=True)
     if sys.argv[2] == "watch":
@@ -85,7 +85,7 @@ def run_blocking_benchmark(make_driver: Callable[[int], BlockingDriver]) -> None
                 meter = CostMeter()
             if number == events:
                 meter.report_and_exit(events - events // WARM_UP_DIVISOR)
-        raise SystemExit("the watch has ended")
+        raise SystemExit("the watch ended early")
     operation = _make_blocking_operation(client, sys.argv[2])
     _repeat_for(operation, WARM_UP_SECONDS)
     meter = CostMeter()
@@ -109,14 +109,14 @@ def _make_blocking_operation(client: BlockingDriver, name: str) -> Callable[[], 
 
     def get() -> None:
         if client.get(KEY) != VALUE:
-            raise SystemExit("a get has found another value")
+            raise SystemExit("a get returned the wrong value")
 
     client.put(KEY, VALUE)
     return {"put": put, "get": get}[name]
 
 
 def run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> None:
-    """What the command line asks for, with `CALLS_IN_FLIGHT` calls at a time."""
+    """Run the operation from the command line, with `CALLS_IN_FLIGHT` concurrent calls."""
     asyncio.run(_run_async_benchmark(make_driver))
 
 
@@ -154,7 +154,7 @@ async def _measure_watch(client: AsyncDriver, prefix: str, after: int, events: i
             meter = CostMeter()
         if seen == events:
             meter.report_and_exit(events - events // WARM_UP_DIVISOR)
-    raise SystemExit("the watch has ended")
+    raise SystemExit("the watch ended early")
 
 
 async def _make_async_operation(client: AsyncDriver, name: str) -> Callable[[], Awaitable[None]]:
@@ -165,7 +165,7 @@ async def _make_async_operation(client: AsyncDriver, name: str) -> Callable[[], 
 
     async def get() -> None:
         if await client.get(KEY) != VALUE:
-            raise SystemExit("a get has found another value")
+            raise SystemExit("a get returned the wrong value")
 
     await client.put(KEY, VALUE)
     return {"put": put, "get": get}[name]

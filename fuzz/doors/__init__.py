@@ -1,4 +1,4 @@
-"""The ways in, by name."""
+"""The registry of fuzz targets, by name."""
 
 from __future__ import annotations
 

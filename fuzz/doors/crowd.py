@@ -1,4 +1,4 @@
-"""Many calls at once, to a member with a full database."""
+"""Sends bursts of concurrent calls to a member with a large database."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from kvorum.member.api.methods import StreamingKind
 from tests.e2e.auth.cases import USERS
 
 MAX_BURST_BYTES: Final = 48 << 20
-"""Bytes of a burst."""
+"""Maximum total size of the requests in a burst."""
 
 
 @dataclass(frozen=True, slots=True)
 class BurstCase:
-    """The same call many times at once, each with its own number in its names."""
+    """Many concurrent copies of a call, each with its own number in its keys and names."""
 
     call: GrpcCase
     count: int
@@ -49,7 +49,7 @@ class BurstCase:
         return ""
 
     def format_reproducer(self) -> str:
-        comment = f"# {self.count} times at once, {NUMBER_PLACEHOLDER!r} being each call's number:"
+        comment = f"# {self.count} concurrent calls, with {NUMBER_PLACEHOLDER!r} replaced by each call's number:"
         return f"{comment}\n{self.call.format_reproducer()}"
 
 

@@ -1,4 +1,4 @@
-"""Sends without an end to what the other side sends meanwhile, as one that floods it would."""
+"""Sends and receives on a socket at the same time, so that flooding a server cannot deadlock."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 EXCHANGE_TIMEOUT_SECONDS: Final = 5.0
-"""For all of it. A server need not read on from a client that floods it."""
+"""Time limit for the whole exchange, because a server may stop reading from a flooding client."""
 IDLE_TIMEOUT_SECONDS: Final = 0.2
 MAX_RECEIVED_BYTES: Final = 1 << 24
 
@@ -19,8 +19,11 @@ def send_and_receive(
     is_complete: Callable[[bytearray], bool],
     idle_timeout: float = IDLE_TIMEOUT_SECONDS,
 ) -> bytes:
-    """All that comes until it is ``is_complete``, the server ends it, or nothing comes for so many
-    seconds."""
+    """Send `pieces` and return the bytes received.
+
+    Stop when `is_complete` returns True, the server disconnects, or nothing arrives for
+    `idle_timeout` seconds.
+    """
     deadline, received, idle_since = (
         time.monotonic() + EXCHANGE_TIMEOUT_SECONDS,
         bytearray(),
@@ -51,10 +54,10 @@ def send_and_receive(
 
 
 def _send_partial(sock: socket.socket, piece: memoryview) -> memoryview:
-    """What of it is left."""
+    """Send as much of `piece` as possible and return the unsent remainder."""
     try:
         return piece[sock.send(piece) :]
     except TimeoutError:
         return piece
     except OSError:
-        return piece[:0]  # what has come can still be read
+        return piece[:0]  # drop the piece; data already received can still be read

@@ -1,4 +1,4 @@
-"""Files that are damaged, mixed up or forged, for a member that starts and for kvorumutl."""
+"""Runs member startup and kvorumutl on corrupt, swapped or forged files."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ COMMANDS: Final = (
     *((("snapshot", "status", DATABASE_FILE), DATABASE_FILE), (("verify", "data"), WAL_GLOB)),
     *(((), WAL_GLOB), ((), SNAP_GLOB), ((), DATABASE_FILE), ((), INDEX_FILE)),
 )
-"""With the file that is damaged. No words are a start of a member."""
+"""Pairs of a kvorumutl command and the file to corrupt. An empty command starts a member."""
 
 PAGE_BYTES: Final = 4096
 CORRUPTION_SIZES: Final = (1, 8, 100, PAGE_BYTES, 10 * PAGE_BYTES)
@@ -53,16 +53,17 @@ UNRELATED_CONTENTS: Final = (
     b"\xff" * 99,
 )
 CORRUPTION_MODES: Final = ("cut off", "flipped", "zeros", "foreign")
-SWAPPED: Final = "that of another member"
-"""Not for logs and databases: with those of another one, a member waits for that one's cluster."""
+SWAPPED: Final = "swapped with another member's"
+"""Not used for the WAL or the database, because the member would wait for the other one's
+cluster."""
 DAY_OFFSETS: Final = (0, -1, 1, -400, 27_000)
-"""From today. Clocks go wrong, and names can be made up."""
+"""Backup dates relative to today. Clocks can be wrong, and file names can be forged."""
 BOMB_BYTES: Final = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
 class CorruptFileCase:
-    """One file is not as it was. ``position`` is a place in 65,536 parts of the file."""
+    """Corrupts one file and runs a command. `position` is in units of 1/65,536 of the file size."""
 
     command: tuple[str, ...]
     file: str
@@ -73,10 +74,10 @@ class CorruptFileCase:
 
     @property
     def description(self) -> str:
-        return f"{' '.join(self.command) or 'a start'}, {self.file}: {self.mode}"
+        return f"{' '.join(self.command) or 'startup'}, {self.file}: {self.mode}"
 
     def corrupt_data(self, data: bytes, other: bytes) -> bytes:
-        """What is in the file then."""
+        """Return the corrupted contents of the file."""
         offset = len(data) * self.position >> 16
         if self.mode in ("foreign", SWAPPED):
             return self.replacement if self.mode == "foreign" else other
@@ -89,7 +90,8 @@ class CorruptFileCase:
         return data[:offset] + new + data[offset + self.size :]
 
     def run(self, server: Any) -> tuple[ProcessResult, bool]:
-        """The end of the program, and whether there is other data now than there should be."""
+        """Return the process result, and whether the resulting data differs from the expected
+        data."""
         assert isinstance(server, DataDirFixture)
         expected = server.get_expected_data(self.command)
         server.reset_files()
@@ -100,14 +102,13 @@ class CorruptFileCase:
         file.write_bytes(self.corrupt_data(file.read_bytes(), other.read_bytes()))
         result = server.run_command(*self.command)
         if not self.command and result.code is not None and result.code < 0:
-            result = (
-                server.run_command()
-            )  # LMDB ends the process at some pages; the next start says why
+            # Some corrupt pages crash LMDB; the next start reports why.
+            result = server.run_command()
         actual = server.get_resulting_data(self.command, result)
         return result, self._must_preserve_data() and actual not in (None, expected)
 
     def _must_preserve_data(self) -> bool:
-        """Whether the data has to be that from before. LMDB's files have no checksums."""
+        """Return whether the data must match the original. LMDB files have no checksums."""
         return (
             self.file == INDEX_FILE
             if self.mode == SWAPPED
@@ -117,7 +118,7 @@ class CorruptFileCase:
     def describe_mismatch(self, expected: Any, actual: tuple[ProcessResult, bool]) -> str:
         result, data_differs = actual
         return describe_abnormal_exit(result) or (
-            f"other data\n{result.output}" if data_differs else ""
+            f"data differs\n{result.output}" if data_differs else ""
         )
 
     def format_reproducer(self) -> str:
@@ -126,19 +127,20 @@ class CorruptFileCase:
 
 @dataclass(frozen=True, slots=True)
 class ForgedBackupCase:
-    """Somebody who may only add objects puts a full backup into the archive. It is restored."""
+    """An attacker with append-only access adds a full backup to the archive, which is then
+    restored."""
 
     content: str
     day_offset: int
     revisions_ahead: int
-    """Revisions after the newest backup."""
+    """How many revisions the forged backup is ahead of the newest real one."""
     same_timeline: bool
-    """Whether it claims to belong to what is there."""
+    """Whether the forged backup claims to belong to the existing timeline."""
     signed: bool
-    """Whether it has the signature of another backup."""
+    """Whether the forged backup carries a signature copied from a real one."""
     allow_unsigned: bool
-    """Whether the operator restores unsigned backups, too. Then the forger may decide what is
-    restored, but must not use up the memory."""
+    """Whether the operator also restores unsigned backups. If so, the attacker may control the
+    restored data, but must not be able to exhaust memory."""
 
     @property
     def description(self) -> str:
@@ -184,7 +186,7 @@ class ForgedBackupCase:
     def describe_mismatch(self, expected: Any, actual: tuple[ProcessResult, bool]) -> str:
         result, data_differs = actual
         return describe_abnormal_exit(result) or (
-            f"the forger's data\n{result.output}" if data_differs else ""
+            f"forged data was restored\n{result.output}" if data_differs else ""
         )
 
     def format_reproducer(self) -> str:
@@ -193,7 +195,7 @@ class ForgedBackupCase:
 
 @cache
 def _build_compression_bomb() -> bytes:
-    """A few KB that become a gigabyte when they are unpacked."""
+    """Return a few KB of data that decompress to a gigabyte."""
     import zstandard
 
     compressor = zstandard.ZstdCompressor().compressobj()

@@ -45,13 +45,13 @@ from kvorum.member.peer.service import MAX_NON_RAFT_BODY_BYTES
 
 CONNECTION_COUNTS: Final = (1, 3, 30, 300)
 REPEAT_COUNTS: Final = (1, 30, 1_000, 200_000)
-"""Requests per connection, as far as there is time for them."""
+"""Requests per connection, time permitting."""
 DURATIONS_SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
 STREAM_DURATION_FACTOR: Final = 3
-"""A flood on a single stream lasts this many times as long. What it creates stays until the stream
-ends, and on a slow machine, 200,000 watches take longer than `DURATIONS_SECONDS` to create."""
+"""Multiplies the duration of a single-stream flood. Its watches accumulate until the stream ends,
+and a slow machine cannot create 200,000 of them within `DURATIONS_SECONDS`."""
 LARGE_REQUEST_BYTES: Final = 1_400_000
-"""Bytes of a request that is nearly as large as it may be."""
+"""Just below the maximum request size."""
 BATCH_BYTES: Final = 1 << 16
 CANCEL_DELAY_SECONDS: Final = 0.005
 """How long a request runs before it is canceled."""
@@ -79,8 +79,10 @@ class ClientBehavior(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FloodCase:
-    """``path`` is that of a gRPC method, of the JSON gateway or of the peer port. The requests of a
-    stream that takes many are sent on a single one."""
+    """A flood of one request to a gRPC, JSON gateway or peer `path`.
+
+    The largest floods of a bidirectional method send all requests on one stream per connection.
+    """
 
     path: str
     body: bytes
@@ -121,12 +123,10 @@ class FloodCase:
     def format_reproducer(self) -> str:
         fields = f"{self.user!r}, {self.behavior}, {self.connections}, {self.repeats}"
         rest = f"{self.seconds}, {self.is_compressed}, {self.accepts_raw_format}"
-        return (
-            f"Flood({self.path!r}, {format_bytes_literal(self.body)}, {fields}, {rest}).ask(server)"
-        )
+        return f"FloodCase({self.path!r}, {format_bytes_literal(self.body)}, {fields}, {rest}).run(server)"
 
     def _send_batches(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
-        """Send on all connections in turn, without waiting for any of them."""
+        """Send on all connections round robin, without blocking on any of them."""
         with ExitStack() as stack:
             senders = [
                 _FloodConnection(
@@ -188,7 +188,7 @@ class FloodCase:
 
 
 _DISCONNECT: Final = b"<disconnect>"
-"""In place of a batch: HTTP/1.1 can only cancel a request by closing its connection."""
+"""A sentinel batch that closes the connection, which is the only way to cancel in HTTP/1.1."""
 
 
 class _FloodConnection:
@@ -201,7 +201,7 @@ class _FloodConnection:
         self._unsent = memoryview(b"")
 
     def send_and_receive(self, *, reads: bool) -> int:
-        """Send and receive what is possible now, and return the number of bytes."""
+        """Send and receive without blocking, and return the number of bytes transferred."""
         transferred = 0
         try:
             if not self._unsent:
@@ -219,7 +219,7 @@ class _FloodConnection:
             return transferred
 
 
-@lru_cache(maxsize=1)  # all connections send the same
+@lru_cache(maxsize=1)  # all connections send the same message
 def _encode_grpc_message(body: bytes, is_compressed: bool) -> bytes:
     return (
         b"\1" + add_grpc_prefix(gzip.compress(body))[1:] if is_compressed else add_grpc_prefix(body)
@@ -239,11 +239,11 @@ def _encode_data_frames(stream: int, data: bytes, *, end: bool) -> bytes:
     )
 
 
-# What is sent
+# Request generators
 
 
 def _pick_key_range(choices: ChoiceSource, large_prefix: bytes) -> dict[str, Any]:
-    """Return the fields of a request for one large value, several, all, or many small ones."""
+    """Pick a range that covers one, several or all of the large values, or many small ones."""
     first = large_prefix + b"000000"
     ranges = (
         (first, b""),
@@ -256,7 +256,7 @@ def _pick_key_range(choices: ChoiceSource, large_prefix: bytes) -> dict[str, Any
 
 
 def _generate_large_read(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
-    """Return a small request that reads much."""
+    """Return a small request that reads a lot of data."""
     keys = _pick_key_range(choices, large_prefix)
     read = pb.RangeRequest(**keys, serializable=choices.percent_chance(30))
     sorted_read = pb.RangeRequest(**keys, sort_target=read.VALUE, sort_order=read.ASCEND)
@@ -392,7 +392,8 @@ class ProxyFloodTarget:
     create_fixture = ProxyFloodFixture
 
     def generate_case(self, choices: ChoiceSource) -> FloodCase:
-        return _generate_grpc_flood(choices, b"/")  # the rest of the name is the proxy's namespace
+        # The proxy's namespace supplies the rest of the prefix.
+        return _generate_grpc_flood(choices, b"/")
 
 
 class PeerFloodTarget:
@@ -404,6 +405,7 @@ class PeerFloodTarget:
         start, unit = choices.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
         path = choices.pick(_PEER_PATHS)
         if size < LARGE_REQUEST_BYTES and not path.startswith("/raft"):
-            size = min(size, MAX_NON_RAFT_BODY_BYTES - len(start))  # as much as is still parsed
+            # The largest body that is parsed.
+            size = min(size, MAX_NON_RAFT_BODY_BYTES - len(start))
         flood = _generate_flood(choices, path, start + unit * (size // len(unit)))
         return replace(flood, accepts_raw_format=choices.percent_chance(70))

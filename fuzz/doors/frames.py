@@ -1,4 +1,4 @@
-"""HTTP/2 below gRPC: frames in odd order and number, and streams that are begun and left."""
+"""Fuzzes the HTTP/2 layer with unexpected frame sequences, frame floods and abandoned streams."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from fuzz.servers import Server
 from fuzz.show import format_bytes_literal
 
 MAX_CASE_BYTES: Final = 4 << 20
-"""Bytes of a case."""
+"""Approximate size limit of a generated case."""
 REPEAT_COUNTS: Final = (1, 2, 3, 10, 100, 1_000, 20_000)
 FINAL_PING: Final = encode_frame(PING, 0, 0, b"the last")
 FINAL_PING_ACK: Final = encode_frame(PING, ACK, 0, b"the last")
@@ -68,7 +68,7 @@ INVALID_HEADER_BLOCKS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Http2Case:
-    """Bytes after the preface, in pieces."""
+    """Raw bytes that are sent in pieces after the HTTP/2 connection preface."""
 
     pieces: tuple[bytes, ...]
 
@@ -88,7 +88,7 @@ class Http2Case:
         return "goes on" if FINAL_PING_ACK in received else "ended"
 
     def describe_mismatch(self, expected: str, actual: str) -> str:
-        """What a server puts up with is its own decision."""
+        """Report no mismatch, because servers may differ in what they tolerate."""
         return ""
 
     def format_reproducer(self) -> str:
@@ -100,7 +100,7 @@ class Http2Case:
 
 
 def _is_exchange_complete(received: bytearray) -> bool:
-    """Whether the last ping was answered, or nobody will answer it."""
+    """Return whether the server has acknowledged the final ping or sent GOAWAY."""
     return FINAL_PING_ACK in received or _has_goaway(received)
 
 
@@ -115,7 +115,7 @@ def _has_goaway(received: bytearray) -> bool:
 
 
 FrameBuilder = Callable[[int], bytes]
-"""What goes to a stream of this number."""
+"""Builds the bytes to send for a stream ID."""
 
 
 class Http2Target:
@@ -137,7 +137,7 @@ class Http2Target:
 
 
 def _generate_call(choices: ChoiceSource) -> FrameBuilder:
-    """A whole request, or the beginning of one."""
+    """Generate a complete or partial request."""
     rpc = pick_rpc(choices)
     message = add_grpc_prefix(
         wire.encode_message(choices, trees.generate_message(choices, rpc.request))[:16_000]
@@ -153,13 +153,13 @@ def _generate_call(choices: ChoiceSource) -> FrameBuilder:
 
 
 def _generate_reset_call(choices: ChoiceSource) -> FrameBuilder:
-    """One that is given up at once."""
+    """Generate a request that is immediately reset."""
     call, code = _generate_call(choices), choices.int_below(20).to_bytes(4, "big")
     return lambda stream: call(stream) + encode_frame(RST_STREAM, 0, stream, code)
 
 
 def _generate_failed_login(choices: ChoiceSource) -> FrameBuilder:
-    """Somebody who does not know the password."""
+    """Generate a login with the wrong password."""
     block = encode_stateless_headers(build_request_headers("/etcdserverpb.Auth/Authenticate", "a"))
     message = add_grpc_prefix(b"\x0a\x04root\x12\x02no")
     return lambda stream: (
@@ -173,7 +173,7 @@ def _generate_ping(choices: ChoiceSource) -> FrameBuilder:
 
 
 def _generate_tiny_data_frame(choices: ChoiceSource) -> FrameBuilder:
-    """Much of nothing, for a call that goes on."""
+    """Generate a DATA frame of zero or one bytes that leaves its stream open."""
     return _make_constant_builder(
         encode_frame(DATA, 0, 1 + choices.int_below(5), b"\0"[: choices.int_below(2)])
     )
@@ -196,7 +196,7 @@ def _generate_invalid_header_block(choices: ChoiceSource) -> FrameBuilder:
 
 
 def _generate_continuation_flood(choices: ChoiceSource) -> FrameBuilder:
-    """Headers that go on and on."""
+    """Generate a header block that never ends."""
     times = choices.pick((1, 10, 1000))
     return lambda stream: (
         encode_frame(HEADERS, 0, stream, b"\x83")
@@ -205,7 +205,7 @@ def _generate_continuation_flood(choices: ChoiceSource) -> FrameBuilder:
 
 
 def _generate_random_frame(choices: ChoiceSource) -> FrameBuilder:
-    """Any kind of frame, with any flags."""
+    """Generate a frame with a random type, flags and payload."""
     kind = choices.pick((PRIORITY, PUSH_PROMISE, GOAWAY, SETTINGS, DATA, HEADERS, 77))
     payload = bytes(choices.int_below(256) for _ in range(choices.pick((0, 4, 5, 8, 20))))
     return _make_constant_builder(
@@ -220,7 +220,7 @@ def _generate_garbage(choices: ChoiceSource) -> FrameBuilder:
 
 
 def _make_constant_builder(data: bytes) -> FrameBuilder:
-    """Bytes that are not for one stream."""
+    """Return a builder that yields `data` regardless of the stream ID."""
     return lambda stream: data
 
 

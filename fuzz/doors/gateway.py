@@ -1,4 +1,4 @@
-"""The JSON gateway: the same messages as JSON, and what is nearly JSON."""
+"""Fuzzes the JSON gateway with valid and slightly malformed JSON messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ class JsonGatewayTarget:
 
 
 def generate_gateway_request(choices: ChoiceSource, rpc: MethodSpec, user: str = "") -> Http1Case:
-    """A request for this method, sent by a user of a world that has some."""
+    """Generate a POST request for `rpc`, sent as `user` if the fixture has authentication
+    enabled."""
     body = text.encode_body(choices, trees.generate_message(choices, rpc.request))
     headers = f"POST {choices.pick(rpc.gateway_paths)} HTTP/1.1\r\nHost: a\r\n"
     if choices.percent_chance(10):
@@ -32,6 +33,6 @@ def generate_gateway_request(choices: ChoiceSource, rpc: MethodSpec, user: str =
 
 
 def encode_chunked_request(choices: ChoiceSource, headers: str, body: bytes) -> bytes:
-    """The request with its body in chunks."""
+    """Encode a request with chunked transfer encoding."""
     parts = [b"%x\r\n%b\r\n" % (len(piece), piece) for piece in choices.split_randomly(body, 50)]
     return b"".join((headers.encode(), b"Transfer-Encoding: chunked\r\n\r\n", *parts, b"0\r\n\r\n"))

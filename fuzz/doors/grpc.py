@@ -1,4 +1,4 @@
-"""gRPC: every method, with messages that a client could mean, and with bytes that are none."""
+"""Fuzzes every gRPC method with plausible messages and with malformed bytes."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from tests.e2e.auth.pair import normalize_response
 from tests.harness.rpc import RpcResult
 
 STREAM_TIMEOUT_SECONDS: Final = 0.2
-"""Seconds after which a stream is not expected to say anything."""
+"""How long to wait for a response on a stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrpcCase:
-    """One call."""
+    """A single gRPC call."""
 
     path: str
     message: bytes
     user: str = ""
-    """A user of a guarded pair, or nobody."""
+    """The user to authenticate as, or "" for an anonymous call."""
 
     @property
     def description(self) -> str:
@@ -61,7 +61,8 @@ class GrpcCase:
 
 
 def _normalize_reply(path: str, reply: RpcResult) -> Outcome:
-    """What has to be the same. A message can be nested deeper than the library here reads."""
+    """Return the comparable parts of a reply, even if it is nested too deeply for protobuf to
+    parse."""
     try:
         return cast(Outcome, normalize_response(path, reply))
     except DecodeError:
@@ -92,7 +93,7 @@ class GrpcTarget:
 
 
 class AuthenticatedGrpcTarget(GrpcTarget):
-    """The same while users are checked, by all kinds of them."""
+    """Fuzzes gRPC with authentication enabled, as users with various permissions."""
 
     name = "users"
     create_fixture = AuthServerPairFixture

@@ -1,4 +1,4 @@
-"""The log: what a client sends gets into it by either way in, and every member has to apply it."""
+"""Checks that every member can apply the Raft entries that gRPC and JSON requests produce."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fuzz.doors.grpc import GrpcTarget
 from fuzz.mixed import MixedClusterFixture
 
 ANOMALY_PERCENT: Final = 40
-"""How many of a hundred messages have something in them that a member may not be able to read."""
+"""Percentage of messages that contain something a member might fail to parse."""
 
 MALFORMED_FIELDS: Final = (wire.OVERSIZED_VARINT, *wire.MALFORMED_FIELDS)
 

@@ -1,4 +1,4 @@
-"""Requests that a browser sends for web pages, whichever site they come from."""
+"""Generates browser requests from same-origin and cross-origin web pages."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from fuzz.doors.talk import Http1Case
 from fuzz.servers import Server
 
 LOCAL_HOSTS: Final = ("127.0.0.1", "localhost", "a.localhost", "[::1]")
-"""Names that can only stand for this machine."""
+"""Host names that can only refer to this machine."""
 UNTRUSTED_HOSTS: Final = ("a.example", "localhost.example", "127.0.0.1.example", "")
-"""Names that anybody may own, and let resolve to a member."""
+"""Host names that an attacker could own and point at a member."""
 RANGE_BODY: Final = b'{"key":"YQ=="}'
 
 
 @dataclass(frozen=True, slots=True)
 class CrossOriginCase:
-    """A page from ``origin`` asks the member, which it calls ``host``."""
+    """A request from a page at `origin` that addresses the member as `host`."""
 
     origin: str
     host: str
 
     @property
     def description(self) -> str:
-        return f"a page from {self.origin or 'nowhere'} asks {self.host}"
+        return f"a page from {self.origin or 'nowhere'} calls {self.host}"
 
     def run(self, server: Server) -> Any:
         return self._build_http_case(server.port).run(server)
@@ -40,11 +40,14 @@ class CrossOriginCase:
         return Http1Case(("\r\n".join((*lines, "", "")).encode() + RANGE_BODY,))
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """etcd answers every page. A member of ours answers only its own."""
+        """Check that Kvorum accepts only its own origin. etcd accepts any, so its response is
+        ignored."""
         is_trusted = self.origin == self.host and self.origin in LOCAL_HOSTS
         if isinstance(actual, str) or (actual.status == 200) == is_trusted:
             return ""
-        return f"{'its own' if is_trusted else 'a foreign'} page gets {actual.status}\n{actual}"
+        return (
+            f"{'a trusted' if is_trusted else 'an untrusted'} page gets {actual.status}\n{actual}"
+        )
 
     def format_reproducer(self) -> str:
         return self._build_http_case(2379).format_reproducer()

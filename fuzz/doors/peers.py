@@ -1,4 +1,4 @@
-"""The peers' port: what other members send, and what nobody would."""
+"""Fuzzes the peer port with realistic and invalid member-to-member requests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ TERM_FIELD_TAG: Final = wire.encode_varint(
 )
 CLUSTER_PLACEHOLDER: Final = "<cluster>"
 MEMBER_PLACEHOLDER: Final = "<member>"
-"""Stand for the ids of the member that is asked, which is known only then."""
+"""Placeholders for the server's IDs, which are not known until the case runs."""
 EXTRA_HEADERS: Final = (
     *("X-Server-From: 1", "X-Server-From: 0", "X-Server-From: zz", "X-Server-Version: 3.7.0"),
     *("X-Server-Version: 2.0.0", "X-Server-Version: x", "X-Min-Cluster-Version: 9.9.9"),
@@ -47,8 +47,11 @@ EXTRA_HEADERS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class PeerRequestCase:
-    """A request as another member may make it. One that is ``addressed`` is a message of raft's:
-    to the member that is asked, and of a term so much ``term_offset`` than the present one."""
+    """A request from another member.
+
+    If `addressed` is set, the body is a Raft message to the server under test, with a term that is
+    `term_offset` above the current one.
+    """
 
     headers: str
     body: bytes
@@ -79,12 +82,12 @@ class PeerRequestCase:
         return Http1Case((request,), verb, compared=False, use_peer_port=True)
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """What is put up with from members is each server's own decision."""
+        """Report no mismatch, because servers may differ in what they tolerate from peers."""
         return ""
 
     def format_reproducer(self) -> str:
         return (
-            f"# {CLUSTER_PLACEHOLDER}: of the cluster, {MEMBER_PLACEHOLDER} and 1: of the member\n"
+            f"# {CLUSTER_PLACEHOLDER}: cluster ID, {MEMBER_PLACEHOLDER} and 1: member ID\n"
             + self._build_http_case(0, 1, 2)
             .format_reproducer()
             .replace("X-Etcd-Cluster-ID: 0", f"X-Etcd-Cluster-ID: {CLUSTER_PLACEHOLDER}")

@@ -1,4 +1,4 @@
-"""Plain HTTP/1.1: odd paths, verbs and heads, and requests that stop half way."""
+"""Fuzzes HTTP/1.1 with unusual paths, methods and headers, and with truncated requests."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ UNUSUAL_PATH_PARTS: Final = (
 )
 VERBS: Final = ("GET", "POST", "HEAD", "OPTIONS", "PUT", "DELETE", "PRI", "CONNECT", "get", "\xff")
 MAX_TYPED_PATH_LENGTH: Final = 1_000
-"""Characters of a path that somebody types."""
+"""Only paths short enough to be typed by hand are sent with bare line feeds."""
 COMPARED_VERB_COUNT: Final = 6
-"""So many of them are compared. How much a server puts up with is its own decision."""
+"""How many of the first `VERBS` are compared with etcd. Servers may treat the rest differently."""
 EXTRA_HEADERS: Final = (
     *("Content-Length: 0", "Content-Length: -1", "Content-Length: 5", "Transfer-Encoding: x"),
     *("Transfer-Encoding: chunked", "Expect: 100-continue", "Connection: close", "Host: b"),

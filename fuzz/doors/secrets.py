@@ -1,4 +1,4 @@
-"""What strangers and guests can find out: every method, and every page."""
+"""Checks that no RPC or HTTP endpoint leaks secrets to anonymous or unprivileged users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An operator stops a member after some work, and one of its helpers may hang."""
+"""Checks that a member shuts down after some writes, even if its subprocesses hang."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from tests.harness.rpc import GrpcClient
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 KEY_COUNTS: Final = (0, 1_000, 45_000)
-"""After some 30,000 changes a member writes its index."""
+"""A member flushes its index after about 30,000 changes."""
 SHUTDOWN_TIMEOUT_SECONDS: Final = 20.0
-"""A member that stops does not wait for its helpers."""
+"""Time limit for shutdown. A member must not wait for hung subprocesses."""
 POLL_INTERVAL_SECONDS: Final = 0.005
-"""Seconds between two looks for new processes."""
+"""Polling interval for new child processes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownCase:
-    """``key_count`` are written, then the member gets SIGTERM. If it ``freeze_children``, so do all processes that
-    it has started."""
+    """Writes `key_count` keys, then sends SIGTERM to the member. With `freeze_children`, all of the
+    member's subprocesses hang."""
 
     key_count: int
     freeze_children: bool
 
     @property
     def description(self) -> str:
-        return f"SIGTERM after {self.key_count} keys{', while its helpers hang' if self.freeze_children else ''}"
+        return f"SIGTERM after {self.key_count} keys{', with hung workers' if self.freeze_children else ''}"
 
     def run(self, server: Any) -> bool:
-        """Whether the member has ended in time."""
+        """Return whether the member exited in time."""
         assert isinstance(server, DataDirFixture)
         server.reset_files()
         member = server.member
@@ -62,14 +62,14 @@ class ShutdownCase:
         return True
 
     def describe_mismatch(self, expected: Any, actual: bool) -> str:
-        return "" if actual else "SIGTERM does not end a member"
+        return "" if actual else "SIGTERM does not stop the member"
 
     def format_reproducer(self) -> str:
         return repr(self)
 
 
 class _ChildProcessFreezer(threading.Thread):
-    """Stops the processes that a member starts, as soon as they are there."""
+    """Sends SIGSTOP to a member's child processes as soon as they appear."""
 
     def __init__(self, pid: int) -> None:
         super().__init__(daemon=True)
@@ -79,7 +79,7 @@ class _ChildProcessFreezer(threading.Thread):
 
     def run(self) -> None:
         while not self._closed.wait(POLL_INTERVAL_SECONDS):
-            with suppress(OSError):  # a thread, a process or the member has ended
+            with suppress(OSError):  # a thread, a child or the member has exited
                 for children in self._task_dir.glob("*/children"):
                     for pid in map(int, children.read_text().split()):
                         os.kill(pid, signal.SIGSTOP)

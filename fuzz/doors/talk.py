@@ -1,4 +1,4 @@
-"""One connection and the bytes on it, for the doors that speak HTTP/1.1."""
+"""A case that sends raw bytes on one connection, shared by the HTTP/1.1 targets."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from fuzz.wanted import http_responses_match
 from tests.integration.member.api.gateway.recorded import is_malformed, normalize_response
 
 RESPONSE_TIMEOUT_SECONDS: Final = 5.0
-"""Seconds for an answer to begin."""
+"""How long to wait for a response to start."""
 IDLE_TIMEOUT_SECONDS: Final = 0.3
-"""Seconds after which no more of it is expected, or no answer to what is no whole request."""
+"""How long to wait for more of a response, or for any response to an incomplete request."""
 MAX_RESPONSE_BYTES: Final = 1 << 20
 
 
 class ClientCloseMode(Enum):
-    """How the client leaves."""
+    """How the client ends the connection."""
 
-    AFTER_RESPONSE = "answered"
-    HALF_CLOSE = "silent"
-    """It sends no more, and waits."""
+    AFTER_RESPONSE = "close after the response"
+    HALF_CLOSE = "half-close"
+    """The client shuts down its sending side and waits."""
     RESET = "reset"
 
 
 @dataclass(frozen=True, slots=True)
 class Http1Case:
-    """``pieces`` are sent one after the other. ``verb`` is for reading the answer."""
+    """Sends `pieces` in order. `verb` is needed to parse the response."""
 
     pieces: tuple[bytes, ...]
     verb: str = "POST"
@@ -41,7 +41,7 @@ class Http1Case:
     use_peer_port: bool = False
     timeout: float = RESPONSE_TIMEOUT_SECONDS
     user: str = ""
-    """A user of a world that has some, or nobody."""
+    """The user to authenticate as, or "" for an anonymous request."""
 
     @property
     def description(self) -> str:
@@ -59,7 +59,7 @@ class Http1Case:
             return type(error).__name__
 
     def _add_auth_header(self, token: str) -> tuple[bytes, ...]:
-        """The pieces with a user's token."""
+        """Return the pieces with an Authorization header, if there is a token."""
         if not token:
             return self.pieces
         line, newline, rest = b"".join(self.pieces).partition(b"\r\n")
@@ -80,7 +80,7 @@ class Http1Case:
         ):
             return ""
         if not isinstance(expected, str) and is_malformed(expected):
-            return f"malformed / taken\n{expected}\n{actual}"  # whatever the method says then
+            return f"malformed / accepted\n{expected}\n{actual}"  # same signature for any result
         return (
             f"{_summarize_response(expected)} / {_summarize_response(actual)}\n{expected}\n{actual}"
         )
@@ -94,7 +94,7 @@ class Http1Case:
 
 
 def _summarize_response(response: Any) -> str:
-    """The status, and what JSON says of an error."""
+    """Return the status and the JSON error message, if any."""
     if isinstance(response, str):
         return response
     body = response.body[0] if response.body else None
@@ -102,7 +102,7 @@ def _summarize_response(response: Any) -> str:
 
 
 def _read_response(sock: socket.socket, verb: str) -> Any:
-    """The first answer, or as much of it as comes."""
+    """Read the first response, or as much of it as arrives."""
     reply = http.client.HTTPResponse(sock, method=verb)
     reply.begin()
     sock.settimeout(IDLE_TIMEOUT_SECONDS)
@@ -112,7 +112,7 @@ def _read_response(sock: socket.socket, verb: str) -> Any:
             parts.append(part)
             size += len(part)
             if reply.chunked and part.endswith(b"\n"):
-                break  # the first of a stream's answers; it may have no end
+                break  # a stream may never end, so stop after its first message
     except TimeoutError:
-        pass  # a stream that goes on
+        pass  # the stream is still open
     return normalize_response(reply, b"".join(parts).decode("utf-8", "replace"))

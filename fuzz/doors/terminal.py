@@ -1,4 +1,4 @@
-"""What clients have stored, shown by Kvorum's own commands in an operator's terminal."""
+"""Checks that kvorumctl escapes control characters in stored data before printing it."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ COMMANDS: Final = (
     *(("undo", "", "--at=1"), ("history", "", "--after=1"), ("tree",), ("events",), ("doctor",)),
     *(("tree", "--depth=1"), ("export",), ("export", "--as=yaml"), ("top", "--once")),
 )
-"""Not those of etcdctl, which print keys and values as they are."""
+"""Excludes the etcdctl-compatible commands, which print keys and values verbatim."""
 CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
-"""Characters by which a key could hide a line, or fake one."""
+"""Characters that a key could use to hide or forge a line of output."""
 
 
 class CtlFixture:
-    """A member, and an operator who looks at it."""
+    """A member to run kvorumctl commands against."""
 
     def __init__(self, directory: Path, config: FixtureConfig) -> None:
         self._config = config
@@ -42,7 +42,7 @@ class CtlFixture:
         self.client, self.tokens = self._member.client, dict[str, str]()
 
     def run_ctl(self, args: tuple[str, ...]) -> ProcessResult:
-        """Run a command of kvorumctl."""
+        """Run a kvorumctl command."""
         command = [*self._config.build_command("kvorumctl"), *args]
         try:
             result = run_cli_tool(
@@ -68,7 +68,7 @@ class CtlFixture:
 
 @dataclass(frozen=True, slots=True)
 class TerminalEscapeCase:
-    """Some writes, and a command that shows what has become of them."""
+    """Several writes, followed by a command that displays their results."""
 
     writes: tuple[GrpcCase, ...]
     args: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""WebSocket: the streams of the gateway, in messages and frames of every size and kind."""
+"""Fuzzes the gateway's WebSocket streams with messages and frames of every size and type."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HANDSHAKE: Final = (
 REPEAT_COUNTS: Final = (1, 2, 20, 1_000, 100_000)
 MAX_CASE_BYTES: Final = 4 << 20
 MAX_COMPARED_BYTES: Final = 10_000
-"""Bytes that are answered before anybody would think that no answer comes."""
+"""Larger messages are not compared, because their response may come after the idle timeout."""
 TEXT, BINARY, CLOSE, PING = 1, 2, 8, 9
 FINAL, MASKED = 0x80, 0x80
 
@@ -40,12 +40,12 @@ FIRST_BYTES: Final = (
     FINAL | CLOSE,
     255,
 )
-"""A frame's first byte: its kind, and whether more of the message is to come."""
+"""Values for a frame's first byte, which holds the opcode and the FIN bit."""
 
 
 @dataclass(frozen=True, slots=True)
 class WebSocketCase:
-    """A handshake, and the bytes after it."""
+    """A WebSocket handshake followed by raw bytes."""
 
     path: str
     pieces: tuple[bytes, ...]
@@ -85,7 +85,7 @@ class WebSocketCase:
 
 
 def parse_response(response: bytes) -> list[Any]:
-    """The status, and what the messages say."""
+    """Return the HTTP status, followed by the contents of each message."""
     headers, _, rest = response.partition(b"\r\n\r\n")
     parts: list[Any] = [headers[:12].decode("latin-1")]
     while len(rest) >= 2 and headers.startswith(b"HTTP/1.1 101"):
@@ -100,7 +100,7 @@ def parse_response(response: bytes) -> list[Any]:
 
 
 def encode_frame(payload: bytes, first_byte: int = FINAL | TEXT) -> bytes:
-    """A client's frame, masked with zeros."""
+    """Encode a client frame with an all-zero mask."""
     size = len(payload)
     if size < 126:
         return bytes((first_byte, MASKED | size, 0, 0, 0, 0)) + payload
@@ -110,8 +110,10 @@ def encode_frame(payload: bytes, first_byte: int = FINAL | TEXT) -> bytes:
 
 
 def encode_message(choices: ChoiceSource, message: bytes) -> bytes:
-    """One message; now and then in several frames. (No pings between them: after one, etcd may not
-    answer any more.)"""
+    """Encode a message, occasionally fragmented into several frames.
+
+    No pings are sent between the fragments, because etcd may stop responding after one.
+    """
     if not choices.percent_chance(20):
         return encode_frame(message)
     first, *rest = (*choices.split_randomly(message, 4), b"")
@@ -146,7 +148,7 @@ class WebSocketTarget:
 
 
 def _generate_frame(choices: ChoiceSource) -> bytes:
-    """One of any kind, whole or not."""
+    """Generate a frame of any type, occasionally truncated."""
     payload = choices.pick((b"{}", b"", b"x", b"\xff", b"[" * 1000, b"{" * 100_000, b"\x03\xe8"))
     first_byte = choices.pick(
         (FINAL | TEXT, TEXT, FINAL, 0, FINAL | PING, FINAL | BINARY, FINAL | CLOSE, 255)

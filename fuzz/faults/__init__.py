@@ -1,4 +1,4 @@
-"""Faults that the fuzzer has to find. Each shows only for requests that take some imagination."""
+"""Injected bugs that the fuzzer must detect. Only unusual requests trigger them."""
 
 from fuzz.faults import fixed, invented
 from fuzz.faults.plant import MUTATIONS, Mutation

@@ -1,4 +1,4 @@
-"""Faults that Kvorum once had. Each plant takes the fix away again."""
+"""Bugs that Kvorum once had. Each mutation reverts a fix."""
 
 from __future__ import annotations
 
@@ -40,20 +40,20 @@ def _accept_any_index() -> None:
 
 @register_mutation("patient-with-helpers", target="files", seed=18)
 def _wait_for_hung_workers() -> None:
-    """A member waits for its helper processes, even if they hang."""
+    """A member waits for its subprocesses, even if they hang."""
     patch_attribute(helpers._ProcessWatchdog, "check_progress", lambda _: lambda self: None)
     patch_attribute(helpers.WorkerProcess, "kill", lambda _: lambda self: None)
 
 
 @register_mutation("any-signature", target="files", seed=51)
 def _accept_any_backup_signature() -> None:
-    """A backup is restored, whoever has signed it."""
+    """A backup is restored regardless of who signed it."""
     patch_attribute(signing, "_verify_signature", lambda _: lambda text, signature, key: True)
 
 
 @register_mutation("bombs", target="files", seed=111)
 def _allow_compression_bombs() -> None:
-    """A backup is unpacked in one step."""
+    """A backup is decompressed into memory all at once."""
     patch_everywhere(packing, "iter_decompressed_chunks", _decompress_at_once)
 
 
@@ -71,7 +71,7 @@ def _reject_bare_lf_health_checks() -> None:
 
 @register_mutation("foreign-names", target="http", seed=216)
 def _allow_dns_rebinding() -> None:
-    """A page counts as the member's own if its name resolves to the member."""
+    """An origin is trusted if its host name resolves to the member."""
     patch_attribute(
         SameOriginChecker, "is_trusted_same_origin", lambda _: SameOriginChecker.is_same_origin
     )
@@ -79,7 +79,7 @@ def _allow_dns_rebinding() -> None:
 
 @register_mutation("answers-to-read", target="secrets")
 def _store_join_secrets_unencrypted() -> None:
-    """What a machine needs for joining stays in the history of a key, for all to read."""
+    """The secrets for joining a cluster remain readable in a key's history."""
     patch_everywhere(
         sealing, "encrypt_join_response", lambda content, request, secret: json.dumps(content)
     )
@@ -90,7 +90,7 @@ def _store_join_secrets_unencrypted() -> None:
 
 @register_mutation("writers-told", target="secrets", seed=95)
 def _leak_key_writers() -> None:
-    """Those who may read a key also see who has written it."""
+    """Any user who can read a key can also see who wrote it."""
     visibility = audience.FIELD_VISIBILITY["insightpb.Writer"]
     _override_field_visibility(
         "insightpb.Writer", visibility._replace(readers=f"{visibility.readers} {visibility.root}")
@@ -108,7 +108,7 @@ def _leak_backup_location() -> None:
 
 def _override_field_visibility(message: str, visibility: Any) -> None:
     patch_attribute(audience, "FIELD_VISIBILITY", lambda fields: {**fields, message: visibility})
-    # A sidecar in its own process would not have the fault.
+    # Run the sidecar in-process, because a separate process would not have the mutation.
     patch_attribute(member, "can_spawn_python", lambda _: lambda: False)
 
 
@@ -126,7 +126,7 @@ def _keep_used_join_tokens_valid() -> None:
 
 @register_mutation("raw-terminal", target="terminal", seed=61)
 def _disable_terminal_escaping() -> None:
-    """Commands print keys as they are, with their control characters."""
+    """Commands print keys without escaping control characters."""
     patch_everywhere(stdio, "escape_for_terminal", lambda text: _decode_text(text))
     patch_everywhere(stdio, "escape_lines_for_terminal", lambda text: text)
 
@@ -141,7 +141,7 @@ def _disable_memory_budget() -> None:
 
 @register_mutation("no-memory-budget", target="floods", seed=800)
 def _remove_global_memory_limit() -> None:
-    """Each connection is limited, but not all of them together."""
+    """Memory is limited per connection, but not in total."""
     _disable_memory_budget()
 
 
@@ -167,14 +167,14 @@ def _leak_canceled_calls() -> None:
 
 @register_mutation("unlimited-downloads", target="peer-floods", seed=6862)
 def _allow_unlimited_downloads() -> None:
-    """Any number of strangers receive the database at the same time."""
+    """Any number of unauthenticated clients can download the database at once."""
     patch_attribute(serve_db, "MAX_RECEIVERS", lambda _: sys.maxsize)
     _disable_memory_budget()
 
 
 @register_mutation("effort-per-request", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
-    """The effort of each write is limited, but not that of a batch."""
+    """Work is limited per write, but not per batch."""
     patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)
     patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
 
@@ -192,13 +192,13 @@ def _close_watches_at_once() -> None:
 
 @register_mutation("uncounted-fields", target="floods", seed=515)
 def _remove_field_count_limit() -> None:
-    """A request is parsed however many fields it has."""
+    """A request is parsed no matter how many fields it has."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
 
 
 @register_mutation("proxy-rewrites-at-once", target="proxy", seed=582)
 def _remove_proxy_rewrite_limits() -> None:
-    """The proxy adds its namespace to any number of parts, in one step."""
+    """The proxy adds its namespace to any number of operations without yielding."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
     patch_attribute(messages, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
     patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
@@ -206,11 +206,11 @@ def _remove_proxy_rewrite_limits() -> None:
 
 @register_mutation("proxy-shares-logins", target="proxy", seed=747)
 def _remove_proxy_login_limit() -> None:
-    """The proxy passes on all logins at once, so they share one client's queue at the member."""
+    """The proxy forwards all logins at once, so they share one client's queue on the member."""
     patch_attribute(proxy, "MAX_PASSWORD_CALLS", lambda _: sys.maxsize)
 
 
 @register_mutation("proxy-without-budget", target="proxy", seed=1346)
 def _disable_proxy_memory_budget() -> None:
-    """The proxy keeps any amount of requests and responses."""
+    """The proxy buffers requests and responses without limit."""
     patch_attribute(proxies, "MemoryBudget", lambda _: lambda limit: budget.MemoryBudget())

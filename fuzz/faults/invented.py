@@ -1,4 +1,4 @@
-"""Faults that Kvorum never had, of the kinds that clients have used against members."""
+"""Bugs that Kvorum never had, modeled on those that clients have exploited."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvorum.member.server.users.passwords import PasswordHasher
 
 @register_mutation("reading-fails", target="json")
 def _crash_on_unknown_json_field() -> None:
-    """A request with an unknown field ends in an exception that nobody expects."""
+    """A request with an unknown field raises an unexpected exception."""
 
     def wrap_original(fill: Any) -> Any:
         def buggy_fill(message: Any, value: Any) -> None:
@@ -35,7 +35,7 @@ def _crash_on_unknown_json_field() -> None:
 
 @register_mutation("answering-fails", target="json")
 def _crash_on_non_ascii_key() -> None:
-    """The JSON of an answer cannot be made if a key in it is no ASCII."""
+    """Encoding a response as JSON fails if it contains a non-ASCII key."""
 
     def wrap_original(to_json: Any) -> Any:
         def buggy_to_json(message: Any) -> Any:
@@ -50,7 +50,7 @@ def _crash_on_non_ascii_key() -> None:
 
 @register_mutation("applying-fails", target="grpc")
 def _crash_on_inverted_range_delete() -> None:
-    """To delete an inverted range ends the member, on all of them."""
+    """Deleting an inverted range crashes every member."""
 
     def wrap_original(delete_range: Any) -> Any:
         def buggy_delete_range(self: StateMachine, request: Any) -> Any:
@@ -64,7 +64,7 @@ def _crash_on_inverted_range_delete() -> None:
 
 @register_mutation("bytes-as-they-came", target="log")
 def _propose_unparsable_entry() -> None:
-    """What a client has sent gets into the log, though not every member can read it."""
+    """A client's raw bytes enter the Raft log, although not every member can parse them."""
 
     def wrap_original(encode: Any) -> Any:
         def buggy_encode(kind: str, message: bytes, *rest: Any) -> Any:
@@ -79,7 +79,7 @@ def _propose_unparsable_entry() -> None:
 
 @register_mutation("loop-held", target="grpc", seed=717)
 def _block_loop_on_large_put() -> None:
-    """A large value is looked through byte by byte, while everybody waits."""
+    """A large value is scanned byte by byte, blocking the event loop."""
 
     def wrap_original(put: Any) -> Any:
         def slow_put(self: StateMachine, request: Any) -> Any:
@@ -94,12 +94,12 @@ def _block_loop_on_large_put() -> None:
 
 @register_mutation("logins-on-the-loop", target="frames")
 def _hash_passwords_on_event_loop() -> None:
-    """Passwords are checked where everybody else is served."""
+    """Passwords are checked on the event loop, blocking other clients."""
 
     async def run_on_event_loop(
         self: PasswordHasher, work: Callable[[], Any], client: object
     ) -> Any:
-        # The members here have a bcrypt cost of 4, to be quick. At the usual 10 a password takes 64
+        # The fuzzer uses a bcrypt cost of 4 for speed. Simulate the default of 10, which takes 64
         # times as long.
         for _ in range(63):
             work()
@@ -110,7 +110,7 @@ def _hash_passwords_on_event_loop() -> None:
 
 @register_mutation("wrong-answer", target="grpc")
 def _match_any_version_of_missing_key() -> None:
-    """A key that is not there has any version that a compare asks for."""
+    """A missing key satisfies any comparison with a nonzero version."""
 
     def wrap_original(holds: Any) -> Any:
         def buggy_compare(self: Any, compare: Any) -> Any:
@@ -124,7 +124,7 @@ def _match_any_version_of_missing_key() -> None:
 
 @register_mutation("members-differ", target="log")
 def _corrupt_empty_values() -> None:
-    """Who did not propose a put without a value forgets its lease, and says nothing."""
+    """An empty value is stored as a zero byte, so the member silently diverges from etcd."""
 
     def wrap_original(put: Any) -> Any:
         def buggy_put(self: Store, key: bytes, value: bytes, lease: Any) -> Any:
@@ -137,13 +137,13 @@ def _corrupt_empty_values() -> None:
 
 @register_mutation("forged-message", target="peers", seed=233)
 def _accept_forged_raft_messages() -> None:
-    """What a member says is believed, whoever says it."""
+    """Raft messages are accepted without validation, whoever sends them."""
     patch_attribute(MessageFilter, "accept", lambda _: lambda self, message: True)
 
 
 @register_mutation("frames-fail", target="websocket")
 def _crash_on_fragmented_message() -> None:
-    """A message in several frames ends the member."""
+    """A fragmented WebSocket message crashes the member."""
 
     def wrap_original(begin: Any) -> Any:
         def buggy_begin_frame(self: WebSocketReader, first: int, size: int, mask: bytes) -> None:

@@ -1,4 +1,4 @@
-"""How a fault is planted: one at a time, into members and programs that run from source."""
+"""Registers mutations and injects them, one at a time, into processes that run from source."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ Injector = Callable[[], None]
 
 
 class Mutation(NamedTuple):
-    """One of them. `inject` changes the process in which it is called, and ``seed`` finds the fault
-    soon."""
+    """An injectable bug. `inject` patches the calling process, and `seed` detects the bug
+    quickly."""
 
     name: str
     target: str
@@ -24,7 +24,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {}
 
 
 def register_mutation(name: str, target: str, seed: int = 1) -> Callable[[Injector], Injector]:
-    """Register a fault; its docstring says what it is."""
+    """Register the decorated function as a mutation, with its docstring as the description."""
 
     def register(inject: Injector) -> Injector:
         MUTATIONS[name] = Mutation(
@@ -36,12 +36,12 @@ def register_mutation(name: str, target: str, seed: int = 1) -> Callable[[Inject
 
 
 def patch_attribute(owner: Any, name: str, wrap: Callable[[Any], object]) -> None:
-    """Put what is made of a part into its place. KeyError if there is no such part any more."""
+    """Replace an attribute with ``wrap(original)``. Raise KeyError if it no longer exists."""
     setattr(owner, name, wrap(vars(owner)[name]))
 
 
 def patch_everywhere(owner: Any, name: str, new: Any) -> None:
-    """Replace a function, also in the modules that have imported it already."""
+    """Replace a function, including in modules that have already imported it."""
     old = vars(owner)[name]
     for module in list(sys.modules.values()):
         if getattr(module, name, None) is old:

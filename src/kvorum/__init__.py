@@ -1,7 +1,7 @@
 """Kvorum: an etcd-compatible key-value store with a server and a client.
 
 You can import all names of ``kvorum.client`` from here. ``kvorum.embed`` runs a member inside your
-program. Both are loaded when you first use them, so that the command line starts quickly.
+application. Both are loaded when you first use them, so that the command line starts quickly.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from kvorum.compiled import select_compiled_or_source
 from kvorum.version import VERSION as __version__
 
 # This must come before any other import from this package, because it selects the compiled or the
-# plain modules.
+# interpreted modules.
 select_compiled_or_source()
 
 if TYPE_CHECKING:  # type checkers see the names, and no __getattr__ that would accept any other

@@ -6,7 +6,7 @@ Their source files are next to the compiled files, have the same behavior, and a
 - if ``KVORUM_PLAIN`` is set, for debugging, tracing or trying out a change;
 - in a checkout, if any source file has changed since the build. Otherwise, old compiled modules
   would run together with new source;
-- if the installed server, which has the compiled files, is not of the client's version.
+- if the installed server, which has the compiled files, has a different version than the client.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def select_compiled_or_source() -> None:
         return
     if os.environ.get("KVORUM_PLAIN") or version != VERSION or is_build_stale():
         sys.path_hooks.insert(0, _make_source_finder)
-        # Python may have looked into this directory already, and caches the result.
+        # Python may have scanned this directory already, and caches the result.
         sys.path_importer_cache.pop(_PACKAGE_DIR, None)
 
 

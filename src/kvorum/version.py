@@ -5,4 +5,4 @@ from typing import Final
 VERSION: Final = "1.0.0rc1"
 ETCD_VERSION: Final = "3.7.1"
 MIN_CLUSTER_VERSION: Final = "3.0.0"
-"""The first version of a cluster if some of its members did not respond, as in etcd."""
+"""The initial cluster version if some members did not respond, as in etcd."""

@@ -1,4 +1,4 @@
-"""The client's distribution works without the server's, and says what is missing."""
+"""The client distribution works without the server installed, and explains how to install it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The modules that docstrings name are where they say."""
+"""Checks that the modules referenced in docstrings exist."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def test_stale_module_reference_is_detected(tmp_path: Path) -> None:
 
 
 def _find_broken_references(path: Path) -> Iterator[str]:
-    """Names in a module's docstrings that stand for modules, and lead to none."""
+    """Yield the module references in a file's docstrings that do not resolve."""
     code, *docstrings = _split_code_and_docstrings(path.read_text())
     for text in docstrings:
         for name in DOTTED_NAME_PATTERN.findall(text):
             if not _is_valid_reference(name, path):
                 yield name
-    if path.name == "__init__.py" and docstrings:  # it names the modules beside it
+    if path.name == "__init__.py" and docstrings:  # a package docstring lists its modules
         for word in BARE_NAME_PATTERN.findall(docstrings[0]):
             sibling = path.parent / word
             exists = (
@@ -60,14 +60,14 @@ def _find_broken_references(path: Path) -> Iterator[str]:
 
 
 def _split_code_and_docstrings(text: str) -> list[str]:
-    """The code, and each docstring."""
+    """Return the code without docstrings, followed by each docstring."""
     parts = text.split('"""')
     return ["".join(parts[::2]), *parts[1::2]]
 
 
 def _is_valid_reference(name: str, path: Path) -> bool:
-    """A file beside this one, or a name in a package: of this module's own, or from the top. What
-    does not begin with a package may be anything: an attribute, say."""
+    """Return whether a file name or dotted name resolves, relative to ``path`` or the source root.
+    Names that do not start with a package are accepted, because they may be attributes."""
     if name.endswith(".py"):
         return any(
             (directory / name).exists()

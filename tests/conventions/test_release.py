@@ -17,7 +17,7 @@ WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github" / "workflows" / "release
 
 
 def get_release_steps(job: str) -> set[str]:
-    """Return the steps of the tool that a job runs."""
+    """Return the release script's steps that a workflow job runs."""
     commands = "\n".join(step.get("run", "") for step in WORKFLOW_JOBS[job]["steps"])
     return set(" ".join(re.findall(r"tools/release\.py (.*)", commands)).split())
 

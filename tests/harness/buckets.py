@@ -1,10 +1,10 @@
-"""A backend for those who keep a few records: members, alarms, marks."""
+"""An in-memory backend for components that store only a few records, such as members or alarms."""
 
 from __future__ import annotations
 
 
 class InMemoryBackend:
-    """The backend as a dict of dicts."""
+    """A fake backend that stores each bucket in a dict."""
 
     def __init__(self) -> None:
         self.data: dict[str, dict[bytes, bytes]] = {}

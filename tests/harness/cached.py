@@ -1,4 +1,4 @@
-"""What takes long to make and is kept in the user's cache, once for each state of its source."""
+"""Caches slow builds in the user's cache directory, keyed by a hash of their sources."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ INSTALL_TIMEOUT_SECONDS = 300.0
 
 
 def get_cache_dir(kind: str, sources: Iterable[Path]) -> Path:
-    """Where a thing of some kind is kept that was made from these files."""
+    """Return the cache directory for an artifact built from ``sources``."""
     digest = hashlib.sha256()
     for path in sorted(sources):
         digest.update(path.name.encode() + b"\0" + path.read_bytes())
@@ -26,7 +26,7 @@ def get_cache_dir(kind: str, sources: Iterable[Path]) -> Path:
 
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
-    """Make the folder if need be, and keep other processes out of it."""
+    """Create the directory if needed, and hold an exclusive file lock on it."""
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -34,9 +34,9 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 
 def ensure_virtualenv(requirements: Path) -> tuple[Path | None, str]:
-    """The programs' folder of an environment of Python with these packages, or why there is none.
+    """Return the bin directory of a virtualenv with these packages, or None and an error message.
 
-    Other people's programs have requirements of their own, which must not become ours.
+    This keeps the dependencies of third-party tools separate from Kvorum's.
     """
     directory = get_cache_dir(requirements.stem, [requirements])
     bin_dir, marker = directory / "bin", directory / "installed"

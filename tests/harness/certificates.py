@@ -1,4 +1,4 @@
-"""An authority that signs certificates for tests, as files."""
+"""A certificate authority that issues certificate files for tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOCAL_HOSTS = ("localhost", "127.0.0.1")
 
 
 class CertKeyPair(NamedTuple):
-    """The files of a certificate and its key."""
+    """Paths to a certificate and its private key."""
 
     cert: str
     key: str
@@ -38,19 +38,19 @@ def _make_x509_name(common_name: str) -> x509.Name:
 
 
 def write_atomically(path: str, content: bytes) -> None:
-    """Replace a file in one step, as careful tools do."""
+    """Replace a file atomically, as certificate rotation tools do."""
     Path(f"{path}.new").write_bytes(content)
     os.replace(f"{path}.new", path)
 
 
 def replace_cert_files(old: CertKeyPair, new: CertKeyPair) -> None:
-    """Put another certificate and its key where the old ones are."""
+    """Overwrite the old certificate and key files with the new ones."""
     write_atomically(old.key, Path(new.key).read_bytes())
     write_atomically(old.cert, Path(new.cert).read_bytes())
 
 
 class CertificateAuthority:
-    """``ca_file`` is the file of its own certificate."""
+    """A test CA. ``ca_file`` is the path to its certificate."""
 
     def __init__(
         self, directory: Path, name: str = "ca", *, parent: CertificateAuthority | None = None
@@ -81,8 +81,12 @@ class CertificateAuthority:
         purposes: Sequence[x509.ObjectIdentifier] = SERVER_AND_CLIENT_AUTH,
         chain: bytes = b"",
     ) -> CertKeyPair:
-        """A certificate with its key, in files called ``file``, or else after its common name.
-        ``age`` is in days, as is its whole life. ``chain`` is sent along."""
+        """Issue a certificate and key, in files named after ``file`` or, by default, the common
+        name.
+
+        The validity period starts ``age`` days ago and lasts ``days`` days. ``chain`` is appended
+        to the certificate file.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         builder = _make_cert_builder(key, name, self, age=age, days=days)
         builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -93,7 +97,7 @@ class CertificateAuthority:
         return self._save_cert_and_key(file or name or "server", certificate, key, chain)
 
     def export_ca_cert_and_key(self) -> CertKeyPair:
-        """The authority's own certificate, as if it were that of a client."""
+        """Save the CA's own certificate and key, for use as a client certificate."""
         return self._save_cert_and_key("own", self.certificate, self.key, b"")
 
     def _save_cert_and_key(
@@ -114,7 +118,7 @@ class CertificateAuthority:
         return CertKeyPair(cert_path, key_path, certificate.serial_number)
 
     def make_crl(self, *serials: int, encoding: serialization.Encoding = DER) -> bytes:
-        """A revocation list."""
+        """Return a certificate revocation list that contains ``serials``."""
         now = datetime.now(UTC)
         builder = x509.CertificateRevocationListBuilder().issuer_name(self.name)
         builder = builder.last_update(now).next_update(now + timedelta(days=1))

@@ -1,4 +1,4 @@
-"""The asyncio gRPC client of the tests. `tests.harness.rpc` has the blocking one."""
+"""An asyncio gRPC client for tests. See `tests.harness.rpc` for the blocking client."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ from tests.harness.rpc import PUT, RpcMethod
 CLIENT_LIMITS = Limits(max_receive_message=2**31 - 1, keepalive_interval=0.0)
 CALL_TIMEOUT_SECONDS = 60.0
 _MAX_ATTEMPTS = 3
-"""How often a call is sent, as long as the server has certainly not processed it."""
+"""Maximum number of attempts per call. Only calls that the server never processed are retried."""
 
 MetadataPairs = Iterable[tuple[str, str]]
 
 
 class GrpcChannel(channel.Channel):
-    """With TLS if there are credentials. ``path`` is that of a unix socket, which is then used
-    instead of host and port. ``metadata`` is sent with each call."""
+    """A gRPC channel, using TLS if ``credentials`` is set.
+
+    ``path`` names a Unix socket to use instead of the host and port. ``metadata`` is sent with each
+    call.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class GrpcChannel(channel.Channel):
         return rpc.response.FromString(await self.unary(rpc.path, message, timeout=timeout))
 
     async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> int:
-        """Return the revision of a put."""
+        """Put a key and return the new revision."""
         return int((await self.call(PUT, key=key, value=value, **fields)).header.revision)
 
     async def expect_error(self, rpc: RpcMethod, **fields: Any) -> tuple[Code, str]:
@@ -68,7 +71,7 @@ class GrpcChannel(channel.Channel):
             await self.unary(path, message, timeout=CALL_TIMEOUT_SECONDS)
         except RpcError as error:
             return Code(error.code), error.message
-        raise AssertionError(f"{path} was not refused")
+        raise AssertionError(f"{path} unexpectedly succeeded")
 
     async def unary(
         self,
@@ -78,7 +81,7 @@ class GrpcChannel(channel.Channel):
         timeout: float = 600.0,  # noqa: ASYNC109 - it is sent to the server
         metadata: MetadataPairs = (),
     ) -> bytes:
-        """Send one message, and return the one that answers it."""
+        """Send a serialized request and return the serialized response."""
         args = path, message, timeout, (*self._metadata, *metadata)
         for attempt in range(_MAX_ATTEMPTS):
             call = self.try_start_unary(*args) or await self.start_unary(*args)
@@ -98,6 +101,6 @@ class GrpcChannel(channel.Channel):
         metadata: MetadataPairs = (),
         timeout: float | None = None,  # noqa: ASYNC109 - it is sent to the server
     ) -> StreamCall:
-        """As that of the client, but the server may be told of a time limit."""
+        """Open a stream. Unlike the base class, this can send a timeout to the server."""
         conn = self._get_ready_connection() or await self._wait_for_connection(None)
         return StreamCall(conn, self._header_cache.get(path, (*self._metadata, *metadata), timeout))

@@ -27,13 +27,13 @@ from tests.harness.wait import WaitTimeoutError, wait_for
 
 
 def call_member(member: MemberProcess, rpc: RpcMethod, **fields: Any) -> Any:
-    """Make one call on a new connection. Raises RpcFailed."""
+    """Make one call on a new connection. Raises `RpcFailedError`."""
     with GrpcClient(member.endpoint) as client:
         return client.call(rpc, **fields)
 
 
 def call_with_retry(member: MemberProcess, rpc: RpcMethod, *retryable: str, **fields: Any) -> Any:
-    """Repeat a call while its error has one of these codes or texts. Raises RpcFailed."""
+    """Retry a call while its error contains a ``retryable`` string. Raises `RpcFailedError`."""
     last_error = ""
 
     def try_call() -> Any:
@@ -67,7 +67,7 @@ def start_members(cluster: Sequence[MemberProcess]) -> None:
 
 
 def start_cluster(cluster: Sequence[MemberProcess], *flags: str) -> list[MemberProcess]:
-    """Like `start_members`, for a new cluster."""
+    """Bootstrap a new cluster from these members, and wait until all are healthy."""
     for member in cluster:
         member.flags += [*flags, f"--initial-cluster={format_initial_cluster(cluster)}"]
     start_members(cluster)
@@ -75,12 +75,12 @@ def start_cluster(cluster: Sequence[MemberProcess], *flags: str) -> list[MemberP
 
 
 def wait_for_cluster_version(member: MemberProcess) -> None:
-    """etcd may be healthy seconds before it decides on the cluster's version."""
+    """Wait for the cluster version, which etcd may set several seconds after becoming healthy."""
     wait_for(lambda: b"not_decided" not in member.http_get("/version")[1], "cluster version")
 
 
 def wait_for_storage_version(member: MemberProcess) -> None:
-    """etcd 3.7 writes it up to four seconds after it has started."""
+    """Wait for the storage version, which etcd 3.7 writes up to four seconds after startup."""
     wait_for(lambda: b'"storage":"3.7' in member.http_get("/version")[1], "storage version")
 
 
@@ -88,14 +88,14 @@ def add_member(
     new_member: MemberProcess, cluster: Sequence[MemberProcess], *, is_learner: bool = False
 ) -> None:
     """Add a member to the configuration without starting it."""
-    wait_for_cluster_version(cluster[0])  # nobody can join before that
+    wait_for_cluster_version(cluster[0])  # members cannot join until the version is set
     call_with_retry(
         cluster[0], MEMBER_ADD, "unhealthy", peerURLs=[new_member.peer_url], isLearner=is_learner
     )
 
 
 def spawn_added_member(new_member: MemberProcess, cluster: Iterable[MemberProcess]) -> None:
-    """Start a member that has been added, and return at once."""
+    """Start a member that has already been added, without waiting for it to be ready."""
     new_member.initial_cluster = format_initial_cluster([*cluster, new_member])
     new_member.flags.append("--initial-cluster-state=existing")
     new_member.spawn()
@@ -104,7 +104,7 @@ def spawn_added_member(new_member: MemberProcess, cluster: Iterable[MemberProces
 def join_cluster(
     new_member: MemberProcess, cluster: Sequence[MemberProcess], *, is_learner: bool = False
 ) -> MemberProcess:
-    """Add and start a member, and wait until it serves."""
+    """Add and start a member, and wait until it serves requests."""
     add_member(new_member, cluster, is_learner=is_learner)
     spawn_added_member(new_member, cluster)
     wait_for(
@@ -112,25 +112,24 @@ def join_cluster(
         f"start of {new_member.name}",
         interval=0.1,
     )
-    get_member_id(
-        new_member
-    )  # a learner publishes its name before it has the log, but only responds afterwards
+    # A learner publishes its name early, but does not respond until it has received the log.
+    get_member_id(new_member)
     return new_member
 
 
 def promote_learner(learner: MemberProcess, via: MemberProcess) -> None:
-    """Make a learner a voter, as soon as it has caught up."""
+    """Promote a learner to a voter as soon as it has caught up."""
     call_with_retry(via, MEMBER_PROMOTE, "in sync with leader", ID=get_member_id(learner))
     wait_for_promotion(learner)
 
 
 def wait_for_promotion(learner: MemberProcess) -> None:
-    """A learner may apply its promotion later than the member that confirmed it."""
+    """Wait until the learner applies its promotion, which other members may have applied first."""
     call_with_retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")
 
 
 def get_learner_flags(member: MemberProcess) -> dict[str, bool]:
-    """Return whether each member that has started is a learner."""
+    """Map the name of each started member to whether it is a learner."""
     return {
         peer.name: peer.isLearner for peer in call_member(member, MEMBER_LIST).members if peer.name
     }
@@ -141,7 +140,7 @@ def get_member_id(member: MemberProcess) -> int:
 
 
 def wait_for_leader(cluster: Iterable[MemberProcess]) -> MemberProcess:
-    """Wait until all members follow one of them, and return it."""
+    """Wait until all members agree on a leader, and return that member."""
 
     def find_agreed_leader() -> MemberProcess | None:
         statuses = {

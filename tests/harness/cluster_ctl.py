@@ -1,4 +1,4 @@
-"""Clusters of real members, and etcdctl's commands to one or all of them."""
+"""Runs etcdctl against one or all members of a real cluster."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.harness.wait import wait_for
 RETRY_TIMEOUT_SECONDS = 30.0
 
 _TRANSIENT_ERRORS = (b"unhealthy cluster", b"not enough started members", b"in sync with leader")
-"""Refusals that members give until they have been together for a while."""
+"""Errors that members return until they have been connected to each other for a while."""
 
 
 class ClusterEtcdctlRunner(EtcdctlRunner):
-    """A cluster under test. A command goes to all of its members, or, if it begins with ``@`` and
-    names (``@a,b``), to those."""
+    """Runs etcdctl against a cluster. Commands target all running members, unless the first
+    argument selects some by name (``@a,b``)."""
 
     def __init__(
         self, member_factory: MemberFactory, binary: Path, etcdctl: Path, directory: Path
@@ -49,7 +49,7 @@ class ClusterEtcdctlRunner(EtcdctlRunner):
         return member
 
     def start(self, names: str, **binaries: Path) -> Self:
-        """Start a new cluster of these members, some of them with another binary."""
+        """Start a new cluster. ``binaries`` overrides the binary for individual members."""
         self.member, *_ = start_cluster(
             [self.create_member(name, binaries.get(name)) for name in names]
         )
@@ -57,7 +57,7 @@ class ClusterEtcdctlRunner(EtcdctlRunner):
         return self
 
     def wait_ready(self) -> None:
-        """Wait until all running members are healthy, and learn their IDs."""
+        """Wait until all running members are healthy, and record their IDs."""
         for name, member in self.members.items():
             if member.running:
                 member.wait_ready()
@@ -92,25 +92,25 @@ class ClusterEtcdctlRunner(EtcdctlRunner):
         return [str(self.etcdctl), f"--endpoints={endpoints}", *expanded_args]
 
     def run_with_retry(self, step: EtcdctlCommand) -> CommandOutput:
-        """The output of a command, again and again until its refusal is none that passes."""
+        """Run a command, retrying on transient errors, and return its output."""
 
         def try_command() -> CommandOutput | None:
             result = self._run_process(step)
             is_transient = any(text in result[2] for text in _TRANSIENT_ERRORS)
             return None if is_transient else self._normalize_result(step, result)
 
-        return wait_for(try_command, f"an end of {step.args}", timeout=RETRY_TIMEOUT_SECONDS)
+        return wait_for(try_command, f"final result of {step.args}", timeout=RETRY_TIMEOUT_SECONDS)
 
 
 class ClusterComparator:
-    """The same done to two clusters, with the same answers."""
+    """Runs the same commands against two clusters and checks that the outputs match."""
 
     def __init__(self, reference: ClusterEtcdctlRunner, candidate: ClusterEtcdctlRunner) -> None:
         self.runners = (reference, candidate)
         self._pool = ThreadPoolExecutor(2)
 
     def run_on_both(self, action: Callable[[ClusterEtcdctlRunner], Any]) -> tuple[Any, Any]:
-        """On both at once."""
+        """Run ``action`` on both clusters concurrently."""
         expected, actual = self._pool.map(action, self.runners)
         return expected, actual
 
@@ -120,6 +120,6 @@ class ClusterComparator:
             assert actual == expected, f"etcdctl {' '.join(step.args)}\n{expected}\n---\n{actual}"
 
     def compare_with_retry(self, step: EtcdctlCommand) -> None:
-        """A command that may have to wait until the members trust each other."""
+        """Compare the output of a command that may fail until the cluster is stable."""
         expected, actual = self.run_on_both(lambda runner: runner.run_with_retry(step))
         assert actual == expected, f"etcdctl {' '.join(step.args)}\n{expected}\n---\n{actual}"

@@ -1,4 +1,4 @@
-"""The physical part of a compaction, without a server."""
+"""Runs physical compaction without a server."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from kvorum.member.mvcc.store import Store
 
 
 async def run_compaction(job: Compaction, **settings: Any) -> None:
-    """Do all of it; ``settings`` are those of `Compaction.hash_and_delete`."""
+    """Run all compaction phases. ``settings`` is passed to `Compaction.hash_and_delete`."""
     await job.wait_for_reads()
     await job.find_superseded()
     await job.hash_and_delete(**settings)
 
 
 def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIMIT) -> None:
-    """Do all of it at once, but for the hash. The store's backend has no loop."""
+    """Compact synchronously, skipping the hash. For backends that have no event loop."""
     store = job._store
     store.index_manager.flush_blocking()
     if not job.abandoned:
@@ -34,7 +34,7 @@ def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIM
 
 
 def prune_index_sync(store: Store, rev: int) -> None:
-    """As `IndexFileManager.prune_compacted`, in this thread."""
+    """Run the equivalent of `IndexFileManager.prune_compacted` in the calling thread."""
     index, file = store.index, store.backend.index_file
     for name in stored.PRUNED_TABLES:
         start: bytes | None = b""

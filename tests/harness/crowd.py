@@ -1,4 +1,4 @@
-"""Several who do something at the same time, and what came of it for each."""
+"""Runs several clients concurrently and collects their results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TIMEOUT_SECONDS = 240.0
 def run_clients_in_threads(
     endpoint: str, action: Callable[[Client, A], T], arguments: Iterable[A]
 ) -> list[T]:
-    """Each in a thread, with a client of its own."""
+    """Call ``action`` once per argument, each in its own thread with its own client."""
 
     def run_client(argument: A) -> T:
         with Client(endpoint, timeout=30) as db:
@@ -32,7 +32,7 @@ def run_clients_in_threads(
 def run_clients_in_tasks(
     endpoint: str, action: Callable[[AsyncClient, A], Awaitable[T]], arguments: Iterable[A]
 ) -> list[T]:
-    """Each in a task, with a client of its own."""
+    """Call ``action`` once per argument, each in its own task with its own client."""
 
     async def run_client(argument: A) -> T:
         async with AsyncClient(endpoint, timeout=30) as db:

@@ -1,4 +1,4 @@
-"""Runs etcdctl against a server and takes out of its output what may differ between servers."""
+"""Runs etcdctl against a server, and masks the output that may differ between servers."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ COMMAND_TIMEOUT_SECONDS = 60.0
 class EtcdctlCommand:
     """One etcdctl command line.
 
-    ``save``: a name for the first id in the output, used as ``{name}`` in later commands.
-    ``during``: commands to run while this one waits, once the server has noticed it (``ready_metric``
-    tells how); it is then interrupted when it has printed ``lines`` lines, if it does not end.
-    ``masks``: patterns of text that may differ here and only here. ``unordered``: lines and the
-    parts of comma lists may come in any order (that of random ids, for example).
+    - ``save``: a name for the first ID in the output, available as ``{name}`` in later commands.
+    - ``during``: commands to run while this one is running.
+    - ``ready_metric``: a metric (or ``revision``) that must increase before ``during`` starts.
+    - ``lines``: interrupt the command once it has printed this many lines.
+    - ``masks``: extra patterns to mask in this command's output.
+    - ``unordered``: ignore the order of lines and of comma-separated items, such as random IDs.
     """
 
     args: tuple[str, ...]
@@ -45,14 +46,14 @@ def ctl_command(*args: str, **options: object) -> EtcdctlCommand:
 
 @dataclass(frozen=True, slots=True)
 class CommandOutput:
-    """What a command printed and how it ended, normalised."""
+    """The exit code and normalized output of a command."""
 
     code: int
     stdout: str
     stderr: str
 
 
-# What may differ anywhere: times, durations, addresses of Go values, table column widths.
+# Masked in all output: timestamps, durations, Go pointers, Raft terms and column widths.
 _DEFAULT_MASKS = [
     (r'"ts":("[^"]*"|[0-9.]+)', '"ts":"<time>"'),
     (r"0x?[0-9a-f]{8,12}/", "<pointer>/"),
@@ -67,7 +68,7 @@ _DEFAULT_MASKS = [
 
 @dataclass(slots=True)
 class EtcdctlRunner:
-    """One server, the etcdctl that talks to it, and the ids it has made up."""
+    """Runs etcdctl against one server, and tracks the IDs that the server generates."""
 
     etcdctl: Path
     member: MemberProcess
@@ -76,7 +77,7 @@ class EtcdctlRunner:
     _replacements: list[tuple[str, str]] = field(default_factory=list)
 
     def mask_server_ids(self) -> None:
-        """The ids every reply may hold, as decimal and as hex."""
+        """Register the server's IDs and addresses, so that they are masked in the output."""
         with GrpcClient(self.member.endpoint) as client:
             header = client.call(STATUS).header
         self._mask_id("member", header.member_id)
@@ -94,7 +95,7 @@ class EtcdctlRunner:
         return [str(self.etcdctl), f"--endpoints={self.member.endpoint}", *expanded_args]
 
     def run_command(self, step: EtcdctlCommand) -> list[CommandOutput]:
-        """The outputs of the command and of those run during it."""
+        """Run a command and its ``during`` commands, and return all their outputs."""
         if not step.during and not step.lines:
             return [self._normalize_result(step, self._run_process(step))]
         return self._run_streaming_command(step)
@@ -117,7 +118,7 @@ class EtcdctlRunner:
             if step.ready_metric:
                 wait_for(
                     lambda: self._read_metric(step.ready_metric) > before or process.has_exited,
-                    f"{step.ready_metric} to grow",
+                    f"increase in {step.ready_metric}",
                 )
             other_outputs = [output for other in step.during for output in self.run_command(other)]
             process.wait_for_lines(step.lines)
@@ -126,7 +127,7 @@ class EtcdctlRunner:
         return [self._normalize_result(step, result), *other_outputs]
 
     def _read_metric(self, metric: str) -> float:
-        """A number that the server raises when it knows of the waiting command."""
+        """Read a counter that increases once the server has received the background command."""
         if not metric:
             return 0
         if metric == "revision":
@@ -152,7 +153,7 @@ class EtcdctlRunner:
         )
 
     def _save_first_id(self, name: str, text: str) -> None:
-        """The first id printed, in hex words or as a JSON number."""
+        """Save the first ID in the output, printed either in hex or as a JSON number."""
         match = re.search(r"\b([0-9a-f]{14,16})\b|\"ID\":(\d+)", text)
         assert match is not None, f"no id in {text!r}"
         self.saved_ids[name] = match[1] or f"{int(match[2]):x}"
@@ -178,7 +179,7 @@ _RESPONSE_TYPES = {
 
 
 def _decode_output(args: Sequence[str], stdout: bytes) -> str:
-    """The output as text; a binary message in the text form, its varying ids as numbers."""
+    """Decode the output. Protobuf is converted to text format, so that its IDs can be masked."""
     if "protobuf" in args and stdout:
         message = _RESPONSE_TYPES[args[0]].FromString(stdout)
         message.header.raft_term = 0
@@ -187,14 +188,14 @@ def _decode_output(args: Sequence[str], stdout: bytes) -> str:
 
 
 class _PlaceholderMap(dict[str, str]):
-    """Leaves alone what is in braces but no saved name."""
+    """A mapping for ``format_map`` that leaves unknown placeholders unchanged."""
 
     def __missing__(self, key: str) -> str:
         return "{" + key + "}"
 
 
 class BackgroundEtcdctl:
-    """An etcdctl that prints as things happen, until it is interrupted."""
+    """An etcdctl process that streams output until it is interrupted."""
 
     def __init__(self, command: list[str], stdin: str | None, directory: Path) -> None:
         self._output_changed = threading.Condition()
@@ -239,7 +240,7 @@ class BackgroundEtcdctl:
             self._process.send_signal(signal.SIGINT)
         assert self._process.stdin is not None
         assert self._process.stderr is not None
-        # Its input stays open until it is gone: the end of it would be an error to some commands.
+        # Keep stdin open until the process exits, because some commands treat EOF as an error.
         code = self._process.wait(COMMAND_TIMEOUT_SECONDS)
         stderr = self._process.stderr.read()
         self._process.stdin.close()

@@ -1,4 +1,4 @@
-"""The backend's database by itself: opened on a loop, and looked at afterwards."""
+"""Opens a standalone backend on an event loop, and inspects its database afterward."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COMMIT_FAILPOINTS = [
     "beforeCommit",
     "afterCommit",
 ]
-"""The failpoints of a commit."""
+"""Failpoints on the commit path."""
 
 
 def run_with_backend(
@@ -36,7 +36,7 @@ def run_with_backend(
 
 
 def read_meta_bucket(path: Path) -> dict[bytes, bytes]:
-    """What is in bucket meta."""
+    """Return the on-disk contents of the ``meta`` bucket."""
     backend = Backend(path / "kvorum.mdb")
     content = dict(backend.range("meta", b"", None))
     backend.close()

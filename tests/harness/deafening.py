@@ -1,4 +1,4 @@
-"""A TCP socket that gets no more packets, as if the wire to it were cut; Linux only."""
+"""Makes a TCP socket drop all incoming packets, as if its cable were unplugged. Linux only."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 from tests.harness.need import require_prerequisite
 
 _SO_ATTACH_FILTER = 26
-_DROP_ALL_FILTER = struct.pack("HBBI", 0x06, 0, 0, 0)  # "return 0": keep nothing of any packet
+_DROP_ALL_FILTER = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF "return 0": drop every packet
 
 
 def drop_incoming_packets(transport: Any) -> None:
-    """Have the system drop what comes for the transport's socket, unacknowledged."""
+    """Make the kernel drop packets for the transport's socket without acknowledging them."""
     program = ctypes.create_string_buffer(_DROP_ALL_FILTER, len(_DROP_ALL_FILTER))
     sock_fprog = struct.pack("HP", 1, ctypes.addressof(program))
     with transport.get_extra_info("socket").dup() as sock:

@@ -1,4 +1,4 @@
-"""A name server on the loopback address, for tests: answers from a table, over UDP."""
+"""A DNS server for tests that serves a table of records over UDP on the loopback address."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from kvorum.common.net.urls import is_ip
 from kvorum.member.bootstrap.names import DnsLookupError, DnsResolver
 
 DnsRecords = Mapping[tuple[str, str], list[str]]
-"""``("_etcd-server._tcp.example.", "SRV")`` to texts such as ``0 0 2380 a.example.``"""
+"""Maps keys like ``("_etcd-server._tcp.example.", "SRV")`` to values like ``0 0 2380
+a.example.``"""
 
 
 class _DnsServerProtocol(asyncio.DatagramProtocol):
@@ -47,7 +48,7 @@ class _DnsServerProtocol(asyncio.DatagramProtocol):
 
 
 class LoopbackDnsResolver(DnsResolver):
-    """Everything is asked of one server, hosts too."""
+    """Sends all queries, including host lookups, to the test DNS server."""
 
     def __init__(self, port: int) -> None:
         self._dns_client = dns.asyncresolver.Resolver(configure=False)
@@ -68,7 +69,7 @@ class LoopbackDnsResolver(DnsResolver):
 
 @asynccontextmanager
 async def run_dns_server(records: DnsRecords) -> AsyncIterator[LoopbackDnsResolver]:
-    """Serves ``records``; yields what asks it."""
+    """Serve ``records``, and yield a resolver that uses this server."""
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(
         lambda: _DnsServerProtocol(records), local_addr=("127.0.0.1", 0)

@@ -1,18 +1,16 @@
-"""Does what a page of the documentation says, as a reader would, in an empty folder.
+"""Runs the examples on a documentation page in an empty directory, as a reader would.
 
-| on the page | what the reader does |
-| --- | --- |
-| ``python`` that begins with ``# name.py`` | saves it under that name |
-| ``python`` with ``def test_`` and no name | keeps it for pytest, which runs at the end; a \
-``conftest.py`` is for the next one |
-| other ``python`` | runs it, with what the examples before it have defined; ``await`` works |
-| ``sh`` | runs it to its end |
-| ``sh title="Terminal 2"`` | starts it there, and reads on; ``^C`` ends what runs there |
-| ``text`` or ``json`` | sees that the last example, or the terminal named there, printed this |
-| a table with a column ``new code`` | runs the code of that column, row by row |
-| ``--8<-- "examples/..."`` | nothing: those programs have tests of their own |
+- ``python`` starting with ``# name.py``: saved under that name. A ``conftest.py`` applies to the
+  next test.
+- ``python`` with ``def test_`` and no filename: saved for pytest, which runs at the end.
+- Other ``python``: run in a namespace shared with earlier examples. Top-level ``await`` works.
+- ``sh``: run to completion.
+- ``sh title="Terminal 2"``: run in the background in that terminal. ``^C`` interrupts it.
+- ``text`` or ``json``: compared with the output of the last example, or of the named terminal.
+- A table with a ``new code`` column: the code in that column is run row by row.
+- ``--8<-- "examples/..."``: skipped, because those programs have their own tests.
 
-Other blocks are an error: nobody would notice if they were wrong.
+Any other block is an error, because it would go untested.
 """
 
 from __future__ import annotations
@@ -46,9 +44,9 @@ INLINE_CODE_PATTERN: Final = re.compile(r"`([^`]+)`")
 INSTALL_COMMAND_PATTERN: Final = re.compile(
     r"^(python3 -m venv|\. \.venv/|pip install).*\n", re.MULTILINE
 )
-"""Commands whose work is done where the tests run: only a reader who ``installs`` needs them."""
+"""Installation commands. These are skipped unless ``run_installs`` is set."""
 VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
-"""What differs from one run to the next: times, and the ids of members."""
+"""Output that varies between runs: durations and member IDs."""
 PROXY_PORT_PATTERN: Final = re.compile(r":2379\d\b")
 """Each of these ports is replaced with a free one."""
 COMMAND_TIMEOUT_SECONDS: Final = 60.0
@@ -56,7 +54,7 @@ INSTALL_TIMEOUT_SECONDS: Final = 400.0
 
 
 class DocExample(NamedTuple):
-    """A block of a page, or a table that compares."""
+    """A code block, or the code in one row of a comparison table."""
 
     language: str
     terminal: str
@@ -65,7 +63,7 @@ class DocExample(NamedTuple):
 
 
 def extract_doc_examples(page: Path) -> list[DocExample]:
-    """All of them, in their order."""
+    """Return all examples on the page, in order."""
     text = page.read_text()
     examples = []
     for match in EXAMPLE_PATTERN.finditer(text):
@@ -86,12 +84,12 @@ def extract_doc_examples(page: Path) -> list[DocExample]:
 
 
 class BackgroundShellCommand:
-    """What was started last in one of the reader's terminals."""
+    """A command running in the background in one of the page's named terminals."""
 
     def __init__(self, command: str, directory: Path, environment: Mapping[str, str]) -> None:
         self._read_offset = 0
         self._output_path = directory / ".output"
-        with self._output_path.open("w") as output:  # a pipe could be full
+        with self._output_path.open("w") as output:  # a pipe could fill up
             self._process = subprocess.Popen(
                 ["sh", "-c", command],
                 cwd=directory,
@@ -104,12 +102,12 @@ class BackgroundShellCommand:
         self._output_path = self._output_path.rename(directory / f".output{self._process.pid}")
 
     def expect_output(self, expected: str) -> None:
-        """Wait until this was printed after what was seen before, and nothing else."""
+        """Wait for new output, and check that it equals ``expected``."""
 
         def read_new_output() -> str:
             return self._output_path.read_text()[self._read_offset :]
 
-        with suppress(WaitTimeoutError):  # the comparison tells more
+        with suppress(WaitTimeoutError):  # the assertion below gives a better message
             wait_for(
                 lambda: len(read_new_output()) >= len(expected),
                 expected,
@@ -119,7 +117,7 @@ class BackgroundShellCommand:
         self._read_offset += len(expected)
 
     def interrupt(self) -> None:
-        """Ctrl-C, and wait for the end."""
+        """Send Ctrl-C and wait for the command to exit."""
         self._signal_and_wait(signal.SIGINT)
 
     def close(self) -> None:
@@ -132,13 +130,13 @@ class BackgroundShellCommand:
 
 
 class DocExampleRunner:
-    """Somebody who follows a page, with programs started with ``environment``."""
+    """Runs the examples on a page. Subprocesses are started with ``environment``."""
 
     def __init__(
         self, directory: Path, environment: Mapping[str, str], *, run_installs: bool = False
     ) -> None:
         self.test_count = 0
-        """How many test functions were kept for pytest."""
+        """Number of test functions saved for pytest."""
         self._directory = directory
         self._environment = environment
         self._run_installs = run_installs
@@ -154,7 +152,7 @@ class DocExampleRunner:
             terminal.close()
         for value in self._globals.values():
             if hasattr(value, "namespace") and not isinstance(value, type):
-                result = value.close()  # a client that the page had no reason to close
+                result = value.close()  # a client that the example left open
                 if iscoroutine(result):
                     self._loop.run(result)
         self._loop.close()
@@ -191,7 +189,7 @@ class DocExampleRunner:
         elif example.language == "python":
             self._run_python(text, "\n" * example.line, location)
         else:
-            raise AssertionError("nobody knows how to try this")
+            raise AssertionError("unsupported type of code block")
 
     def _check_output(self, example: DocExample) -> None:
         if terminal := example.terminal or self._current_terminal:
@@ -240,14 +238,15 @@ class DocExampleRunner:
         self.test_count += text.count("def test_")
 
     def _make_next_test_dir(self) -> Path:
-        """Each test has a folder of its own, with the ``conftest.py`` that stands before it."""
+        """Create a separate directory for the next test and any ``conftest.py`` that precedes
+        it."""
         directory = self._directory / f"tests_{self.test_count}"
         directory.mkdir(exist_ok=True)
         return directory
 
 
 def make_free_port_env() -> dict[str, str]:
-    """For a page that starts a server: free ports in the place of etcd's."""
+    """Return environment variables that replace etcd's default ports with free ones."""
     client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
     return {
         "ETCD_LISTEN_CLIENT_URLS": f"http://{client}",

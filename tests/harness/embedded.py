@@ -1,4 +1,4 @@
-"""A member inside the test's own process, on the test's own event loop, and a client of it."""
+"""Runs a member in the test's process and event loop, and connects a client to it."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
 from tests.harness.channels import CALL_TIMEOUT_SECONDS, GrpcChannel
-from tests.harness.loops import async_test as async_test  # for those who use the rest
+from tests.harness.loops import async_test as async_test  # re-exported for convenience
 from tests.harness.loops import poll_until
 from tests.harness.ports import free_port
 
 
 def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
-    """Settings of a member with a port of its own, and without waiting for the disk."""
+    """Return a member configuration with free ports and fsync disabled."""
     client, peer = (parse_urls(f"http://127.0.0.1:{free_port()}") for _ in range(2))
     defaults: dict[str, Any] = {
         "data_dir": str(directory / "data"),
@@ -36,7 +36,7 @@ def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
 
 
 class MemberClient(GrpcChannel):
-    """A connection to the member with these settings. All calls carry ``token``, if any."""
+    """A connection to the member described by ``config``. ``token`` is sent with every call."""
 
     def __init__(self, config: ServerConfig, token: str | None = None) -> None:
         self._config = config
@@ -44,24 +44,24 @@ class MemberClient(GrpcChannel):
         super().__init__("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
 
     def new_connection(self, token: str | None = None) -> MemberClient:
-        """A second connection to the same member."""
+        """Return a new client for the same member."""
         return MemberClient(self._config, token)
 
 
 def to_grpc_status(error: type[EtcdError]) -> tuple[Code, str]:
-    """What a client sees of one of etcd's errors."""
+    """Return the gRPC code and message of an etcd error."""
     return error.code, error.message
 
 
 def make_inprocess_member(config: ServerConfig) -> Member:
-    """A member that does everything in this process."""
+    """Create a member that uses no subprocesses."""
     member = Member(config)
     member.runs_sidecar_inline = True
     return member
 
 
 async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberClient]:
-    """A member that the test stops itself, and a client of it."""
+    """Start a member and return it with a client. The caller must stop the member."""
     member = make_inprocess_member(config)
     await member.start()
     return member, MemberClient(config)
@@ -71,8 +71,8 @@ async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberC
 async def run_member_with_config(
     config: ServerConfig,
 ) -> AsyncIterator[tuple[Member, MemberClient]]:
-    """A member that serves and has come to rest, and a client of it."""
-    # Tests make members fail on purpose, which leaving an ``async with`` block would raise.
+    """Run a member, and yield it with a client once the cluster version is set."""
+    # Avoid ``async with``: it would raise on exit in tests that make the member fail on purpose.
     member, client = await start_member_and_client(config)
     try:
         await poll_until(lambda: member.server.state.cluster.version)
@@ -86,20 +86,20 @@ async def run_member_with_config(
 async def run_embedded_member(
     directory: Path, **settings: Any
 ) -> AsyncIterator[tuple[Member, MemberClient]]:
-    """The same in a folder of the test's own."""
+    """Run a member with its data in ``directory``, and yield it with a client."""
     async with run_member_with_config(make_member_config(directory, **settings)) as pair:
         yield pair
 
 
 async def read_stream_message(stream: StreamCall, message_type: Any) -> Any:
-    """The next message of a stream; None after the last."""
+    """Return the next message, or None at the end of the stream."""
     async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
         message = await stream.recv()
     return None if message is None else message_type.FromString(message)
 
 
 async def wait_for_stream_end(stream: StreamCall) -> tuple[Code, str]:
-    """How a stream ends, whatever comes before."""
+    """Discard the remaining messages and return the stream's final status."""
     try:
         async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
             while await stream.recv() is not None:
@@ -110,5 +110,5 @@ async def wait_for_stream_end(stream: StreamCall) -> tuple[Code, str]:
 
 
 def txn_op(kind: str, **fields: Any) -> pb.RequestOp:
-    """One operation of a transaction: ``txn_op("put", key=b"k")``."""
+    """Build a transaction operation, for example ``txn_op("put", key=b"k")``."""
     return pb.RequestOp(**{f"request_{kind}": fields})

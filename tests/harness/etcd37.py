@@ -17,32 +17,32 @@ from tests.harness.project import ROOT
 SOURCE_DIR = ROOT / "tests/interop/etcd37"
 BUILD_TIMEOUT_SECONDS = 900.0
 PREBUILT_ENV_VAR = "KVORUM_ETCD37"
-"""Names a binary to take instead; etcdctl and etcdutl are looked for beside it."""
+"""Points to a prebuilt etcd binary. etcdctl and etcdutl must be in the same directory."""
 GO_PACKAGES = {
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
-    "etcd": ".",  # the last one: where it is, the others are
+    "etcd": ".",  # built last, so if it exists, the others do too
 }
 
 
 def can_build_etcd37() -> bool:
-    """Whether `ensure_etcd37` can be expected to work."""
+    """Return whether a Go toolchain or a prebuilt binary is available."""
     return bool(os.environ.get(PREBUILT_ENV_VAR)) or shutil.which("go") is not None
 
 
 def is_etcd37_built() -> bool:
-    """Whether `ensure_etcd37` has nothing to build, which takes minutes."""
+    """Return whether etcd 3.7 is available without a build, which takes minutes."""
     return bool(os.environ.get(PREBUILT_ENV_VAR)) or (_get_build_dir() / "etcd").exists()
 
 
 def ensure_etcd37() -> tuple[Path | None, str]:
-    """The program, or why there is none. Built once for each state of the source."""
+    """Build etcd unless it is cached. Return its path, or None and an error message."""
     prebuilt = os.environ.get(PREBUILT_ENV_VAR)
     if prebuilt:
         return Path(prebuilt), ""
     go = shutil.which("go")
     if go is None:
-        return None, "there is no Go toolchain"
+        return None, "Go toolchain not found"
     directory = _get_build_dir()
     with lock_directory(directory):
         for name, package in GO_PACKAGES.items():
@@ -57,13 +57,13 @@ def ensure_etcd37() -> tuple[Path | None, str]:
 
 
 def ensure_etcd37_binaries() -> tuple[EtcdBinaries | None, str]:
-    """etcd 3.7 with etcdctl and etcdutl, or why there is none."""
+    """Return the etcd, etcdctl and etcdutl 3.7 binaries, or None and an error message."""
     binary, error = ensure_etcd37()
     if binary is None:
         return None, error
     binaries = EtcdBinaries(binary, binary.with_name("etcdctl"), binary.with_name("etcdutl"))
     if not (binaries.etcdctl.exists() and binaries.etcdutl.exists()):
-        return None, f"there are no etcdctl and etcdutl beside {binary}"
+        return None, f"etcdctl or etcdutl not found next to {binary}"
     return binaries, ""
 
 

@@ -1,4 +1,4 @@
-"""Switches a server's named failpoints through its GOFAIL_HTTP listener."""
+"""Sets and clears a server's failpoints through its GOFAIL_HTTP listener."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from tests.harness.ports import free_port
 
 
 class FailpointClient:
-    """The listener of one member; it must be made before the member starts.
+    """Controls one member's failpoints. Must be created before the member starts.
 
-    Ask ``fetch_names`` first: servers may list their points with a package's path in front.
+    Call `fetch_names` first, because servers may prefix failpoint names with a package path.
     """
 
     def __init__(self, member: MemberProcess) -> None:
         self.port = free_port()
-        self.names: dict[str, str] = {}  # short name to the name as the server lists it
+        self.names: dict[str, str] = {}  # short name -> full name
         member.env["GOFAIL_HTTP"] = f"127.0.0.1:{self.port}"
 
     def _send_request(self, method: str, path: str, body: str = "") -> tuple[int, str]:
@@ -29,7 +29,7 @@ class FailpointClient:
             connection.close()
 
     def fetch_names(self) -> set[str]:
-        """The names the running server has; empty if it has no listener at all."""
+        """Return the server's failpoint names, or an empty set if it has no listener."""
         try:
             status, text = self._send_request("GET", "/")
         except OSError:

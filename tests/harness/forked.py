@@ -1,8 +1,8 @@
-"""Processes that are forked, where a program's imports would be most of its work.
+"""Starts test processes by forking, to avoid the cost of imports.
 
-A member that starts takes 0.45 s of CPU time, and 0.07 s without its imports. They are done once,
-in a process of their own, and each member of the tests is a fork of that: the same program with the
-same flags, environment and signals. So is a command of kvorumctl or kvorumutl.
+Starting a member takes 0.45 s of CPU time, but only 0.07 s without imports. A fork server imports
+everything once, then forks for each member and each kvorumctl or kvorumutl command. The child
+handles flags, environment variables and signals just like a normally started process.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ _LAZY_MODULES: Final = (
     "kvorum.sidecar.__main__",
     "yaml",
 )
-"""What a member imports only once it is asked for it."""
-_PR_SET_CHILD_SUBREAPER: Final = 36  # of prctl(2)
+"""Modules that a member imports lazily."""
+_PR_SET_CHILD_SUBREAPER: Final = 36  # see prctl(2)
 
 
 def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> None:
     """Return as soon as the process has exited, or after ``timeout`` seconds."""
     if process.poll() is not None:
         return
-    if not hasattr(os, "pidfd_open"):  # as in conda's Python
+    if not hasattr(os, "pidfd_open"):  # missing in conda's Python
         deadline = time.monotonic() + timeout
         while process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -69,14 +69,14 @@ def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: flo
 
 
 class ForkedProcess:
-    """A child of this process that was not started by `subprocess.Popen`, and is used like one."""
+    """A forked child process with an interface like `subprocess.Popen`."""
 
     def __init__(self, pid: int, args: Sequence[str]) -> None:
         self.pid = pid
         self.args = args
         self.returncode: int | None = None
         self.peak_memory_mib = 0
-        """The most that it had, in MiB. Known once it has ended."""
+        """Peak resident memory. Set once the process has exited."""
 
     def poll(self) -> int | None:
         if self.returncode is None:
@@ -87,7 +87,7 @@ class ForkedProcess:
         return self.returncode
 
     def wait(self, timeout: float = TIMEOUT_SECONDS) -> int:
-        """The exit code. Raises subprocess.TimeoutExpired."""
+        """Wait for the process and return its exit code. Raises subprocess.TimeoutExpired."""
         wait_for_exit(self, timeout)
         code = self.poll()
         if code is None:
@@ -103,7 +103,7 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The process that has the imports. It ends when this one does."""
+    """A process that preloads Kvorum and forks on request. It exits with the test process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -114,7 +114,8 @@ class ForkServer:
                 [sys.executable, "-P", __file__, str(child_end.fileno())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[child_end.fileno()],
-                start_new_session=True,  # Ctrl-C is for the tests, which still want their members
+                # Ctrl-C must not kill members before the tests are torn down.
+                start_new_session=True,
             )
 
     def spawn(
@@ -127,8 +128,7 @@ class ForkServer:
         stdin: int | None = None,
         cwd: Path | None = None,
     ) -> ForkedProcess:
-        """Run one of our programs, or ``python -c`` with code that uses them. ``stdout`` takes what it
-        prints, also on standard error if there is no ``stderr``."""
+        """Start a Kvorum command or ``python -c``. ``stderr`` defaults to ``stdout``."""
         request = json.dumps([command, dict(env), str(cwd or Path.cwd())]).encode()
         with self._lock, _adopt_orphans():
             fds = [stdout.fileno(), (stderr or stdout).fileno()]
@@ -136,7 +136,7 @@ class ForkServer:
                 fds.append(stdin)
             socket.send_fds(self._control, [request], fds)
             response = self._control.recv(100)
-        assert response, "the process that members are forked from has ended"
+        assert response, "the fork server has exited"
         return ForkedProcess(int(response), command)
 
     def close(self) -> None:
@@ -146,26 +146,26 @@ class ForkServer:
 
 @functools.cache
 def get_fork_server() -> ForkServer:
-    """The one of this process, made when it is first asked for."""
+    """Return this process's fork server, starting it on first use."""
     server = ForkServer()
     atexit.register(server.close)
     return server
 
 
 class ProcessResult(NamedTuple):
-    """A program that has come to its end."""
+    """The result of a process that has exited."""
 
     code: int
     stdout: str
     stderr: str
     peak_memory_mib: int
-    """The most that it had, in MiB."""
+    """Peak resident memory."""
 
 
 def run_cli_tool(
     command: Sequence[str], env: Mapping[str, str], *, cwd: Path | None = None
 ) -> ProcessResult:
-    """Run a command of kvorumctl or kvorumutl. Raises subprocess.TimeoutExpired."""
+    """Run a kvorumctl or kvorumutl command. Raises subprocess.TimeoutExpired."""
     with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
         tool = get_fork_server().spawn(command, env, stdout, stderr=stderr, cwd=cwd)
         try:
@@ -181,7 +181,7 @@ def run_cli_tool(
 
 @contextmanager
 def _adopt_orphans() -> Iterator[None]:
-    """Meanwhile, grandchildren whose parents end become children of this process."""
+    """Temporarily make this process the parent of any orphaned descendants."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:
@@ -191,19 +191,19 @@ def _adopt_orphans() -> Iterator[None]:
 
 
 def _serve_fork_requests(control: socket.socket) -> None:
-    """In the launcher: import, then fork a member for each question."""
+    """Run the fork server: preload modules, then fork a child for each request."""
     from kvorum.common.fast_imports import preload_btrees
 
     preload_btrees()
     import kvorum.commands.cli.run
-    import kvorum.commands.up.main  # noqa: F401 - for the forks
+    import kvorum.commands.up.main  # noqa: F401 - preloaded for the children
 
     _use_min_bcrypt_cost()
     _warm_up_member()
-    assert threading.active_count() == 1, "a fork would lack the other threads"
+    assert threading.active_count() == 1, "cannot fork while other threads are running"
     while True:
         request, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
-        if not request:  # the tests have ended, perhaps without stopping their members
+        if not request:  # the test process has exited, possibly leaving members running
             os.killpg(0, signal.SIGKILL)
         command, env, cwd = json.loads(request)
         main = load_entry_point(Path(command[0]).name)
@@ -218,16 +218,17 @@ def _serve_fork_requests(control: socket.socket) -> None:
                 _run_forked_child(main, fds, command, env)
             os.write(write_fd, b"%d" % pid)
             os._exit(0)
-        os.waitpid(intermediate_pid, 0)  # from here on the member is the tests' child
+        os.waitpid(intermediate_pid, 0)  # the test process has now adopted the member
         control.send(os.read(read_fd, 100))
         for fd in (*fds, read_fd, write_fd):
             os.close(fd)
 
 
 def _use_min_bcrypt_cost() -> None:
-    """Make the hashes of passwords as cheap as bcrypt has them, whatever ``--bcrypt-cost`` says.
-    With the usual cost each login takes 60 ms of CPU time, about as much as the start of a
-    member."""
+    """Hash passwords with the minimum bcrypt cost, regardless of ``--bcrypt-cost``.
+
+    At the default cost, each login takes 60 ms of CPU time, about as much as starting a member.
+    """
     import bcrypt
 
     gensalt = bcrypt.gensalt
@@ -235,8 +236,10 @@ def _use_min_bcrypt_cost() -> None:
 
 
 def _warm_up_member() -> None:
-    """Run a member for a moment: what each would compute or import then is done. That is a quarter
-    of the rest of a start."""
+    """Run a member briefly to trigger lazy imports and fill caches.
+
+    This saves a quarter of the remaining startup time of each forked member.
+    """
     for name in _LAZY_MODULES:
         import_module(name)
     from kvorum import embed
@@ -253,10 +256,10 @@ def _warm_up_member() -> None:
 
 @functools.cache
 def load_entry_point(program: str) -> Callable[[], int]:
-    """Where a program begins. What its commands import is imported here, once."""
+    """Return a program's main function, and preload the modules of its subcommands."""
     if program.startswith("python"):
         return _exec_code_from_argv
-    if program == "env":  # the fuzzer plants its faults in a new interpreter
+    if program == "env":  # the fuzzer injects its mutations into a new interpreter
         return lambda: os.execvp(program, sys.argv)
     package = _TOOL_PACKAGES.get(program)
     if package is None:
@@ -267,9 +270,11 @@ def load_entry_point(program: str) -> Callable[[], int]:
 
 
 def _fork_sidecar() -> None:
-    """Fork the member's first sidecar now, before there are threads, and let it wait until the
-    member asks for it. Its imports would cost four times as much as the start of a forked member.
-    Later sidecars, and those of members that are not forked, start as usual."""
+    """Fork the member's first sidecar before any threads exist. It idles until it is needed.
+
+    The sidecar's imports would otherwise cost four times as much as starting a forked member.
+    Restarted sidecars, and those of members that were not forked, start normally.
+    """
     from kvorum.common import helpers
     from kvorum.member.server.sidecar.process import SIDECAR_MODULE
     from kvorum.sidecar.__main__ import main
@@ -312,7 +317,7 @@ def _exec_code_from_argv() -> int:
 def _run_forked_child(
     main: Callable[[], int], fds: list[int], command: list[str], env: dict[str, str]
 ) -> NoReturn:
-    """In the fork: be the program, and never come back to the launcher's code."""
+    """Run the program in the forked child, and exit without returning to the fork server's loop."""
     code = 1
     try:
         for target_fd, fd in zip((1, 2, 0), fds, strict=False):

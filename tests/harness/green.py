@@ -1,4 +1,4 @@
-"""For running the tests of the client under gevent, as ``make test-gevent`` does."""
+"""Support for running the client tests under gevent (``make test-gevent``)."""
 
 from __future__ import annotations
 

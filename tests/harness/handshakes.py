@@ -1,4 +1,4 @@
-"""TLS handshakes in memory, without sockets and event loops."""
+"""In-memory TLS handshakes that need no sockets or event loop."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kvorum.common.net.credentials import TlsCredentials
 def do_tls_handshake(
     client: ssl.SSLContext, server: ssl.SSLContext, name: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Return both sides of a connection. Raises the SSLError of the side that refuses the other."""
+    """Return both ends of the connection. Raises SSLError if either end rejects the other."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = (
         client.wrap_bio(to_client, to_server, server_hostname=name),
         server.wrap_bio(to_server, to_client, server_side=True),
     )
-    # With TLS 1.3 the client is done first, and learns afterwards whether it was let in.
+    # In TLS 1.3, the client finishes first and only later learns whether it was accepted.
     for side in (*sides, *sides, sides[0]):
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
@@ -26,7 +26,7 @@ def do_tls_handshake(
 
 
 def handshake_with_credentials(client: TlsCredentials, server: TlsCredentials) -> None:
-    """Connect a client and a server of Kvorum. Raises the SSLError of the side that refuses."""
+    """Perform a handshake with Kvorum credentials. Raises SSLError if either end rejects it."""
     stub = SimpleNamespace(hello=b"", send_alert=lambda alert: None)
     server.context.next = stub  # type: ignore[attr-defined]
     do_tls_handshake(client.context, server.context)

@@ -1,4 +1,4 @@
-"""The modules that are compiled, by the list in server/setup.py."""
+"""Reads and edits the list of compiled modules in server/setup.py."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.harness.project import ROOT
 
 
 def list_compiled_modules() -> list[Path]:
-    """Their sources, below the root."""
+    """Return the source paths of the compiled modules, relative to the repository root."""
     modules = ast.literal_eval(_find_module_list((ROOT / "server" / "setup.py").read_text()).value)
     return [
         Path("src/kvorum", directory, f"{name}.py")
@@ -19,7 +19,7 @@ def list_compiled_modules() -> list[Path]:
 
 
 def replace_compiled_module_list(setup_source: str, modules: dict[str, str]) -> str:
-    """The text of setup.py, with another list."""
+    """Return the source of setup.py with the module list replaced."""
     assignment = _find_module_list(setup_source)
     lines = setup_source.splitlines(keepends=True)
     lines[assignment.lineno - 1 : assignment.end_lineno] = [f"HOT = {modules}\n"]
@@ -27,7 +27,7 @@ def replace_compiled_module_list(setup_source: str, modules: dict[str, str]) -> 
 
 
 def _find_module_list(setup_source: str) -> ast.Assign:
-    """Where the list is in the text of setup.py."""
+    """Return the assignment in setup.py that lists the compiled modules."""
     (assignment,) = (
         node
         for node in ast.parse(setup_source).body

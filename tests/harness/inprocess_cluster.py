@@ -1,4 +1,4 @@
-"""A cluster of members in one process, over a network in the test's hands."""
+"""A cluster whose members run in one process, on a fake network that the test controls."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TEST_TIMEOUT_SECONDS = 300.0
 
 
 class RequestFailedError(Exception):
-    """What a caller was told instead of an answer."""
+    """The server responded with an error."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -34,7 +34,7 @@ class RequestFailedError(Exception):
 
 
 class ResponseWaiter:
-    """A caller that can be awaited."""
+    """A fake caller that delivers the response to a future."""
 
     principal = ANONYMOUS
 
@@ -51,14 +51,14 @@ class ResponseWaiter:
 
 
 class UnreachableHttpClient:
-    """An HTTP client to whom nobody answers."""
+    """An HTTP client whose connections are always refused."""
 
     async def request(self, *_: object, **__: object) -> Any:
         raise ConnectionRefusedError
 
 
 class InProcessNode:
-    """One member: its settings stay over restarts."""
+    """One member. Its configuration is preserved across restarts."""
 
     def __init__(self, config: ServerConfig, network: FakeNetwork) -> None:
         self.config = config
@@ -69,7 +69,7 @@ class InProcessNode:
 
     @property
     def server(self) -> Server:
-        assert self._server is not None, f"{self.name} does not run"
+        assert self._server is not None, f"{self.name} is not running"
         return self._server
 
     @property
@@ -98,7 +98,7 @@ class InProcessNode:
         await server.stop()
 
     async def kill(self) -> None:
-        """End it with nothing put away: what is not on disk is lost."""
+        """Simulate a crash: anything not yet on disk is lost."""
         server, self._server = self.server, None
         server.events.on_fatal_error(RuntimeError("killed by the test"))
         await server.stop()
@@ -120,19 +120,19 @@ class InProcessNode:
         await waiter.future
 
     async def get(self, key: str) -> str | None:
-        """A linearizable read."""
+        """Perform a linearizable read."""
         waiter = ResponseWaiter()
         self.server.consensus.reads.read(lambda _request, caller: caller.reply(b""), None, waiter)
         await waiter.future
         return self.get_local(key)
 
     def get_local(self, key: str) -> str | None:
-        """What this member has."""
+        """Read a key directly from this member's store."""
         record = self.server.state.store.get(key.encode())
         return None if record is None else mvccpb.KeyValue.FromString(record).value.decode()
 
     async def hash_kv(self, revision: int) -> int:
-        """Of all up to a revision."""
+        """Return the hash of the store up to ``revision``."""
         return (await self.server.state.store.hash_kv(revision))[0].hash
 
 
@@ -165,13 +165,13 @@ class InProcessCluster:
         return node
 
     async def join(self, name: str) -> InProcessNode:
-        """Start a member that was added to the running cluster under the URL `get_peer_url` gives."""
+        """Start a member that has already been added with the URL from `get_peer_url`."""
         names = [node.name for node in self.running_nodes]
         self.nodes[name] = self._make_node(name, [*names, name], initial_cluster_state="existing")
         return await self.nodes[name].start()
 
     def get_peer_url(self, name: str) -> str:
-        """The peer URL of a member that is there, or is to come."""
+        """Return a member's peer URL, allocating one if the name is new."""
         return self.peer_urls.setdefault(name, f"http://127.0.0.1:{1 + len(self.peer_urls)}")
 
     def __getitem__(self, name: str) -> InProcessNode:
@@ -198,12 +198,12 @@ class InProcessCluster:
     async def wait_until(
         self, description: str, condition: Callable[[], bool], timeout: float = 20.0
     ) -> None:
-        """Return when something has come true, looking at it now and then."""
+        """Poll until ``condition`` is true, and fail on timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         while not condition():
             assert loop.time() < deadline, (
-                f"not within {timeout} s: {description}\n{self.describe()}"
+                f"timed out after {timeout} s: {description}\n{self.describe()}"
             )
             await asyncio.sleep(0.005)
 
@@ -219,7 +219,7 @@ class InProcessCluster:
         return "\n".join(lines)
 
     async def wait_for_leader(self, *among: InProcessNode) -> InProcessNode:
-        """The leader that all of these (else: all that run) agree on."""
+        """Wait until these nodes (default: all running nodes) agree on a leader, and return it."""
         nodes = among or tuple(self.running_nodes)
         agreed_leaders: list[InProcessNode] = []
 
@@ -237,10 +237,11 @@ class InProcessCluster:
         return [node for node in self.running_nodes if node is not leader]
 
     async def wait_for_bootstrap(self) -> None:
-        """All know what a new cluster writes by itself: its members' names, and its version."""
+        """Wait until all members have applied the initial entries: member names and cluster
+        version."""
         views = [node.server.state.cluster for node in self.running_nodes]
         await self.wait_until(
-            "names and a version",
+            "member names and cluster version",
             lambda: all(
                 view.version and all(m.name for m in view.sorted_members()) for view in views
             ),
@@ -248,16 +249,17 @@ class InProcessCluster:
         await self.wait_for_same_state()
 
     async def wait_for_same_state(self, *among: InProcessNode) -> None:
-        """All members have the same state."""
+        """Wait until the members reach the same applied index, and check that their hashes
+        match."""
         nodes = among or tuple(self.running_nodes)
         await self.wait_until(
-            "all have applied the same",
+            "same applied index on all members",
             lambda: (
                 len({n.server.consensus.applier.index for n in nodes}) == 1
                 and len({n.server.state.store.rev for n in nodes}) == 1
             ),
         )
-        revision = nodes[0].server.state.store.rev  # after a restart there may be more to come
+        revision = nodes[0].server.state.store.rev  # may still advance after a restart
         hashes = {await node.hash_kv(revision) for node in nodes}
         assert len(hashes) == 1, hashes
 
@@ -266,7 +268,7 @@ class InProcessCluster:
 async def run_inprocess_cluster(
     directory: Path, names: str = "abc", **settings: Any
 ) -> AsyncIterator[InProcessCluster]:
-    """A cluster that runs, though it need not have a leader yet."""
+    """Start and yield a cluster, without waiting for a leader."""
     cluster = InProcessCluster(directory, names, settings)
     try:
         await cluster.start()

@@ -1,4 +1,4 @@
-"""Entries about leases, applied: the log's part and then what follows from it, as in a member."""
+"""Applies lease operations as a member does: first the state change, then its side effects."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from kvorum.member.lease.lessor import Lessor
 
 
 def apply_lease_grant(lessor: Lessor, id: LeaseID, ttl: int, now: float) -> int:
-    """`Lessor.grant`, at a time."""
+    """Apply `Lessor.grant` at time ``now``."""
     granted_ttl = lessor.grant(id, ttl)
     lessor.on_batch_applied(now)
     return granted_ttl
 
 
 def apply_lease_checkpoint(lessor: Lessor, id: LeaseID, remaining: int, now: float) -> None:
-    """`Lessor.checkpoint`, at a time."""
+    """Apply `Lessor.checkpoint` at time ``now``."""
     lessor.checkpoint(id, remaining)
     lessor.on_batch_applied(now)
 
 
 def apply_lease_revoke(lessor: Lessor, id: LeaseID) -> list[bytes]:
-    """`Lessor.revoke`; who waits for it has heard of it."""
+    """Apply `Lessor.revoke` and notify any waiters."""
     keys = lessor.revoke(id)
     lessor.on_batch_applied(0.0)
     return keys
 
 
 class FakeLessor:
-    """The part of a lessor that a store uses: which key has which of these leases."""
+    """A minimal lessor for store tests. It only tracks which lease each key is attached to."""
 
     def __init__(self, *leases: int) -> None:
         self._leases = leases

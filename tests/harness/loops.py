@@ -1,4 +1,4 @@
-"""Tests that are coroutines. Each runs on a loop of its own, of the kind that members run on."""
+"""Runs each async test on a fresh uvloop event loop, the same kind that members use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 import uvloop
 
 TEST_TIMEOUT_SECONDS = 300.0
-"""Even a machine with much else to do needs no more."""
+"""Long enough even for a heavily loaded machine."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -21,13 +21,13 @@ EventLoopFactory = Callable[[], asyncio.AbstractEventLoop]
 def run_async(
     coroutine: Coroutine[Any, Any, T], *, loop: EventLoopFactory = uvloop.new_event_loop
 ) -> T:
-    """The result of a coroutine. Raises TimeoutError if it hangs."""
+    """Run a coroutine and return its result. Raises TimeoutError if it hangs."""
     with asyncio.Runner(loop_factory=loop) as runner:
         return runner.run(asyncio.wait_for(coroutine, TEST_TIMEOUT_SECONDS))
 
 
 def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    """Have pytest call an asynchronous test."""
+    """Wrap an async test so that pytest can call it."""
 
     @functools.wraps(test)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -37,6 +37,6 @@ def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None
 
 
 async def poll_until(condition: Callable[[], object]) -> None:
-    """Wait for a state of which nobody is told, such as a counter's. The test's time bounds it."""
+    """Poll until ``condition`` is true. Only the overall test timeout limits the wait."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.002)

@@ -1,4 +1,4 @@
-"""Machines on which ``kvorum up`` is said: folders and ports of this one."""
+"""Simulated hosts for ``kvorum up``. Each is a local directory and a pair of ports."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BASE_ENV = {name: os.environ[name] for name in _INHERITED_ENV_VARS if name in os
 
 
 class SimulatedHost:
-    """One with an address, and a folder for a member. ``output`` is all that its terminal shows."""
+    """A host with an address and a member directory. ``output`` is its terminal output."""
 
     def __init__(
         self, directory: Path, name: str, program: Sequence[str] = (str(KVORUM_BINARY),)
@@ -43,55 +43,57 @@ class SimulatedHost:
         return self._output_path.read_text()
 
     def spawn_kvorum_up(self, *flags: str) -> None:
-        """Say ``kvorum up``, and do not wait for what comes of it."""
+        """Start ``kvorum up`` without waiting for it."""
         self.spawn_kvorum("up", *self.flags, *flags)
 
     def spawn_kvorum(self, *args: str) -> None:
-        """Say ``kvorum`` with these words."""
-        assert self.process is None or self.process.poll() is not None, f"{self.name} runs"
+        """Start ``kvorum`` with these arguments."""
+        assert self.process is None or self.process.poll() is not None, (
+            f"{self.name} is already running"
+        )
         self._output_path.write_text("")
         with self._output_path.open("ab") as output:
             self.process = get_fork_server().spawn([*self._program, *args], BASE_ENV, output)
 
     def up(self, *flags: str) -> str:
-        """Say ``kvorum up``, and wait until the member is ready. Returns its token for others."""
+        """Run ``kvorum up``, wait until the member is ready, and return its join token."""
         self.spawn_kvorum_up(*flags)
         join_line = self.wait_for_line("--join")
         return join_line.rpartition(" ")[2]
 
     def wait_for_line(self, text: str) -> str:
-        """The line of the terminal that has a text, once it is there."""
+        """Wait for an output line that contains ``text``, and return it."""
 
         def find_line() -> str | None:
             assert self.process is not None
             has_exited = self.process.poll() is not None
             lines = [line for line in self.output.split("\n")[:-1] if text in line]
-            assert lines or not has_exited, f"{self.name} has ended:\n{self.output}"
+            assert lines or not has_exited, f"{self.name} has exited:\n{self.output}"
             return lines[0] if lines else None
 
         return wait_for(find_line, f"{text!r} from {self.name}", timeout=TIMEOUT_SECONDS)
 
     def expect_up_failure(self, *flags: str) -> str:
-        """Say ``kvorum up``, which has to fail. Returns what it says."""
+        """Run ``kvorum up``, check that it fails, and return its output."""
         self.spawn_kvorum_up(*flags)
         assert self.process is not None
         assert wait_for_exit_code(self.process, TIMEOUT_SECONDS) == 1, self.output
         return self.output
 
     def run_ctl(self, *args: str, code: int = 0) -> str:
-        """What ``kvorumctl`` prints here, without a flag that says whom to ask."""
+        """Run ``kvorumctl`` on this host with the default endpoint, and return its output."""
         result = run_cli_tool(["kvorumctl", *args], BASE_ENV | {"KVORUM_DIR": self.member_dir.path})
         assert result.code == code, result.stderr
         return result.stdout if code == 0 else result.stderr
 
     def run_doctor(self) -> str:
-        """What ``kvorumctl doctor`` prints here, whatever its exit code."""
+        """Return the output of ``kvorumctl doctor`` on this host, ignoring the exit code."""
         environment = BASE_ENV | {"KVORUM_DIR": self.member_dir.path}
         result = run_cli_tool(["kvorumctl", "doctor"], environment)
         return result.stdout + result.stderr
 
     def make_client(self) -> Client:
-        """As the machine's own user."""
+        """Return a client that uses this host's local credentials."""
         access = self.member_dir.load_access()
         assert access is not None
         return access.create_client()
@@ -103,7 +105,7 @@ class SimulatedHost:
 
 
 class SimulatedHostFactory:
-    """All of a test: they end with it."""
+    """Creates the hosts for a test, and kills their processes when closed."""
 
     def __init__(self, directory: Path, program: Sequence[str] = (str(KVORUM_BINARY),)) -> None:
         self._directory = directory

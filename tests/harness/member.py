@@ -1,4 +1,4 @@
-"""One real server process: its flags, its folder, its log, its life and death."""
+"""Manages a real server process: its flags, directory, log and lifecycle."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ if TYPE_CHECKING:
 
 READY_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 30.0
-# An etcd that begins again alone waits out an election time-out first: with its own, over a second.
+# A restarted single-member etcd waits for one election timeout, which is over a second by default.
 FAST_ELECTION_FLAGS = ["--heartbeat-interval=10", "--election-timeout=100"]
 
 KVORUM_BINARY = Path(sys.executable).parent / "kvorum"
 _NO_FORK_ENV_PREFIXES = ("LD_", "PYTHON", "KVORUM_")
-"""Variables that say how a program is loaded begin so: a fork would not heed them."""
+"""Prefixes of variables that affect how a program is loaded. A forked process would ignore them."""
 
 
 def wait_for_exit_code(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> int:
-    """The exit code; TimeoutExpired. Popen's own way looks every 50 ms."""
+    """Wait for the exit code without Popen's 50 ms polling. Raises subprocess.TimeoutExpired."""
     wait_for_exit(process, timeout)
     return process.wait(0)
 
 
 class MemberExitedError(AssertionError):
-    """The server ended when it should have served."""
+    """The server exited unexpectedly."""
 
 
 class MemberProcess:
-    """A server on a folder of its own, which it keeps over restarts, as it keeps its ports."""
+    """A server process that keeps its directory and ports across restarts."""
 
     def __init__(
         self,
@@ -111,19 +111,19 @@ class MemberProcess:
         return self
 
     def spawn(self, extra_env: Mapping[str, str] | None = None) -> None:
-        """Start the process and return at once.
+        """Start the process without waiting for it to be ready.
 
-        The environment is as bare as a supervisor's: nothing of this session leaks in, but which
-        sources are tested, and whether compiled.
+        The environment is minimal, as it would be under a supervisor. Only PATH and the variables
+        that select the code under test are inherited.
         """
-        assert not self.running, f"{self.name} runs already"
+        assert not self.running, f"{self.name} is already running"
         self.paused = False
         names = ("PATH", "PYTHONPATH", "KVORUM_PLAIN")
         inherited = {name: os.environ[name] for name in names if name in os.environ}
         overrides = self.env | dict(extra_env or {})
         env = {"PATH": os.defpath} | inherited | overrides
         command = self.build_command()
-        # One that is begun by another program, such as `ip netns exec`, is not ours to fork.
+        # Commands with a wrapper, such as `ip netns exec`, cannot use the fork server.
         can_fork = Path(command[0]) == KVORUM_BINARY
         with self.log_path.open("ab") as log:
             if can_fork and not any(name.startswith(_NO_FORK_ENV_PREFIXES) for name in overrides):
@@ -134,7 +134,7 @@ class MemberProcess:
             )
 
     def start(self, *, timeout: float = READY_TIMEOUT_SECONDS) -> MemberProcess:
-        """Start, and return once the member is healthy."""
+        """Start the member and wait until it is healthy."""
         self.spawn()
         self.wait_ready(timeout=timeout)
         return self
@@ -144,12 +144,12 @@ class MemberProcess:
 
     def _is_healthy(self) -> bool:
         if not self.running:
-            raise MemberExitedError(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
+            raise MemberExitedError(f"{self.name} exited with {self.exit_code}:\n{self.log_tail()}")
         status, body = self.http_get("/health", timeout=2.0)
         return status == 200 and json.loads(body).get("health") == "true"
 
     def http_get(self, path: str, *, timeout: float = 10.0) -> tuple[int, bytes]:
-        """GET over HTTP/1.1; status 0 when nobody answers."""
+        """Send an HTTP/1.1 GET request. The status is 0 if the server does not respond."""
         connection = http.client.HTTPConnection("127.0.0.1", self.client_port, timeout=timeout)
         try:
             connection.request("GET", path)
@@ -165,12 +165,12 @@ class MemberProcess:
         return None if self.process is None else self.process.poll()
 
     def wait_exit(self, *, timeout: float = STOP_TIMEOUT_SECONDS) -> int:
-        """The exit code (negative: ended by that signal)."""
+        """Wait for the exit code, which is negative if a signal killed the process."""
         assert self.process is not None
         return wait_for_exit_code(self.process, timeout)
 
     def pause(self) -> None:
-        """Return once all threads have stopped. Each first completes its call to the disk."""
+        """Send SIGSTOP and wait until all threads have finished their disk I/O and stopped."""
         assert self.process is not None
         self.paused = True
         self.process.send_signal(signal.SIGSTOP)
@@ -183,11 +183,11 @@ class MemberProcess:
         self.paused = False
 
     def stop(self) -> int:
-        """SIGTERM, and wait for the end."""
+        """Send SIGTERM and wait for the process to exit."""
         return self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> int:
-        """SIGKILL, and wait for the end."""
+        """Send SIGKILL and wait for the process to exit."""
         return self._signal_and_wait(signal.SIGKILL)
 
     def _signal_and_wait(self, signum: signal.Signals) -> int:
@@ -208,7 +208,7 @@ class MemberProcess:
         return "\n".join(self.log_text().splitlines()[-lines:])
 
     def log_entries(self) -> list[dict[str, Any]]:
-        """The JSON lines of the log; what is no JSON object is left out."""
+        """Return the parsed log entries, skipping lines that are not JSON objects."""
         entries = []
         for line in self.log_text().splitlines():
             try:
@@ -220,7 +220,7 @@ class MemberProcess:
         return entries
 
     def clear_log(self) -> None:
-        """Forget the log so far (of an ended process), to look at the next run alone."""
+        """Delete the log of a stopped member, so that it will contain only the next run."""
         assert not self.running
         self.log_path.unlink(missing_ok=True)
 
@@ -234,13 +234,13 @@ class MemberProcess:
         return sorted(self.wal_dir().glob("*.wal"))
 
     def database_path(self) -> Path:
-        """The storage engine's file: etcd's ``db``, Kvorum's ``kvorum.mdb``."""
+        """Return the path of the database: ``db`` for etcd, ``kvorum.mdb`` for Kvorum."""
         lmdb_path = self.snap_dir() / "kvorum.mdb"
         return lmdb_path if lmdb_path.exists() else self.snap_dir() / "db"
 
 
 class MemberFactory:
-    """Makes members in sub-folders and ends all of them, by their own process ids."""
+    """Creates members in subdirectories, and kills them all when closed."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -1,4 +1,4 @@
-"""What a test needs from the machine: missing is a skip here, and a failure in CI."""
+"""Checks test prerequisites. A missing one skips the test locally, but fails it in CI."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-__tracebackhide__ = True  # so that a skip is reported with the line of its test
+__tracebackhide__ = True  # report skips at the calling test's line
 
 
 def is_in_ci() -> bool:
@@ -14,7 +14,7 @@ def is_in_ci() -> bool:
 
 
 def require_prerequisite(present: bool, reason: str) -> None:
-    """Go on only if ``present``. CI must run everything, so there a gap is a failure."""
+    """Skip the test unless ``present``. In CI, which must run everything, fail instead."""
     if present:
         return
     if is_in_ci():
@@ -23,6 +23,6 @@ def require_prerequisite(present: bool, reason: str) -> None:
 
 
 def skip_unless(possible: bool, reason: str) -> None:
-    """Go on only if the machine permits it (mounting, say). A skip everywhere, CI included."""
+    """Skip the test, even in CI, if the machine forbids an operation such as mounting."""
     if not possible:
         pytest.skip(reason)

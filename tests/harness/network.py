@@ -1,7 +1,7 @@
-"""A network of namespaces, one for each member, in the test's hands.
+"""A test-controlled network with one Linux network namespace per member.
 
-Members speak with each other over TUN devices (`tun_switch`), and with the test over a veth pair
-each, which stays whole: what a member that was cut off tells its clients is what is to be seen.
+Members reach each other through TUN devices (`tun_switch`). Each also has a veth pair to the test
+that faults never affect, so the test can see how a partitioned member responds to clients.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _network_ids = itertools.count()
 
 @dataclass(frozen=True, slots=True)
 class NamespaceHost:
-    """Where a member is: its namespace, and its addresses to the test and to other members."""
+    """A member's namespace, and the addresses at which the test and its peers reach it."""
 
     namespace: str
     client_ip: str
@@ -35,13 +35,13 @@ class NamespaceHost:
 
 
 class NamespaceNetwork:
-    """Hosts ``0 .. count - 1``; everything goes with `close`, and with the test's process."""
+    """A network of hosts ``0 .. count - 1``, which lasts until `close` or process exit."""
 
     def __init__(self, count: int) -> None:
         delete_stale_namespaces()
         serial = next(_network_ids)
         self._serial = f"{os.getpid()}-{serial}"
-        # A /24 each of 10.x.y: different for tests that run at the same time, on most days.
+        # Pick a 10.x.y.0/24 subnet that concurrent tests are unlikely to be using.
         subnet_index = (os.getpid() * 7 + serial) % 0x7F00
         self._subnet = f"10.{128 + (subnet_index >> 8)}.{subnet_index & 0xFF}"
         self.hosts: list[NamespaceHost] = []
@@ -59,7 +59,7 @@ class NamespaceNetwork:
             self.close()
             raise
 
-    # Making
+    # Setup
 
     def _add_host(self, index: int) -> None:
         namespace = f"{_NAMESPACE_PREFIX}-{self._serial}-{index}"
@@ -84,7 +84,7 @@ class NamespaceNetwork:
             _run_ip_command("-n", namespace, "link", "set", device, "up")
 
     def _create_tun_device(self, index: int, namespace: str) -> None:
-        """A device that is made here, so that the descriptor is ours, and lives there."""
+        """Create a TUN device and move it into the namespace, keeping its file descriptor."""
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
         self._devices.append(device)
         name = f"kt{self._serial}{index}".replace("-", ".")[:15]
@@ -109,15 +109,18 @@ class NamespaceNetwork:
         self._send_state_to_switch()
 
     def limit_tcp_retransmit_timeout(self) -> None:
-        """After a cut TCP is silent until it sends again, for about as long as the cut took, and
-        Go's members are silent with it. Where the kernel can be told, for 1 s at most."""
+        """Cap the TCP retransmission timeout at 1 s, if the kernel supports it.
+
+        Otherwise, after a partition heals, backoff stalls etcd's connections for about as long as
+        the partition lasted.
+        """
         args = ["sysctl", "-q", "-w", "net.ipv4.tcp_rto_max_ms=1000"]
         for host in self.hosts:
             subprocess.run(
                 make_netns_command(host.namespace, args), check=False, capture_output=True
             )
 
-    # Disturbing
+    # Fault injection
 
     def _send_state_to_switch(self) -> None:
         assert self._switch is not None
@@ -132,7 +135,7 @@ class NamespaceNetwork:
         self._switch.stdin.write(json.dumps(state).encode() + b"\n")
         self._switch.stdin.flush()
         response = self._switch.stdout.readline()
-        assert response == b"ok\n", f"the switch said {response!r}"
+        assert response == b"ok\n", f"unexpected response from the switch: {response!r}"
 
     def set_faults(
         self,
@@ -142,8 +145,11 @@ class NamespaceNetwork:
         delay: tuple[float, float] = (0.0, 0.0),
         loss: float = 0.0,
     ) -> None:
-        """The network is from now on like this, and whole apart from it. ``cut`` are directions, as
-        are those that are ``closed``: to who wants to begin a connection."""
+        """Replace all current faults with these.
+
+        ``cut`` and ``closed`` contain (source, target) links. A cut link drops all packets, while a
+        closed link only blocks new connections.
+        """
         self.cut, self.closed = set(cut), set(closed)
         self.delay, self.loss = delay, loss
         self._send_state_to_switch()
@@ -168,7 +174,7 @@ class NamespaceNetwork:
 
 
 def make_netns_command(namespace: str, command: Sequence[str]) -> list[str]:
-    """The command that runs another in a namespace, as the same process."""
+    """Wrap a command so that it runs in a namespace, without an intermediate process."""
     return ["ip", "netns", "exec", namespace, *command]
 
 
@@ -177,7 +183,7 @@ def make_bidirectional_links(host: int, *others: int) -> set[tuple[int, int]]:
 
 
 def delete_stale_namespaces() -> None:
-    """Take away what processes left behind that could not clean up."""
+    """Delete namespaces left behind by processes that died without cleaning up."""
     for line in _run_ip_command("netns", "list").splitlines():
         name = line.partition(" ")[0]
         parts = name.split("-")
@@ -191,15 +197,15 @@ def delete_stale_namespaces() -> None:
 
 @functools.cache
 def get_netns_skip_reason() -> str:
-    """What keeps this machine from having such a network; empty if nothing does."""
+    """Return why network namespaces are unavailable, or an empty string if they work."""
     try:
         NamespaceNetwork(1).close()
     except FileNotFoundError as error:
-        return f"no network of namespaces: {error.filename} is missing"
+        return f"network namespaces are unavailable: {error.filename} is missing"
     except OSError as error:
-        return f"no network of namespaces: {error}"
+        return f"network namespaces are unavailable: {error}"
     except subprocess.CalledProcessError as error:
-        return f"no network of namespaces: {error.stderr.strip()}"
+        return f"network namespaces are unavailable: {error.stderr.strip()}"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""The sidecar of a member that does everything in the test's own process."""
+"""Gives tests access to the sidecar of an in-process member."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from kvorum.sidecar.insight.insight import InsightService
 
 
 async def get_sidecar_insight(member: Member) -> InsightService:
-    """What the sidecar knows, with everything that has happened until now."""
+    """Return the sidecar's `InsightService` once it has processed all pending reports."""
     sidecar = member.server.sidecar
     if not isinstance(sidecar.launch, InProcessSidecarLauncher):
-        sidecar.launch = InProcessSidecarLauncher(
-            member.server.state.store
-        )  # it was not needed until now
-    await sidecar.call("compacting", 0)  # which is not answered before all reports are read
+        # Normally created on demand.
+        sidecar.launch = InProcessSidecarLauncher(member.server.state.store)
+    await sidecar.call("compacting", 0)  # returns only after all earlier reports are processed
     assert isinstance(sidecar.launch, InProcessSidecarLauncher)
     return sidecar.launch.handlers.insight

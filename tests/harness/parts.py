@@ -1,4 +1,4 @@
-"""Answers that come in parts."""
+"""Flattens results that are returned in chunks."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ T = TypeVar("T")
 
 
 def flatten_chunks(chunks: Iterable[Iterable[T]]) -> list[T]:
-    """What is in the parts, in their order."""
+    """Return the items of all chunks, in order."""
     return [item for chunk in chunks for item in chunk]

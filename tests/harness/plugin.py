@@ -39,8 +39,8 @@ _START_TIME_KEY: Final = pytest.StashKey[float]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("kvorum").addoption
-    add("--seed", type=int, help="seed of all random tests")
-    add("--long", action="store_true", help="also run the variants that CI has no time for")
+    add("--seed", type=int, help="seed for all randomized tests")
+    add("--long", action="store_true", help="also run the variants that are too slow for CI")
     add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
     add("--reference", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
     add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
@@ -55,8 +55,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use several workers per core, because the tests often wait, and the slow ones more so. Use
-    none for a single file, or if the output is to be seen."""
+    """Use several workers per core, because tests (especially slow ones) spend much time waiting.
+
+    Use no workers for a single file, or if output capture is disabled.
+    """
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
         return 0
@@ -76,8 +78,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(config, "workerinput"):
-        # Linux shares the CPU between sessions first ("The autogroup feature" in sched(7)), and
-        # members have their own. Otherwise, all workers together would count as one of those.
+        # Linux divides CPU time between sessions first ("The autogroup feature" in sched(7)), and
+        # members run in their own sessions. Without this, all workers would share one session's CPU
+        # time.
         os.setsid()
         _kill_process_group_on_exit()
 
@@ -96,7 +99,7 @@ def _configure_hypothesis(examples: int) -> None:
 
 
 def _kill_process_group_on_exit() -> None:
-    """After Ctrl-C, xdist kills its workers before their fixtures have stopped the servers."""
+    """Kill leftover servers on exit. On Ctrl-C, xdist kills workers before fixture teardown."""
     reader, _open_until_exit = os.pipe()
     command = ["/bin/sh", "-c", "read _; kill -KILL 0"]
     os.posix_spawn(command[0], command, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
@@ -104,7 +107,7 @@ def _kill_process_group_on_exit() -> None:
 
 
 def pytest_sessionstart() -> None:
-    """Refuse to test anything else if `make release` asked for the installed, compiled wheels."""
+    """Check that the installed, compiled wheels are in use when `make release` requires them."""
     from kvorum import compiled
 
     if not os.environ.get("INSTALLED"):
@@ -112,12 +115,14 @@ def pytest_sessionstart() -> None:
     if not Path(compiled.__file__).is_relative_to(sys.prefix):
         raise pytest.UsageError(f"INSTALLED is set, but the tests imported {compiled.__file__}")
     if not (compiled.is_compiled() or os.environ["KVORUM_PLAIN"]):
-        raise pytest.UsageError("INSTALLED is set, but that wheel is not compiled: step `compile`")
+        raise pytest.UsageError(
+            "INSTALLED is set, but the wheel is not compiled: see step `compile`"
+        )
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector away from the collected tests, which live until the end."""
+    """Exclude collected tests from garbage collection, since they live for the whole session."""
     gc.disable()
     try:
         return (yield)
@@ -127,8 +132,10 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def reset_gc_freeze() -> None:
-    """End a test's own ``gc.freeze()``. Just unfreezing would include the collected tests, and each
-    full collection would then pause later tests for longer than their election timeouts."""
+    """Undo a test's ``gc.freeze()``, but keep the collected tests frozen.
+
+    Otherwise, each full collection would pause later tests for longer than their election timeouts.
+    """
     gc.unfreeze()
     gc.collect()
     gc.freeze()
@@ -160,7 +167,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _get_fixture_names(item: pytest.Item) -> list[str]:
-    """Include the string parameters, which a test may pass to ``getfixturevalue``."""
+    """Return a test's fixture names, plus string parameters it may pass to ``getfixturevalue``."""
     params = item.callspec.params.values() if hasattr(item, "callspec") else ()
     return [
         *getattr(item, "fixturenames", ()),
@@ -187,7 +194,7 @@ def pytest_runtest_makereport(
             report.sections.append((str(path), "\n".join(lines)))
         command = f"pytest '{item.nodeid}' --seed {seeds.get_session_seed()}"
         if _is_quick_run(item.config):
-            command += " -m quick"  # for the same number of examples
+            command += " -m quick"  # use the same number of Hypothesis examples
         prefix = "" if os.environ["KVORUM_PLAIN"] else "KVORUM_PLAIN= "
         report.sections.append(("to repeat this test", prefix + command))
     return report

@@ -1,11 +1,11 @@
-"""Hides Linux and the server's packages from the client, if ``KVORUM_PORTABLE=1`` is set.
+"""Hides Linux APIs and server packages from the client if ``KVORUM_PORTABLE=1`` is set.
 
 Only the client's own modules are affected: the client, the recipes and the part of ``common`` that
-they load. Their imports are checked, and they get reduced copies of modules such as ``os``. The
-tests and the standard library still need Linux to run servers, so they see everything. Servers run
-in other processes, where nothing is hidden.
+they load. Their imports are checked, and they get restricted versions of modules such as ``os``.
+The tests and the standard library still need Linux to run servers, so they see everything. Servers
+run in other processes, where nothing is hidden.
 
-This is a variable and not an option of pytest, because it must take effect before any
+This is an environment variable rather than a pytest option because it must take effect before any
 ``conftest.py`` imports the client. Use `make_python_command` to start a client in another process.
 """
 
@@ -40,8 +40,8 @@ PORTABLE_NAMES: Final = {
     " SO_KEEPALIVE TCP_NODELAY close gaierror getaddrinfo gethostname socket",
     "time": "monotonic perf_counter sleep time time_ns",
 }
-"""All that the client sees of the modules that differ between systems. Only add a name if both
-Windows and macOS have it."""
+"""Names that the client may use from platform-dependent modules. Only add names that exist on both
+Windows and macOS."""
 _UNIX_MODULES: Final = "ctypes curses fcntl grp posix pty pwd readline resource syslog termios tty"
 """ctypes exists everywhere, but the libraries that it loads do not."""
 _UNIX_METHODS: Final = {
@@ -57,31 +57,31 @@ _SERVER_PACKAGES: Final = ("kvorum.commands", "kvorum.embed", "kvorum.member", "
 _CLOCK_RESOLUTION_SECONDS: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
 CLOCK_TOLERANCE_SECONDS: Final = _CLOCK_RESOLUTION_SECONDS if PORTABLE_MODE else 0.0
-"""How many seconds early a timeout of the client may end."""
+"""How early a client timeout may fire."""
 
 
 def posix_only(feature: str) -> pytest.MarkDecorator:
-    """Return a mark that skips a test of something that Windows does not have."""
+    """Return a mark that skips a test in portable mode, because Windows lacks ``feature``."""
     return pytest.mark.skipif(PORTABLE_MODE, reason=f"Windows has no {feature}")
 
 
 def make_python_command(source: str, *, portable: bool = PORTABLE_MODE) -> list[str]:
     """Return the command that runs a client program, given as source code."""
     if portable:
-        source = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide']()\n{source}"
+        source = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide_nonportable_apis']()\n{source}"
     elif "gevent.monkey" in sys.modules:  # the tests run under gevent
         source = f"from gevent import monkey; monkey.patch_all()\n{source}"
     return [sys.executable, "-c", source]
 
 
 def hide_nonportable_apis() -> None:
-    """Import the whole client with everything hidden from it, and keep it that way."""
+    """Install the restrictions permanently, and import all client modules under them."""
     assert "kvorum.client" not in sys.modules, "the client was imported too early"
     before = set(sys.modules)
     client_modules: set[str] = set()
 
     def is_client(module: str) -> bool:
-        # While the client is loading, it consists of all the modules that it loads.
+        # While the client is loading, treat every Kvorum module as part of it.
         return module in client_modules if client_modules else module.startswith("kvorum.")
 
     # pytest adds an import of itself to the modules whose assertions it rewrites.
@@ -136,8 +136,10 @@ def _make_restricted_module(name: str, names: list[str]) -> ModuleType:
 
     def get_attribute(attribute: str) -> Any:
         if attribute not in names and not attribute.startswith("__"):
-            raise AttributeError(f"{name}.{attribute} is hidden from the client: see COMMON_NAMES")
-        return getattr(module, attribute)  # looked up each time, because tests replace some
+            raise AttributeError(
+                f"{name}.{attribute} is hidden from the client: see PORTABLE_NAMES"
+            )
+        return getattr(module, attribute)  # not cached, because tests patch some attributes
 
     vars(proxy)["__getattr__"] = get_attribute
     return proxy

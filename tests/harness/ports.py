@@ -7,16 +7,15 @@ import random
 import socket
 from collections import deque
 
-# Below the range from which the kernel takes the ports of outgoing connections, so that a port
-# stays free between its choice here and the server's listen. Each test process has a part of its
-# own, so that those that run side by side do not choose the same one.
+# Stay below the kernel's ephemeral range, so that no outgoing connection takes a port before the
+# server binds it. Each test process reserves its own block, so that parallel tests do not collide.
 _MIN_PORT, _BLOCK_COUNT, _PORTS_PER_BLOCK = 11000, 32, 640
 _rng = random.Random(os.getpid() * 7919)
 _recent_ports: deque[int] = deque(maxlen=_PORTS_PER_BLOCK * 3 // 4)
 
 
 def _reserve_port_block() -> tuple[int, socket.socket | None]:
-    """The first port of this process's part; the part is ours while we listen there."""
+    """Reserve a block of ports by listening on the first one. Return that port and the socket."""
     for first_port in range(
         _MIN_PORT, _MIN_PORT + _BLOCK_COUNT * _PORTS_PER_BLOCK, _PORTS_PER_BLOCK
     ):
@@ -35,7 +34,7 @@ _block_start, _block_listener = _reserve_port_block()
 
 
 def free_port() -> int:
-    """A port nobody listens on, and none of those given last."""
+    """Return a free port that has not been handed out recently."""
     for _ in range(1000):
         port = _rng.randrange(_block_start + 1, _block_start + _PORTS_PER_BLOCK)
         if port not in _recent_ports and _is_port_free(port):
@@ -45,12 +44,12 @@ def free_port() -> int:
 
 
 def find_free_port_pair() -> int:
-    """The first of two, one after the other: for ``kvorum up``."""
+    """Return the first of two consecutive free ports, as needed by ``kvorum up``."""
     return find_free_port_range(2)
 
 
 def find_free_port_range(count: int) -> int:
-    """The first of several consecutive ports."""
+    """Return the first of ``count`` consecutive free ports."""
     while True:
         port = free_port()
         following = range(port + 1, port + count)

@@ -1,4 +1,4 @@
-"""The programs of ``examples/``, run as their readers run them."""
+"""Runs the programs in ``examples/`` as a user would."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.harness.wait import wait_for
 EXAMPLES_DIR = ROOT / "examples"
 EXIT_TIMEOUT_SECONDS = 60.0
 
-# Nothing of the user's own settings. And modules are compiled once, not for each program, which
-# would double the time of these tests.
+# Ignore the user's etcdctl settings. Also allow bytecode caching, without which these tests take
+# twice as long.
 _EXCLUDED_VARS = ("ETCDCTL_", "PYTHONDONTWRITEBYTECODE")
 _BASE_ENV = {
     name: value for name, value in os.environ.items() if not name.startswith(_EXCLUDED_VARS)
@@ -26,7 +26,7 @@ _BASE_ENV = {
 
 
 class ExampleProcess:
-    """One that runs. Its output, errors included, is read line by line."""
+    """A running example program. Its combined stdout and stderr are read line by line."""
 
     def __init__(self, name: str, *arguments: object, endpoint: str, **env: str) -> None:
         self.process = subprocess.Popen(
@@ -41,27 +41,27 @@ class ExampleProcess:
         self._output = self.process.stdout
 
     def read_line(self) -> str:
-        """The next line, without its end; empty after the last."""
+        """Return the next line without its newline, or an empty string at EOF."""
         return self._output.readline().rstrip("\n")
 
     def has_output(self) -> bool:
-        """Whether `read_line` would have one at once."""
+        """Return whether output can be read without blocking."""
         return bool(select.select([self._output], [], [], 0)[0])
 
     def write_line(self, text: str) -> None:
-        """Type a line."""
+        """Write a line to the program's stdin."""
         assert self.process.stdin is not None
         self.process.stdin.write(text + "\n")
         self.process.stdin.flush()
 
     def read_until_exit(self, code: int = 0) -> list[str]:
-        """What it has yet to say. It has to end with this exit code."""
+        """Return the remaining output lines, and check that the program exits with ``code``."""
         lines = self._output.read().splitlines()
         assert wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS) == code, lines
         return lines
 
     def interrupt(self) -> None:
-        """Ctrl-C, which has to end it at once."""
+        """Send Ctrl-C, and check that the program exits with KeyboardInterrupt."""
         # Python loses a KeyboardInterrupt that is raised in a finalizer, and notices a signal that
         # arrives just before a blocking call only after that call.
         wait_for(lambda: read_proc_stat(self.process.pid)[0] == "S", "idle program")
@@ -75,7 +75,7 @@ class ExampleProcess:
         assert "KeyboardInterrupt" in output
 
     def kill(self) -> None:
-        """Have it die without a farewell."""
+        """Kill the program without giving it a chance to clean up."""
         self.process.kill()
         wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS)
 

@@ -1,4 +1,4 @@
-"""A user's folder with tests, where this checkout counts as installed."""
+"""A temporary user project in which this checkout appears to be installed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ ROOT = Path(__file__).parents[2]
 
 
 class TempUserProject:
-    """``directory`` has no configuration; temporary files go to ``temp_dir``. Programs that get
-    ``environment`` use this checkout."""
+    """A project in ``directory`` with no pytest configuration. Processes started with
+    ``environment`` use this checkout, and write temporary files to ``temp_dir``."""
 
     def __init__(self, base_dir: Path) -> None:
         self.directory = base_dir / "project"
@@ -30,8 +30,9 @@ class TempUserProject:
         }
 
     def run_pytest(self, *arguments: str) -> str:
-        """Run pytest; all that it says."""
-        output_path = self.directory / "said"  # a pipe would wait for everybody who has it open
+        """Run pytest and return its output."""
+        # Reading a pipe would block until every child process had closed it.
+        output_path = self.directory / "said"
         with output_path.open("w") as output:
             subprocess.run(
                 [sys.executable, "-m", "pytest", "-v", "--durations=0", *arguments],
@@ -46,7 +47,7 @@ class TempUserProject:
 
 
 def _create_fake_dist_info(site_dir: Path) -> Path:
-    """A folder that declares the plugin as an installed package would."""
+    """Create package metadata that registers the pytest plugin, as an installation would."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     info = site_dir / "kvorum-0.dist-info"
     info.mkdir(parents=True)
@@ -55,11 +56,11 @@ def _create_fake_dist_info(site_dir: Path) -> Path:
         f"{name} = {target}" for name, target in project["entry-points"]["pytest11"].items()
     )
     (info / "entry_points.txt").write_text("\n".join(["[pytest11]", *entry_points]))
-    # By this list pytest decides whose assertions it rewrites.
+    # pytest uses this list to decide which modules get assertion rewriting.
     (info / "RECORD").write_text("kvorum/__init__.py,,\nkvorum/testing/plugin.py,,\n")
     return site_dir
 
 
 def parse_pytest_summary(output: str) -> str:
-    """The last line of pytest without its time: ``2 passed``."""
+    """Return pytest's summary line without the duration, for example ``2 passed``."""
     return re.sub(r" in .*", "", output.splitlines()[-1].strip("= "))

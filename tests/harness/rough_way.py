@@ -1,4 +1,4 @@
-"""A way to a server on which answers are slow, or cut off, or do not come at all."""
+"""A TCP proxy that delays, truncates or drops responses."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _CHUNK_BYTES: Final = 1 << 16
 
 
 class FlakyProxy:
-    """Passes TCP connections on to a port of this machine. What is set holds at once, for all.
+    """Forwards TCP connections to a local port. Settings apply immediately to all connections.
 
-    ``delay`` is in seconds, for each piece of an answer. ``disconnect_rate`` is the chance that a connection is
-    cut there.
+    Each response chunk is delayed by ``delay`` seconds, and breaks the connection with probability
+    ``disconnect_rate``.
     """
 
     def __init__(self, target_port: int, seed: int) -> None:
@@ -57,7 +57,8 @@ class FlakyProxy:
             if self.is_down:
                 return
             with socket.create_connection(("127.0.0.1", self._target_port)) as server:
-                for sock in (client, server):  # or small pieces are delayed by up to 40 ms
+                # Nagle's algorithm would delay small writes by up to 40 ms.
+                for sock in (client, server):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 request_thread = threading.Thread(
                     target=self._forward_data, args=(client, server), daemon=True

@@ -1,8 +1,7 @@
-"""A raw gRPC client: request bytes in, reply bytes or status out.
+"""A low-level blocking gRPC client that returns raw responses and status codes.
 
-Messages are Kvorum's own ``kvorum.common.pb``; the transport is grpcio, an implementation that
-shares no line with the server under test. Retries and proxies are off: a test must see what really
-happened.
+Messages come from ``kvorum.common.pb``, but the transport is grpcio, which shares no code with the
+server under test. Retries and proxies are disabled, so that tests see what really happened.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _HEALTH_PATH = "/grpc.health.v1.Health/Check"
 
 
 class RpcResult(NamedTuple):
-    """What one call gave: a message, or a status code with its text."""
+    """The result of a call: a serialized response, or an error code and message."""
 
     body: bytes
     code: str = "OK"
@@ -43,7 +42,7 @@ class RpcResult(NamedTuple):
 
 
 class RpcMethod(NamedTuple):
-    """One unary method: where it is, and what its reply is."""
+    """The path, request type and response type of a unary method."""
 
     path: str
     request: Any
@@ -51,7 +50,7 @@ class RpcMethod(NamedTuple):
 
 
 def make_rpc_method(service: str, name: str, message_prefix: str = "") -> RpcMethod:
-    """``message_prefix``: how those of the method are called, if not as itself."""
+    """Describe a method. Pass ``message_prefix`` if its message types are not named after it."""
     request, response = (
         getattr(pb, f"{message_prefix or name}{suffix}") for suffix in ("Request", "Response")
     )
@@ -93,7 +92,7 @@ KEEP_ALIVE_PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 
 
 class RpcFailedError(Exception):
-    """A call that the test expected to work gave this status."""
+    """A call that was expected to succeed returned an error status."""
 
     def __init__(self, reply: RpcResult) -> None:
         super().__init__(f"{reply.code}: {reply.details}")
@@ -101,7 +100,7 @@ class RpcFailedError(Exception):
 
 
 class GrpcClient:
-    """One connection, by TLS if there are ``credentials``. Safe to use from several threads."""
+    """A thread-safe gRPC connection, using TLS if ``credentials`` is set."""
 
     def __init__(self, endpoint: str, credentials: grpc.ChannelCredentials | None = None) -> None:
         self.endpoint = endpoint
@@ -112,7 +111,11 @@ class GrpcClient:
         self._calls: dict[str, Callable[..., bytes]] = {}
 
     def wait_connected(self, timeout: float = 20.0) -> GrpcClient:
-        """Any answer will do. (grpcio's own way leaves a thread that closing waits 0.2 s for.)"""
+        """Wait for any response from the server.
+
+        grpcio's own readiness check is avoided because it leaves a thread that delays closing by
+        0.2 s.
+        """
         check = self._channel.unary_unary(_HEALTH_PATH)
         try:
             check(b"", timeout=timeout, wait_for_ready=True)
@@ -157,7 +160,7 @@ class GrpcClient:
         return replies
 
     def call(self, rpc: RpcMethod, *, timeout: float = CALL_TIMEOUT_SECONDS, **fields: Any) -> Any:
-        """The parsed reply; RpcFailed on any other status than OK."""
+        """Return the parsed response. Raises `RpcFailedError` unless the status is OK."""
         reply = self.call_raw(rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout)
         if not reply.ok:
             raise RpcFailedError(reply)
@@ -171,7 +174,7 @@ class GrpcClient:
         timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> list[bytes]:
-        """All messages of a server stream."""
+        """Return all messages of a server stream."""
         return list(self._channel.unary_stream(path)(request, timeout=timeout, metadata=metadata))
 
     def open_stream(self, path: str, *, metadata: Sequence[tuple[str, str]] = ()) -> BidiStream:
@@ -185,7 +188,8 @@ class GrpcClient:
         timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> RpcResult:
-        """The first message of a stream that answers one, or how the stream ended without."""
+        """Send one request on a stream. Return the first response, or the status if there is
+        none."""
         call = self._channel.stream_stream(path)(
             iter((request,)), timeout=timeout, metadata=metadata
         )
@@ -248,7 +252,7 @@ class BidiStream:
         self._requests.put(request)
 
     def half_close(self) -> None:
-        """No more requests. What is still answered, and until when, depends on the method."""
+        """Close the request side of the stream. Depending on the method, responses may continue."""
         self._requests.put(None)
 
     def close(self, timeout: float = 10.0) -> None:

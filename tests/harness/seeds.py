@@ -1,4 +1,4 @@
-"""One seed for all random tests of a run. A failed test prints it, and ``--seed`` sets it."""
+"""The seed shared by all randomized tests in a run. Failed tests print it; ``--seed`` sets it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 SEED_ENV_VAR: Final = "KVORUM_TEST_SEED"
-"""Passes the seed on to the workers of pytest-xdist."""
+"""Passes the seed to pytest-xdist workers."""
 
 
 def get_session_seed() -> int:

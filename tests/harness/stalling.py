@@ -1,4 +1,4 @@
-"""A disk that keeps a database's commits waiting."""
+"""Simulates a stalled disk by blocking database commits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.member.backend.database import DatabaseSizes
 
 @contextmanager
 def stall_commits(backend: Backend) -> Iterator[None]:
-    """No commit that begins meanwhile ends before this does."""
+    """Block all new commits until the context exits."""
     database = backend.database
     write, released = database.write, threading.Event()
 

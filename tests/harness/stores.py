@@ -14,8 +14,8 @@ import pytest
 from tests.harness.binaries import EtcdBinaries
 from tests.harness.member import MemberFactory, MemberProcess
 
-# With shorter intervals each of them keeps a processor busy for 2 % of the time, in which it mostly
-# waits. With longer ones, leases would live longer than the tests ask for.
+# With shorter intervals, each idle server uses 2% of a CPU. With longer ones, the minimum lease TTL
+# would exceed the TTLs that the tests request.
 _SERVER_FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
 
 
@@ -49,8 +49,8 @@ def shared_server_etcd37(
 _ETCD_PARAMS = [pytest.param(name, marks=pytest.mark.etcd) for name in ("etcd35", "etcd37")]
 
 
-@pytest.fixture(params=["ours", *_ETCD_PARAMS])
+@pytest.fixture(params=["kvorum", *_ETCD_PARAMS])
 def store(request: pytest.FixtureRequest) -> MemberProcess:
-    """Each of the three in turn."""
-    member: MemberProcess = request.getfixturevalue(f"store_of_{request.param}")
+    """Run the test against Kvorum, etcd 3.5 and etcd 3.7."""
+    member: MemberProcess = request.getfixturevalue(f"shared_server_{request.param}")
     return member

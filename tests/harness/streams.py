@@ -1,4 +1,4 @@
-"""Calls of streams as clients make them."""
+"""Client-side helpers for streaming gRPC calls."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from tests.harness.channels import GrpcChannel
 
 
 async def open_server_stream(channel: GrpcChannel, path: str, message: bytes) -> StreamCall:
-    """Send one message, and receive any number."""
+    """Start a server-streaming call with a single request."""
     call = await channel.open_stream(path)
     call.rpc.send_and_half_close(message)
     return call
 
 
 async def iter_stream_messages(call: StreamCall) -> AsyncIterator[bytes]:
-    """All that come, up to the end of the call."""
+    """Yield messages until the stream ends."""
     while (message := await call.recv()) is not None:
         yield message

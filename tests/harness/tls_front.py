@@ -1,7 +1,7 @@
-"""Makes the client use TLS for all servers of the tests, if ``KVORUM_TLS=1`` is set.
+"""Makes the client use TLS for all test servers if ``KVORUM_TLS=1`` is set.
 
-Connections go to another process, which decrypts them and passes them on to the port that is named
-in the TLS handshake. This also covers clusters and fake servers that have no TLS of their own.
+Connections go to a proxy process, which terminates TLS and forwards them to the port encoded in the
+server name (SNI). This also covers clusters and fake servers that do not use TLS themselves.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ def _redirect_connections(patch: pytest.MonkeyPatch, port: int, ca: str) -> None
         )
 
     def should_redirect(url: URL) -> bool:
-        """Closed ports are left alone, so that their errors stay the same."""
+        """Return whether this is an open plaintext port. Closed ports must keep their usual
+        errors."""
         if (url.scheme, url.host) != ("http", "127.0.0.1"):
             return False
         listening = f"0100007F:{url.port:04X} 00000000:0000 0A"

@@ -1,4 +1,4 @@
-"""Three members in the test's own process, which speak with each other over real sockets."""
+"""Three members that run in the test's process and communicate over real sockets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FAST_ELECTION_SETTINGS = {"heartbeat_interval": 20, "election_timeout": 200}
 
 
 class ThreeMemberCluster:
-    """Members a, b and c, and a client of each."""
+    """Members a, b and c, with one client for each."""
 
     def __init__(self, directory: Path, settings: dict[str, Any]) -> None:
         self._peer_urls = {name: f"http://127.0.0.1:{free_port()}" for name in "abc"}
@@ -40,7 +40,7 @@ class ThreeMemberCluster:
         )
 
     def update_config(self, name: str, **settings: Any) -> None:
-        """Other settings for the next start; the port for clients stays."""
+        """Change a member's settings for its next start, keeping its client port."""
         client_urls = self.configs[name].listen_client_urls
         self.configs[name] = self._make_config(
             name, listen_client_urls=client_urls, advertise_client_urls=client_urls, **settings
@@ -65,7 +65,7 @@ class ThreeMemberCluster:
         return self.members[name].server.id
 
     async def wait_for_same_applied_index(self) -> None:
-        """Wait until all have applied the same entries."""
+        """Wait until all members have applied the same entries."""
         await poll_until(
             lambda: len({m.server.consensus.applier.index for m in self.members.values()}) == 1
         )

@@ -1,13 +1,16 @@
-"""The wire between the namespaces: a process that carries packets from one TUN device to another.
+"""A process that connects network namespaces by forwarding packets between TUN devices.
 
-Not the kernel's own tools, because few kernels have all of them (``netem`` is a module, ``nft`` a
-package), and none can be changed without a process for each change. Here every direction between
-two hosts can be cut, slowed or made lossy on its own, at once.
+Kernel tools are not used because they are often missing (``netem`` is a module, ``nft`` a package),
+and each change would require starting a process. This switch can instantly cut a link in either
+direction, delay packets or drop them.
 
-Run as ``python tun_switch.py FD ADDRESS FD ADDRESS ...``. On standard input it takes one JSON
-object a line, the whole new state: ``{"cut": [[from, to]...], "closed": [[from, to]...],
-"delay": [least, most], "loss": p}`` with hosts by number, seconds and a share; it answers ``ok``
-when that holds. Through what is closed nobody can begin a TCP connection; those that stand go on.
+Run as ``python tun_switch.py FD ADDRESS FD ADDRESS ...``. Each line on stdin is a JSON object that
+replaces the entire state:
+
+    {"cut": [[from, to]...], "closed": [[from, to]...], "delay": [min, max], "loss": p}
+
+Hosts are indexes, delays are in seconds, and loss is a probability. A closed link blocks new TCP
+connections but not established ones. The switch prints ``ok`` once the new state is in effect.
 """
 
 from __future__ import annotations
@@ -25,11 +28,11 @@ from typing import Any
 _MAX_PACKET_BYTES = 65536
 _MAX_PACKETS_PER_READ = 64
 _MAX_DELAYED_PACKETS = 20_000
-"""Packets that are delayed; what is more is lost, as in a real queue."""
+"""Packets beyond this limit are dropped, as in a real queue."""
 
 
 class PacketSwitch:
-    """Hosts by number; each has a device, and an address by which packets find it."""
+    """Routes packets by IP address between numbered hosts, each with its own TUN device."""
 
     def __init__(self, devices: list[int], addresses: list[str], rng: random.Random) -> None:
         self._devices = devices
@@ -98,7 +101,7 @@ class PacketSwitch:
 
 
 def _is_tcp_syn(packet: bytes) -> bool:
-    """Whether it is TCP's first packet: with SYN, and without ACK."""
+    """Return whether the packet opens a TCP connection (SYN without ACK)."""
     header_length = 4 * (packet[0] & 0x0F)
     return packet[9] == socket.IPPROTO_TCP and packet[header_length + 13] & 0x12 == 0x02
 

@@ -1,4 +1,4 @@
-"""Counts what the event loop does in each turn, which is the same on any machine."""
+"""Measures work per event loop iteration in function calls, so machine speed does not matter."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from types import FrameType
 from typing import Final
 
 MAX_CALLS_PER_ITERATION: Final = 150_000
-"""In one turn of the loop. Half a second has some millions of them."""
+"""For scale, half a second corresponds to a few million calls."""
 
 
 class LoopIterationCounter:
-    """Counts the turns of the running loop, and the calls in each."""
+    """Counts the iterations of the running event loop, and the function calls in each."""
 
     def __init__(self) -> None:
         self.iterations = self.max_calls = self._calls = 0

@@ -1,4 +1,4 @@
-"""A member in the test's own process that has users."""
+"""An in-process member with authentication enabled."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ FAST_AUTH_SETTINGS = {"bcrypt_cost": 4}
 
 
 def auth_rpc(name: str) -> RpcMethod:
-    """A method of the Auth service."""
+    """Return the named method of the Auth service."""
     rpc = METHODS[f"/etcdserverpb.Auth/{name}"]
     return RpcMethod(rpc.path, rpc.request, rpc.response)
 
 
 @dataclass(slots=True)
 class AuthEnabledMember:
-    """``root`` is a client of root's, ``anonymous`` one without a token."""
+    """A member and its clients. ``root`` is logged in as root, and ``anonymous`` has no token."""
 
     member: Member
     anonymous: MemberClient
@@ -34,7 +34,7 @@ class AuthEnabledMember:
     clients: list[MemberClient] = field(default_factory=list)
 
     async def add_user(self, name: str, *grants: tuple[Any, bytes, bytes]) -> None:
-        """A user with a role of the same name, which has these permissions."""
+        """Add a user, and a role of the same name with these permissions."""
         await self.root.call(auth_rpc("UserAdd"), name=name, password=PASSWORD)
         await self.root.call(auth_rpc("RoleAdd"), name=name)
         for grant in grants:
@@ -52,7 +52,7 @@ class AuthEnabledMember:
         return str(response.token)
 
     async def login(self, name: str) -> MemberClient:
-        """A client of a user, who has logged in."""
+        """Return a client that is logged in as this user."""
         return self.client_with_token(await self.get_token(name))
 
     def client_with_token(self, token: str) -> MemberClient:
@@ -64,7 +64,7 @@ class AuthEnabledMember:
 async def run_member_with_auth(
     directory: Path, **settings: Any
 ) -> AsyncIterator[AuthEnabledMember]:
-    """A member with the users of `cases`, who are checked."""
+    """Run a member with authentication enabled and the users in `USER_PERMISSIONS`."""
     async with run_member_with_config(
         make_member_config(directory, **FAST_AUTH_SETTINGS | settings)
     ) as (member, client):
@@ -84,4 +84,4 @@ async def run_member_with_auth(
 
 
 FULL_ACCESS = (READWRITE, b"\0", b"\0")
-"""Everything, by a permission and not by the role root."""
+"""Permission to read and write all keys, without the root role."""

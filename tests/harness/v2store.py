@@ -1,4 +1,4 @@
-"""Reads what a snapshot has of etcd's v2 store: the members, the former ones, and the version."""
+"""Parses the etcd v2 store in a snapshot: members, removed members and the cluster version."""
 
 from __future__ import annotations
 

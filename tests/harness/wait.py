@@ -1,4 +1,4 @@
-"""Bounded waiting for something that another process does."""
+"""Polls the state of another process, with a timeout."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class WaitTimeoutError(AssertionError):
-    """The awaited thing did not come within its bound."""
+    """The condition was not met before the timeout."""
 
 
 def wait_for(
@@ -20,10 +20,10 @@ def wait_for(
     timeout: float = 60.0,
     interval: float = 0.02,
 ) -> T:
-    """The first answer of ``probe`` that is neither None nor False.
+    """Poll ``probe`` and return its first result that is neither None nor False.
 
-    This is for states of another process that can only be asked for (a port, a log file); what
-    can be awaited as an event is awaited as one.
+    Use this only for state that must be polled, such as a port or a log file. Prefer waiting for an
+    event when one is available.
     """
     deadline = time.monotonic() + timeout
     while True:

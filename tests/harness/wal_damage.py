@@ -1,4 +1,4 @@
-"""Ways in which the last log file can be damaged, each as a crash or a bad disk would do it."""
+"""Corrupts the last WAL segment in the ways that a crash or a failing disk would."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CorruptionFunction = Callable[["WalSegmentEditor"], None]
 
 
 class WalSegmentEditor:
-    """The last segment of a copied folder, and where its records lie."""
+    """Modifies the last WAL segment in a copy of a data directory."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path
@@ -29,7 +29,7 @@ class WalSegmentEditor:
         return self.frames[-1].end
 
     def get_entry_frames(self) -> list[WalFrame]:
-        """Entry records with a payload, beyond the first few of the member's own start."""
+        """Return the entry frames that have a payload, skipping those written during startup."""
         return [frame for frame in self.frames if frame.kind == ENTRY and len(frame.data) > 20][8:]
 
     def write(self, offset: int, data: bytes) -> None:
@@ -49,7 +49,7 @@ class WalSegmentEditor:
             file.truncate(size)
 
     def make_next_frame(self, size: int = 100) -> bytes:
-        """A sound frame that could come next: an entry that was never committed."""
+        """Return a valid frame with an uncommitted entry that could follow the last one."""
         last = raftpb.Entry.FromString(self.get_entry_frames()[-1].data)
         entry = raftpb.Entry(Term=last.Term, Index=last.Index + 1, Data=b"x" * size)
         return encode_wal_frame(self.frames[-1].crc, ENTRY, entry.SerializeToString())
@@ -57,7 +57,8 @@ class WalSegmentEditor:
 
 @dataclass(frozen=True, slots=True)
 class WalCorruption:
-    """``preserves_data``: nothing acknowledged is touched, so a server that serves must have it all."""
+    """One way to corrupt a WAL. If ``preserves_data`` is set, no acknowledged write is affected, so
+    a server that starts must have all the data."""
 
     name: str
     apply: CorruptionFunction
@@ -69,20 +70,22 @@ def append_torn_length_field(log: WalSegmentEditor) -> None:
 
 
 def append_torn_record(log: WalSegmentEditor) -> None:
-    """Cut off where a sector ends: a disk writes sectors whole. Cut within one, a record would be
-    taken for torn or for corrupt by where its end happens to lie, which differs between the logs
-    that are compared."""
+    """Append a record that is torn at a sector boundary, since disks write whole sectors.
+
+    A record torn mid-sector would count as either torn or corrupt depending on its offset, which
+    differs between the logs being compared.
+    """
     rest_of_sector = -log.end_offset % 512
     log.write(log.end_offset, log.make_next_frame(1200)[: rest_of_sector + 512])
 
 
 def append_torn_large_record(log: WalSegmentEditor) -> None:
-    """Several sectors long; the later ones never reached the disk."""
+    """Append a multi-sector record whose later sectors never reached the disk."""
     log.write(log.end_offset, log.make_next_frame(4000)[:1500])
 
 
 def append_record_with_missing_sector(log: WalSegmentEditor) -> None:
-    """A sector within the record is missing, those around it are there."""
+    """Append a record with one sector in the middle zeroed."""
     frame = bytearray(log.make_next_frame(4000))
     hole = -log.end_offset % 512 + 1024
     frame[hole : hole + 512] = bytes(512)
@@ -150,7 +153,7 @@ def zero_last_entries(log: WalSegmentEditor) -> None:
 
 
 def zero_middle_length_field(log: WalSegmentEditor) -> None:
-    """Everything behind it looks unwritten."""
+    """Zero a length field, so that all later records appear unwritten."""
     entries = log.get_entry_frames()
     log.write(entries[len(entries) // 2].start, bytes(8))
 
@@ -189,7 +192,7 @@ WAL_CORRUPTIONS = [
 
 
 def copy_sparse_directory(source: Path, target: Path) -> None:
-    """A copy without the preallocated zeros being written out."""
+    """Copy a directory as sparse files, to avoid writing out preallocated zeros."""
 
     def try_copy() -> bool:
         shutil.rmtree(target, ignore_errors=True)

@@ -1,8 +1,9 @@
-"""Reads and makes write-ahead log frames; shares no code with the server under test.
+"""Reads and encodes WAL frames, independently of the server's implementation.
 
-The layout is etcd's: an 8-byte little-endian length word (low 56 bits the record's length, the top
-byte 0x80 + padding if there is padding), the record (type, crc, data), zeros up to 8 bytes. The
-CRC-32C of every record's data goes on from that of the record before it.
+The layout is etcd's: an 8-byte little-endian length field, the record (type, crc, data), and zero
+padding to a multiple of 8 bytes. The low 56 bits of the length field hold the record's length. If
+there is padding, the top byte is 0x80 plus its size. Each record's CRC-32C continues from that of
+the previous record.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ METADATA, ENTRY, STATE, CRC, SNAPSHOT = 1, 2, 3, 4, 5
 
 
 class WalFileError(AssertionError):
-    """The file is no sound log."""
+    """The file is not a valid WAL segment."""
 
 
 @dataclass(frozen=True, slots=True)
 class WalFrame:
-    """One record and where it lies: from ``start`` up to ``end``, padding included."""
+    """A record and its byte range in the file, including padding."""
 
     start: int
     end: int
@@ -34,7 +35,7 @@ class WalFrame:
 
 
 def read_wal_frames(path: Path) -> list[WalFrame]:
-    """All records up to the zero length word; WalFileError if the chain of CRCs is broken."""
+    """Read frames up to the first zero length. Raises WalFileError if the CRC chain is broken."""
     content = path.read_bytes()
     frames: list[WalFrame] = []
     crc = 0
@@ -47,7 +48,7 @@ def read_wal_frames(path: Path) -> list[WalFrame]:
         padding = (length_field >> 56) & 7 if length_field >> 63 else 0
         end = offset + 8 + length + padding
         if end > len(content):
-            raise WalFileError(f"{path.name}: the frame at {offset} goes beyond the end")
+            raise WalFileError(f"{path.name}: the frame at {offset} is truncated")
         record = walpb.Record.FromString(content[offset + 8 : offset + 8 + length])
         crc = _verify_and_update_crc(path, crc, record, offset)
         frames.append(WalFrame(offset, end, record.type, record.crc, record.data))
@@ -56,7 +57,7 @@ def read_wal_frames(path: Path) -> list[WalFrame]:
 
 
 def read_wal_snapshot_records(directory: Path) -> list[walpb.Snapshot]:
-    """The snapshots that a log has records of, in their order."""
+    """Return the WAL's snapshot records, in order."""
     frames = [frame for path in sorted(directory.glob("*.wal")) for frame in read_wal_frames(path)]
     return [walpb.Snapshot.FromString(frame.data) for frame in frames if frame.kind == SNAPSHOT]
 
@@ -73,7 +74,7 @@ def _verify_and_update_crc(path: Path, crc: int, record: walpb.Record, offset: i
 
 
 def encode_wal_frame(previous_crc: int, kind: int, data: bytes) -> bytes:
-    """The bytes of one frame that goes on after a record with ``previous_crc``."""
+    """Encode a frame that follows a record whose CRC is ``previous_crc``."""
     record = walpb.Record(type=kind, crc=google_crc32c.extend(previous_crc, data), data=data)
     body = record.SerializeToString()
     padding = -len(body) % 8

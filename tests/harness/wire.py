@@ -1,7 +1,6 @@
-"""A network between members of one process: it loses, delays and cuts what a test wants.
+"""A fake network for in-process members, with configurable loss, delay and partitions.
 
-What goes over it is encoded and decoded as on a real one, so that nobody gets hold of what belongs
-to another member.
+Messages are encoded and decoded as on a real network, so members never share objects.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
 
 SEND_RAW_DATABASES = False
-"""Whether databases are sent as they are, instead of as bolt files."""
+"""Whether snapshots are sent as raw database copies instead of bolt files."""
 
 
 class FakeNetwork:
-    """All that is between the members. ``cut_links`` has the pairs (from, to) between which nothing gets
-    through, ``loss`` is the share of messages that get lost, ``delay`` in seconds."""
+    """The network between members. ``cut_links`` holds the blocked (source, target) pairs, ``loss``
+    is the fraction of messages to drop, and ``delay`` is in seconds."""
 
     def __init__(self, seed: int = 0) -> None:
         self.loop = asyncio.get_running_loop()
@@ -33,7 +32,7 @@ class FakeNetwork:
         self.delay = 0.0
         self.rng = random.Random(seed)
         self.sent_counts: dict[MsgType, int] = {}
-        self.nonempty_appends = 0  # of the appends sent, those with entries
+        self.nonempty_appends = 0  # number of MsgApp messages sent with entries
         self.snapshots: list[tuple[MemberID, int]] = []
         self.up_since: dict[MemberID, float] = {}
         self.tasks: set[asyncio.Task[None]] = set()
@@ -59,7 +58,7 @@ class FakeNetwork:
 
 
 class FakePeerTransport:
-    """One member's end."""
+    """One member's transport on the fake network."""
 
     _file_ids = count()
 
@@ -99,7 +98,7 @@ class FakePeerTransport:
         except RemovedMemberError:
             self._host.on_removed()
         except WrongRecipientError:
-            raise AssertionError(f"a message for {target:x} went astray") from None
+            raise AssertionError(f"a message for {target:x} reached the wrong member") from None
 
     async def _send_snapshot(self, message: Message) -> None:
         network, ok = self._network, False

@@ -1,4 +1,4 @@
-"""Plain HTTP between members of one process: no sockets, but the network's cuts hold here too."""
+"""HTTP between in-process members. It uses no sockets, but honors the fake network's partitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class FakeHttpResponse(NamedTuple):
 
 
 class FakePeerHttpClient:
-    """One member's client."""
+    """One member's HTTP client for requests to its peers."""
 
     def __init__(self, cluster: InProcessCluster, name: str) -> None:
         self._cluster = cluster

@@ -1,4 +1,4 @@
-"""Fixtures for the tests beside etcd."""
+"""Fixtures for the etcd interoperability tests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Programs that the interop tests run beside themselves: a grpcio client and a grpcio server.
+"""A grpcio client and a grpcio server for the interop tests.
 
-grpcio has threads and an event engine of its own, which do not mix with a test's loop; so each runs
-as a process, and speaks JSON lines on its output.
+grpcio's threads and event engine interfere with a test's event loop, so each runs in a subprocess
+and prints its results as JSON lines.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ def print_json(**fields: Any) -> None:
 
 
 class RpcHandler(grpc.GenericRpcHandler):
-    """Now echoes, Fail fails, Echo streams, Count streams as many as it is told."""
+    """The test service: Now and Echo return their input, Fail aborts, Count streams the requested
+    number of messages, and Wait blocks until it is canceled."""
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
         name = details.method.rpartition("/")[2]
@@ -73,7 +74,7 @@ def run_server(compress: bool) -> None:
 
 
 def run_client(target: str, ca_file: str) -> None:
-    """Use every kind of call, and tell what came back."""
+    """Make every kind of call and print the results."""
     if ca_file:
         with open(ca_file, "rb") as file:
             channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(file.read()))

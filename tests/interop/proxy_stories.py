@@ -1,7 +1,7 @@
-"""Requests for every service of the gRPC proxy, and the reasons why etcd's proxy answers some of
-them differently than a member.
+"""Scenarios for every service of the gRPC proxy, and the known bugs that make etcd's proxy respond
+differently from a member.
 
-Each story leaves the cluster as it found it, so it can be repeated on the same cluster.
+Each scenario cleans up after itself, so it can be repeated on the same cluster.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from tests.harness.wait import wait_for
 
 
 class EtcdProxyBug(Enum):
-    """What etcd's proxy gets wrong. Kvorum's proxy answers like the member instead."""
+    """A known bug in etcd's proxy. Kvorum's proxy responds as a member would."""
 
     CODE = "it turns the status codes of KV errors and some lease errors into Unknown"
-    STALE = "its cache does not notice writes that take another way"
+    STALE = "its cache does not notice writes that bypass the proxy"
     RANGE_STREAM = "it does not implement RangeStream"
     PROMOTE = "it does not implement MemberPromote"
-    HEADER = "it confirms a merged watch with a made-up header"
-    REASON = "it refuses a watch without a reason, or in other words than the member"
+    HEADER = "it confirms a merged watch with a synthetic header"
+    REASON = "it rejects a watch with no reason, or with a different one from the member's"
     WATCH_ID = "it ignores the watch ID that the client chose"
     PROGRESS = "it ignores progress requests"
     LOCKS = "it keeps locks and elections outside of the namespace"
     SHARED_CACHE = "it serves cached keys to clients that may not read them"
-    STREAM_TOKEN = "it does not pass on the token for Observe and LeaseKeepAlive"
+    STREAM_TOKEN = "it does not forward the token for Observe and LeaseKeepAlive"
     EXPIRED = "it answers the renewal of an unknown lease with a TTL of -1 instead of 0"
     EMPTY_KEY = "in a namespace, it accepts empty keys in transactions"
 
@@ -54,9 +54,9 @@ _NONDETERMINISTIC_FIELDS |= {"raftIndex", "raftAppliedIndex", "dbSize", "dbSizeI
 
 
 class RecordingClient:
-    """A connection to the cluster that records all answers, with revisions counted from its start.
+    """A client that records every response, with revisions relative to `start_revision`.
 
-    ``direct`` is connected to the member itself, which sees the keys with the ``prefix``.
+    ``direct`` is connected to the member itself, where the keys start with ``prefix``.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class RecordingClient:
         self.call_directly("DeleteRange", **ALL_KEYS)
 
     def call_directly(self, method: str, /, **fields: Any) -> Any:
-        """Make a call behind the proxy's back."""
+        """Call the member directly, bypassing the proxy."""
         rpc = RPCS[method]
         reply = self.direct.call_raw(
             rpc.path, _encode_request(method, fields), metadata=self.metadata
@@ -159,8 +159,10 @@ class RecordingWatchStream:
 
 
 def strip_cancel_header(reply: RpcResult) -> RpcResult:
-    """Remove the header from a response that ends or refuses a watch. Neither proxy asks the
-    cluster for a current one, because no client continues from there."""
+    """Remove the header from a response that cancels or rejects a watch.
+
+    Neither proxy fetches a current header for these, because no client resumes from it.
+    """
     response = pb.WatchResponse.FromString(reply.body)
     if response.canceled:
         response.ClearField("header")
@@ -179,7 +181,7 @@ def exercise_kv(recorder: RecordingClient) -> None:
     ops = [{"request_range": ALL_KEYS}, {"request_txn": inner}]
     recorder.call("Txn", compare=[{"key": b"a", "target": "VALUE", "value": b"2"}], success=ops)
     recorder.call("Txn", compare=[{**ALL_KEYS, "version": 7}], failure=ops)
-    # After a successful compaction through etcd's proxy, its cache would be off for other stories.
+    # Compacting through etcd's proxy would disable its cache for the other scenarios.
     recorder.call_directly("Compact", revision=first_revision + 1)
     recorder.call("Compact", EtcdProxyBug.CODE, revision=first_revision)
     recorder.call("Range", EtcdProxyBug.CODE, key=b"a", revision=first_revision)
@@ -226,12 +228,13 @@ def exercise_leases(recorder: RecordingClient) -> None:
 
 
 def _renew_lease(recorder: RecordingClient, bug: EtcdProxyBug | None = None) -> None:
-    """Renew lease 1. Unlike `RecordingClient.call`, keep the stream open until the response has arrived."""
+    """Renew lease 1. Unlike `RecordingClient.call`, keep the stream open until the response
+    arrives."""
     reply = _send_keepalive(recorder, bug)
     # etcd's proxy counts a request only after it has started the renewal, and drops a response
     # that arrives in between.
     if recorder.is_etcd_proxy and bug is None and reply.code == "no response":
-        time.sleep(1)  # otherwise, it would merge the new stream with the one that is closing
+        time.sleep(1)  # or the proxy would merge the new stream with the closing one
         reply = _send_keepalive(recorder, bug)
     recorder.record_reply("LeaseKeepAlive", reply, bug)
 
@@ -304,7 +307,7 @@ def exercise_membership(recorder: RecordingClient) -> None:
 
 
 def exercise_maintenance(recorder: RecordingClient) -> None:
-    # etcd may set its storage version only 4 s after its start, which would change the status.
+    # etcd can take 4 s after startup to set its storage version, which changes the status.
     wait_for(lambda: recorder.call_directly("Status").storageVersion == "3.7.0", "storage version")
     member = recorder.call("Status").header.member_id
     recorder.call_directly("Compact", revision=recorder.start_revision, physical=True)

@@ -1,6 +1,6 @@
-"""A program that uses Kvorum's client, aetcd and grpcio, with the server's port as its argument.
+"""An application that uses Kvorum's client, aetcd and grpcio together.
 
-It runs where test_side_by_side.py has installed them.
+test_client_coexistence.py installs them and runs it with the server's port as the argument.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ENDPOINT = f"127.0.0.1:{PORT}"
 
 
 def read_with_grpcio(key: bytes) -> bytes:
-    """With the messages of aetcd, in the pool that all generated modules share."""
+    """Read a key using aetcd's messages, which are in protobuf's default descriptor pool."""
     with grpc.insecure_channel(ENDPOINT) as channel:
         range_stub = channel.unary_unary(
             "/etcdserverpb.KV/Range",
@@ -47,7 +47,7 @@ async def use_both_clients() -> None:
 
 with Client(ENDPOINT) as db:
     db.delete(prefix="by/")
-    for _ in range(2):  # the second time beside the threads that grpcio has left
+    for _ in range(2):  # the second pass runs with grpcio's leftover threads
         asyncio.run(use_both_clients())
         with db.lock("side by side") as lock:
             has_value: Condition = Key("by/kvorum").value == "1"

@@ -1,4 +1,4 @@
-"""What is done with etcdctl: stories of commands whose output must not depend on the server."""
+"""Sequences of etcdctl commands whose output must be the same for etcd and Kvorum."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STATUS_NUMBER_PATTERNS = (
 )
 
 DUPLICATE_MEMBER_PATTERNS = (r"Peer URLs already exists|member ID already exist",)
-"""The id of a new member is made of its URLs and the second: it depends on how quick one is."""
+"""A member ID is a hash of the peer URLs and the current second, so the error depends on timing."""
 
 PUT = [
     ctl_command("put", "foo", "bar"),
@@ -205,7 +205,7 @@ ENDPOINT = [
         for fmt in _OUTPUT_FORMATS
     ),
     ctl_command("endpoint", "status", "--cluster", masks=STATUS_NUMBER_PATTERNS),
-    # Lease ids are the server's own and are hashed too.
+    # The hash covers lease IDs, which differ between servers.
     *(
         ctl_command("endpoint", "hashkv", "-w", fmt, masks=(r"\b\d{5,10}\b",))
         for fmt in _OUTPUT_FORMATS
@@ -358,4 +358,4 @@ SCENARIOS: dict[str, list[EtcdctlCommand]] = {
 }
 
 UNIMPLEMENTED_SCENARIOS: dict[str, str] = {}
-"""Stories of what this version does not serve yet. A row goes when its feature comes."""
+"""Scenarios for features that are not implemented yet. Remove an entry once its feature is."""

@@ -1,4 +1,4 @@
-"""Other people's HTTP/2 and HTTP/1.1 programs against the server under test and a real etcd."""
+"""Run third-party HTTP/2 and HTTP/1.1 clients against Kvorum and etcd."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _GRPC_HEADER_ARGS = ["-H", "content-type: application/grpc", "-H", "te: trailers
 
 
 class ServerPair(NamedTuple):
-    """The reference, and the server under test."""
+    """The reference etcd and the server under test."""
 
     etcd: MemberProcess
     kvorum: MemberProcess
@@ -75,13 +75,13 @@ def write_request_file(directory: Path, message: Any) -> str:
 
 
 class CurlClient:
-    """curl with what both servers must answer alike."""
+    """Send requests to a member with curl."""
 
     def __init__(self) -> None:
         self.path = require_tool("curl", "curl")
 
     def get(self, member: MemberProcess, path: str, *options: str) -> tuple[str, str]:
-        """Status and content type in one line, and the body."""
+        """Return a line with the status and content type, and the body."""
         write_out = "%{http_code} %{content_type}"
         url = f"http://{member.endpoint}{path}"
         text = run_command(self.path, "-s", "-w", f"\n{write_out}", *options, url)
@@ -113,7 +113,7 @@ def test_curl_uses_the_json_gateway(
     def send_request(member: MemberProcess) -> tuple[str, Any]:
         status, text = curl.get(member, path, "-d", json.dumps(body))
         response = json.loads(text)
-        response.pop("error", None)  # told again in "message", and gone since 3.6
+        response.pop("error", None)  # duplicates "message"; removed in etcd 3.6
         for name in ("cluster_id", "member_id", "raft_term"):
             response.get("header", {}).pop(name, None)
         return status, response
@@ -123,7 +123,7 @@ def test_curl_uses_the_json_gateway(
 
 
 def _drop_details(reply: tuple[str, Any]) -> tuple[str, Any]:
-    """Newer gateways add an empty list of details to errors."""
+    """Remove the empty list of details that newer gateways add to errors."""
     reply[1].pop("details", None)
     return reply
 
@@ -140,7 +140,7 @@ def test_curl_speaks_grpc_with_prior_knowledge(
 
 
 def _fetch_grpc_headers(curl: CurlClient, member: MemberProcess, request: str) -> dict[str, str]:
-    """Headers and trailers of a Range call, without what depends on time or library."""
+    """Return the deterministic headers and trailers of a Range call."""
     url = f"http://{member.endpoint}/etcdserverpb.KV/Range"
     text = run_command(
         curl.path,
@@ -165,7 +165,7 @@ def _fetch_grpc_headers(curl: CurlClient, member: MemberProcess, request: str) -
 def test_h2load_requests_are_applied_exactly_once(
     servers: ServerPair, tmp_path: Path, clients: int, streams: int
 ) -> None:
-    """Every request of a load is answered with success and counted exactly once."""
+    """Every request succeeds and increments the key's version once."""
     h2load = require_tool("h2load", "nghttp2-client")
     requests = 200 if clients == 1 else 2000
     key = b"h2load/%d" % clients
@@ -181,7 +181,7 @@ def test_h2load_requests_are_applied_exactly_once(
 
 
 def test_half_close_ends_keepalive_stream_but_not_watch(servers: ServerPair) -> None:
-    """A watch goes on, and renewals end, as with grpcio's ``stub.Watch(iter([create]))``."""
+    """Clients half-close in calls such as grpcio's ``stub.Watch(iter([create]))``."""
     for member in servers[:2]:
         with GrpcClient(member.endpoint) as client:
             received: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -234,9 +234,9 @@ def _wait_for_keys(client: GrpcClient, keys: set[bytes]) -> None:
 def test_check_perf_results_match_etcd(
     servers: ServerPair, etcd35: EtcdBinaries, pytestconfig: pytest.Config
 ) -> None:
-    """One minute of etcdctl's own small load, on each server."""
+    """Run etcdctl's small workload against each server for one minute."""
     if not pytestconfig.getoption("long"):
-        pytest.skip("takes two minutes: --long")
+        pytest.skip("takes two minutes; run with --long")
     results = [_run_check_perf(etcd35.etcdctl, member) for member in servers[:2]]
     assert results[1] == results[0]
 

@@ -1,4 +1,4 @@
-"""etcdctl against three of our members prints what it prints against three of etcd's."""
+"""etcdctl prints the same output for three-member Kvorum and etcd clusters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.harness.member import MemberFactory
 from tests.interop.stories import DUPLICATE_MEMBER_PATTERNS, STATUS_NUMBER_PATTERNS
 
 _RETRY_LOG_PATTERNS = (r"(^\{.*\n)*",)
-"""What a learner refuses was, up to 3.5, refused with a code upon which etcdctl tries again."""
+"""Up to 3.5, learners reject requests with a code that makes etcdctl retry."""
 _HASH_PATTERNS = (r"\b\d{5,10}\b",)
 
 
@@ -83,7 +83,7 @@ def test_learner_is_added_promoted_updated_and_removed(pair_led_by_a: ClusterCom
         ctl_command("@d", "member", "list", masks=_RETRY_LOG_PATTERNS),
         ctl_command("@d", "endpoint", "status", masks=STATUS_NUMBER_PATTERNS),
     )
-    pair.compare_with_retry(ctl_command("@b", "member", "promote", "{d}"))  # which does not lead
+    pair.compare_with_retry(ctl_command("@b", "member", "promote", "{d}"))  # b is a follower
     pair.compare_commands(
         ctl_command("@b", "member", "promote", "{d}"),
         ctl_command("@a", "member", "promote", "{d}"),

@@ -1,4 +1,4 @@
-"""etcdctl in a cluster with users, one of its members etcd's, prints what it prints for etcds."""
+"""With auth enabled, etcdctl prints the same output for a mixed cluster as for an etcd cluster."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.interop.stories import AUTH
 
 
 class CertAuthCluster(ClusterEtcdctlRunner):
-    """Its members also take clients by TLS, at the same ports, and know them by the common names of
-    their certificates."""
+    """A cluster that also accepts TLS on its client ports, and identifies those clients by the
+    common name in their certificates."""
 
     tls_flags: Sequence[str] = ()
 
@@ -33,7 +33,7 @@ class CertAuthCluster(ClusterEtcdctlRunner):
 
 
 def build_cert_auth_commands(ca: CertificateAuthority) -> list[EtcdctlCommand]:
-    """The commands of users who are known by their certificates."""
+    """Return commands for users who authenticate with client certificates."""
 
     def make_cert_flags(name: str) -> tuple[str, ...]:
         pair = ca.issue(name, file=name or "nameless")
@@ -63,7 +63,7 @@ def build_cert_auth_commands(ca: CertificateAuthority) -> list[EtcdctlCommand]:
         ctl_command(*ann, "role", "list"),
         ctl_command(*ann, "lease", "list"),
         ctl_command(*ann, "compact", "2"),
-        ctl_command(*ann, "--user=bob:pw", "get", "open/x"),  # a token says more than a certificate
+        ctl_command(*ann, "--user=bob:pw", "get", "open/x"),  # a token overrides the certificate
         ctl_command(*eve, "get", "open/x"),
         ctl_command(*eve, "user", "list"),
         ctl_command(*nameless, "get", "open/x"),
@@ -84,7 +84,7 @@ def test_etcdctl_auth_output_matches_etcd(
     tmp_path: Path,
     auth_method: str,
 ) -> None:
-    """The same commands, put to all members in turn."""
+    """The commands are distributed over the members round robin."""
     ca = CertificateAuthority(tmp_path / "tls")
     flags = make_client_cert_auth_flags(ca) if auth_method == "certificate" else []
     sides = []
@@ -96,6 +96,6 @@ def test_etcdctl_auth_output_matches_etcd(
     pair = ClusterComparator(*sides)
     steps = AUTH if auth_method == "password" else build_cert_auth_commands(ca)
     for number, step in enumerate(steps):
-        # On a busy machine the usual 5 s may be over on one side alone.
+        # On a busy machine, the default 5 s timeout could expire for only one of the clusters.
         options = "@" + "abc"[number % 3], "--command-timeout=60s", "--dial-timeout=60s"
         pair.compare_commands(replace(step, args=(*options, *step.args)))

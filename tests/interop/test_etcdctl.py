@@ -1,4 +1,4 @@
-"""The unmodified etcdctl prints the same whether it talks to etcd or to the server under test."""
+"""The stock etcdctl prints the same output for etcd and for the server under test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.interop.stories import SCENARIOS, UNIMPLEMENTED_SCENARIOS
 
 
 class ServerPair:
-    """The reference and the tested server, with the same commands run on both."""
+    """Run the same commands against etcd and the server under test."""
 
     def __init__(self, sides: list[EtcdctlRunner]) -> None:
         self.sides = sides
@@ -53,7 +53,7 @@ def _make_scenario_param(name: str) -> ParameterSet:
     if name not in UNIMPLEMENTED_SCENARIOS:
         return pytest.param(name)
     return pytest.param(
-        name, marks=pytest.mark.xfail(reason=f"to come: {UNIMPLEMENTED_SCENARIOS[name]}")
+        name, marks=pytest.mark.xfail(reason=f"unimplemented: {UNIMPLEMENTED_SCENARIOS[name]}")
     )
 
 
@@ -84,7 +84,7 @@ def test_nospace_alarm_rejects_writes_until_disarmed(pair: ServerPair) -> None:
 
 
 def test_comparison_detects_different_values(pair: ServerPair) -> None:
-    """The comparison is not so lenient that it lets one wrong byte of a value pass."""
+    """A single wrong byte in a value must fail the comparison."""
     for side, value in zip(pair.sides, (b"1", b"2"), strict=True):
         with GrpcClient(side.member.endpoint) as client:
             client.call(PUT, key=b"planted", value=value)

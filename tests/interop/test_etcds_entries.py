@@ -1,4 +1,4 @@
-"""What a member of etcd's puts into the common log, and no client of ours could."""
+"""Test Raft log entries that an etcd member can propose but a Kvorum member never would."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def encode_put(key: bytes, extra: bytes = b"") -> bytes:
 
 
 def encode_txn(op: bytes, depth: int = 0) -> bytes:
-    """A transaction with one operation, in so many others."""
+    """Encode a transaction with one operation, nested to the given depth."""
     encoded = encode_delimited(2, op)
     for _ in range(depth):
         encoded = encode_delimited(2, encode_delimited(4, encoded))
@@ -31,7 +31,7 @@ def encode_txn(op: bytes, depth: int = 0) -> bytes:
 
 
 def encode_invalid_sort_order_txn() -> bytes:
-    """One that etcd 3.5 takes for none."""
+    """Encode a range operation with an invalid sort order, which etcd 3.5 treats as NONE."""
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=9)  # type: ignore[arg-type]
     return encode_delimited(2, encode_delimited(1, request.SerializeToString()))
 
@@ -61,7 +61,7 @@ ENTRIES = [
 def test_kvorum_applies_every_entry_that_etcd_proposes(
     members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path, leader: str
 ) -> None:
-    """Ours is a; at last it makes its database again from the log alone."""
+    """Member a runs Kvorum. At the end, it rebuilds its database from the log alone."""
     side = ClusterEtcdctlRunner(members, kvorum, etcd35.etcdctl, tmp_path)
     side.start("ab", b=etcd35.etcd)
     side.make_leader(leader)

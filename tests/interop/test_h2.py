@@ -1,4 +1,4 @@
-"""The engine with other people's programs: grpcio's client and server."""
+"""Test Kvorum's HTTP/2 implementation against grpcio's client and server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.integration.common.h2.h2site import run_sample_server
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 
-GRPCIO_SCRIPT = Path(__file__).with_name("h2_programs.py")
+GRPCIO_SCRIPT = Path(__file__).with_name("grpcio_client_server.py")
 
 
 async def run_command(*command: str) -> str:

@@ -1,4 +1,4 @@
-"""Prepared deletes give the same history as etcd's, also if members are killed halfway."""
+"""Large deletes produce the same history as in etcd, even if members are killed midway."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""One queue for locks and elections, whoever stands in it: clients of our members, those of etcd's,
-etcdctl."""
+"""Locks and elections share one queue, whether they go through Kvorum, etcd or etcdctl."""
 
 from __future__ import annotations
 
@@ -41,14 +40,14 @@ RESIGN = RpcMethod(
 
 
 class HeldLock(NamedTuple):
-    """What somebody has who was told that it is their turn."""
+    """An acquired lock or a won election, with a function that releases it."""
 
     key: bytes
     release: Callable[[], object]
 
 
 class LockWorkload:
-    """Who holds the lock, as the clients see it. A key's place in the queue is its revision."""
+    """Clients that compete for a lock and record who holds it. The queue is ordered by revision."""
 
     def __init__(self, side: ClusterEtcdctlRunner) -> None:
         self.side = side
@@ -58,7 +57,7 @@ class LockWorkload:
         self.clients = {name: GrpcClient(member.endpoint) for name, member in side.members.items()}
 
     def call(self, first_member: int, rpc: RpcMethod, **fields: Any) -> Any:
-        """An answer of some member, beginning with one."""
+        """Try each member, starting at index `first_member`, and return the first response."""
         message = rpc.request(**fields).SerializeToString()
         names = "abc"
 
@@ -72,10 +71,10 @@ class LockWorkload:
                         return reply
             return None
 
-        reply = wait_for(try_members, f"an answer to {rpc.path}", timeout=40)
+        reply = wait_for(try_members, f"a response to {rpc.path}", timeout=40)
         return rpc.response.FromString(reply.body)
 
-    # Whoever locks and whoever campaigns under a name stand in one queue.
+    # A lock and an election with the same name share one queue.
 
     def lock(self, first_member: int, lease: int) -> HeldLock:
         key = self.call(first_member, LOCK, name=b"l", lease=lease).key
@@ -86,28 +85,28 @@ class LockWorkload:
         return HeldLock(leader.key, lambda: self.call(first_member, RESIGN, leader=leader))
 
     def list_queue(self) -> Any:
-        """The keys that are there, which are those with living leases, in their order."""
+        """Return the keys in queue order. Only keys with live leases exist."""
         order = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.ASCEND}
         return self.call(0, RANGE, key=b"l/", range_end=b"l0", **order).kvs
 
     def wait_for_queue_length(self, length: int) -> None:
-        wait_for(lambda: len(self.list_queue()) == length, f"{length} in the queue")
+        wait_for(lambda: len(self.list_queue()) == length, f"{length} keys in the queue")
 
     def verify_holder(self, held_lock: HeldLock) -> int:
-        """That of somebody whose turn it is: nobody with a living lease is before them."""
+        """Assert that the holder is first in the queue, and return its key's create revision."""
         oldest = self.list_queue()[0]
         assert oldest.key == held_lock.key
         return int(oldest.create_revision)
 
     def run_client(self, number: int) -> None:
-        """Wait for a turn, and give it back, some of the time by the end of the lease."""
+        """Repeatedly acquire the lock, then either release it or revoke its lease."""
         acquire = self.campaign if number % 2 else self.lock
         for round_ in range(ROUNDS_PER_CLIENT):
             lease = 1000 * (number + 1) + round_
             self.call(number, LEASE_GRANT, ID=lease, TTL=120)
             held_lock = acquire(number, lease)
             self.record_holder(number, self.verify_holder(held_lock))
-            time.sleep(0.002)  # long enough for a second holder to show
+            time.sleep(0.002)  # long enough to detect a second holder
             self.holders.remove(number)
             if (number + round_) % 3:
                 held_lock.release()
@@ -116,7 +115,7 @@ class LockWorkload:
 
     def record_holder(self, number: int, revision: int) -> None:
         with self._mutex:
-            assert self.holders == [], f"{number} beside {self.holders}"
+            assert self.holders == [], f"{number} acquired a lock held by {self.holders}"
             self.holders.append(number)
             self.holder_revisions.append(revision)
 
@@ -133,14 +132,14 @@ def run_clients(workload: LockWorkload, inject_fault: Callable[[], object]) -> N
 def test_lock_stays_exclusive_and_fair_when_leader_is_killed(
     mixed_cluster: ClusterEtcdctlRunner, leader: str
 ) -> None:
-    """While a leader is killed: never two holders, and all in the order of their keys."""
+    """There are never two holders, and clients acquire the lock in revision order."""
     mixed_cluster.make_leader(leader)
     workload = LockWorkload(mixed_cluster)
 
     def kill_leader() -> None:
         wait_for(
             lambda: len(workload.holder_revisions) > CLIENT_COUNT,
-            "some to have had their turn",
+            "the first acquisitions",
             timeout=60,
         )
         mixed_cluster.members[leader].kill()
@@ -153,7 +152,7 @@ def test_lock_stays_exclusive_and_fair_when_leader_is_killed(
 def test_all_client_types_share_one_queue(
     mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries
 ) -> None:
-    """Each has its turn when all before it have gone, or have lost their leases."""
+    """A waiter acquires the lock once all earlier waiters have released it or lost their leases."""
     workload = LockWorkload(mixed_cluster)
     for lease in range(1, 6):
         workload.call(0, LEASE_GRANT, ID=lease, TTL=120)
@@ -171,7 +170,7 @@ def test_all_client_types_share_one_queue(
             return HeldLock(key, process.kill if crashes else process.terminate)
 
         waiters = []
-        for acquire in (  # a and c are ours, b is etcd's
+        for acquire in (  # a and c run Kvorum, b runs etcd
             lambda: workload.lock(0, 1),
             lambda: acquire_with_etcdctl("b", "lock", "l", "--ttl=2", crashes=True),
             lambda: workload.campaign(1, 2),
@@ -187,7 +186,7 @@ def test_all_client_types_share_one_queue(
         expiring_waiter = pool.submit(workload.clients["c"].call, LOCK, name=b"l", lease=99)
         wait_for(
             lambda: expiring_waiter.done() or len(workload.list_queue()) > len(waiters),
-            "it to wait",
+            "the waiter to be queued",
         )
         waiters.append(pool.submit(workload.lock, 0, 5))
         with pytest.raises(RpcFailedError, match="session is expired"):

@@ -1,4 +1,4 @@
-"""Clusters of etcd's members and ours, under load, under the eyes of the same checkers."""
+"""Run the chaos workload and its checkers on clusters that mix etcd and Kvorum members."""
 
 from __future__ import annotations
 
@@ -30,23 +30,23 @@ from tests.harness.network import NamespaceNetwork
 SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 DURATION_SECONDS = 12.0
 MAX_RECOVERY_SECONDS = 3 * ELECTION_TIMEOUT_SECONDS
-"""Seconds. Members of etcd's take the late heartbeats of a leader that has stepped down for a
-lease, and turn away even its own request for votes."""
+"""etcd members treat delayed heartbeats from a leader that has stepped down as a leader lease, and
+reject vote requests even from that former leader."""
 
-pytestmark = pytest.mark.timeout(1200)  # the first may have to build etcd
+pytestmark = pytest.mark.timeout(1200)  # the first test may have to build etcd
 
 Scenario = Callable[[ChaosCluster, ChaosRunner], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture(params=["3.5", "3.7"])
 def etcd(request: pytest.FixtureRequest) -> Path:
-    """A real etcd of each release that has members of its own."""
+    """The etcd binary of each release to test against."""
     if request.param == "3.5":
         reference: EtcdBinaries = request.getfixturevalue("etcd35")
         return reference.etcd
     if not request.config.getoption("long"):
-        pytest.skip("3.5 will do: --long tries 3.7 as well")
-    skip_unless(can_build_etcd37(), "no Go toolchain to build etcd 3.7 with")
+        pytest.skip("etcd 3.7 is only tested with --long")
+    skip_unless(can_build_etcd37(), "building etcd 3.7 requires a Go toolchain")
     path, reason = ensure_etcd37()
     require_prerequisite(path is not None, reason)
     assert path is not None
@@ -57,7 +57,7 @@ def etcd(request: pytest.FixtureRequest) -> Path:
 def scenario_runner(
     tmp_path: Path, network: NamespaceNetwork, seed: int
 ) -> Callable[[dict[str, Path], Scenario], None]:
-    """Run a story on a cluster of these programs."""
+    """A function that runs a scenario on a cluster of the given binaries."""
     print(f"--seed {seed}")
     network.limit_tcp_retransmit_timeout()
 
@@ -65,7 +65,7 @@ def scenario_runner(
         cluster = ChaosCluster(tmp_path, binaries, network, SETTINGS)
         try:
             await cluster.start()
-            # What etcd 3.5.1 leaves of a compaction is not what later ones leave.
+            # Compaction keeps different records in etcd 3.5.1 than in later releases.
             compacts = all(get_etcd_major_minor(path) > (3, 5) for path in binaries.values())
             run = ChaosRunner(
                 cluster,
@@ -99,15 +99,19 @@ def test_mixed_cluster_survives_faults(
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
-    """Etcd 3.5.1 is stopped, never killed: up to 3.5.2 a crash under load makes it skip entries,
-    and it then differs from all others. It is not replaced either: without it the cluster is of
-    version 3.7, and it cannot come back. What it sends twice to watches when a snapshot is
-    installed on it is left out, from it alone: `chaos.serving`."""
+    """etcd 3.5.1 needs three exceptions.
+
+    It is stopped but never killed: up to 3.5.2, a crash under load makes it skip entries and
+    diverge. It is never replaced: without it, the cluster version rises to 3.7 and it cannot
+    rejoin. The duplicate watch events that it sends after installing a snapshot are ignored (see
+    `tests.e2e.chaos.serving`).
+    """
     faults = PROCESS_FAULTS | NETWORK_FAULTS
     if get_etcd_major_minor(etcd) < (3, 6):
         del faults["replace a follower"]
     total_seconds = pytestconfig.getoption("chaos_seconds")
-    seconds = total_seconds / 4 if total_seconds else DURATION_SECONDS  # there are four of these
+    # This test has four variants.
+    seconds = total_seconds / 4 if total_seconds else DURATION_SECONDS
 
     async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
         nemesis = Nemesis(cluster, Random(seed), faults, can_kill=_can_kill)
@@ -138,7 +142,7 @@ def test_follower_catches_up_from_snapshot(
     etcd: Path,
     leader: str,
 ) -> None:
-    """A follower of the other kind is away until the log that it needs is gone."""
+    """A follower that runs the other implementation is down until the leader compacts its log."""
     follower_name = "b" if leader == "a" else "a"
 
     async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
@@ -160,8 +164,11 @@ def test_follower_catches_up_from_snapshot(
 def test_rolling_migration_to_kvorum_and_back(
     scenario_runner: Callable[[dict[str, Path], Scenario], None], kvorum: Path, etcd: Path
 ) -> None:
-    """Each member becomes ours, on its own folder, and then etcd's again, in its place. Beside 3.5
-    one after the other: a cluster in which only ours are left is at once of version 3.7."""
+    """Each member switches to Kvorum on the same data directory, and is then replaced by etcd.
+
+    With 3.5, this is done one member at a time, because the cluster version rises to 3.7 as soon as
+    only Kvorum members are left.
+    """
 
     async def migrate_all_then_revert(cluster: ChaosCluster, run: ChaosRunner) -> None:
         report = RoundReport()

@@ -1,5 +1,4 @@
-"""Members of ours and of etcd 3.5 in one cluster: membership, leases, and the version they have in
-common."""
+"""Test membership, leases and the cluster version in a mixed Kvorum and etcd 3.5 cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from tests.harness.wait import wait_for
 
 
 def fetch_versions(member: MemberProcess) -> dict[str, str]:
-    """What a member tells others of its versions."""
+    """Return the versions that a member reports to its peers."""
     connection = http.client.HTTPConnection("127.0.0.1", member.peer_port, timeout=5)
     try:
         connection.request("GET", "/version")
@@ -30,7 +29,7 @@ def fetch_versions(member: MemberProcess) -> dict[str, str]:
 
 
 def wait_for_version(side: ClusterEtcdctlRunner, names: str, version: str) -> None:
-    """Until the cluster has a version, and so has the storage of our members."""
+    """Wait until the cluster version and the Kvorum members' storage versions equal `version`."""
 
     def is_version_reached() -> bool:
         versions = [fetch_versions(side.members[name]) for name in names]
@@ -76,14 +75,14 @@ def test_leases_and_versions_work_with_kvorum_or_etcd_leader(
 def test_kvorum_and_etcd_members_join_and_leave(
     mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries, leader: str
 ) -> None:
-    """Through a follower, so that a promotion is passed on from one kind to the other."""
+    """Requests go to a follower, so promotions are forwarded between Kvorum and etcd."""
     mixed_cluster.make_leader(leader)
     for name, binary in {"d": etcd35.etcd, "e": mixed_cluster.binary}.items():
         follower = "@b" if leader == "a" else "@a"
         mixed_cluster.create_member(name, binary)
         add = ("member", "add", name, "--learner", f"--peer-urls={{{name}_url}}")
         run_successfully(mixed_cluster, ctl_command(follower, *add, save=name))
-        # etcd gives up if the first member that it asks has not applied the addition yet.
+        # A joining etcd exits if the first peer it contacts has not applied the addition yet.
         assert_same_state(mixed_cluster.members.values())
         mixed_cluster.start_added_member(name)
         run_successfully(mixed_cluster, ctl_command(follower, "member", "promote", f"{{{name}}}"))

@@ -1,7 +1,8 @@
-"""The store against a real etcd: the same random history, the same HashKV.
+"""The MVCC store and etcd compute the same HashKV for the same random history.
 
-The hash covers every record byte by byte, so that equal hashes mean equal revisions, versions and
-encodings. etcd 3.5.1 refuses the hash at the compaction revision itself; all later ones agree.
+The hash covers every byte of every record, so equal hashes imply equal revisions, versions and
+encodings. etcd 3.5.1 rejects HashKV at the compaction revision, so only later revisions are
+compared.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ STEP_COUNT = 150
 
 
 class StoreComparator:
-    """A store and an etcd that are given the same requests."""
+    """Apply the same requests to a `Store` and to etcd, and compare the results."""
 
     def __init__(self, path: Path, client: GrpcClient, rng: random.Random) -> None:
         self.client = client
@@ -39,7 +40,7 @@ class StoreComparator:
             client.call(LEASE_GRANT, ID=lease, TTL=100_000)
 
     def run_random_txn(self) -> None:
-        """Up to four operations, none of which touches what another one does."""
+        """Apply a transaction with up to four operations on distinct keys."""
         rng, txn = self.rng, self.store.begin_write()
         unused_keys = rng.sample(KEYS, k=len(KEYS))
         ops = []
@@ -79,7 +80,7 @@ class StoreComparator:
 
     async def compare_hashes(self) -> None:
         store = self.store
-        store.hashes.clear()  # etcd 3.5.1 does not remember those of compactions
+        store.hashes.clear()  # etcd 3.5.1 does not cache compaction hashes
         min_rev = max(store.compact_rev + 1, 2)
         for rev in {
             0,

@@ -1,6 +1,7 @@
-"""What each method answers where there is no quorum, compared with a real etcd 3.7.
+"""Compare each method's response without a quorum with that of etcd 3.7.
 
-Clients such as Patroni tell the codes apart: after DEADLINE_EXCEEDED a write may have been done.
+Clients such as Patroni depend on the status code: after DEADLINE_EXCEEDED, a write may have been
+applied.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import STATUS, GrpcClient
 from tests.harness.wait import wait_for
 
-# On a busy machine, passwords that are slow to hash would reach the client's time limit first.
+# On a busy machine, slow password hashing would make the client time out first.
 FLAGS = ("--heartbeat-interval=50", "--bcrypt-cost=4")
 KEY = {"key": b"k"}
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"k"))
 GET = pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))
 USER, ROLE = {"name": "u"}, {"role": "r"}
 
-# Not MemberRemove and MemberUpdate: etcd has no time limit of its own for these.
+# MemberRemove and MemberUpdate are omitted because etcd has no server-side timeout for them.
 REQUESTS: dict[str, list[dict[str, Any]]] = {
     "Range": [KEY, {**KEY, "serializable": True}],
     "RangeStream": [KEY],
@@ -100,7 +101,7 @@ def call_gateway(member: MemberProcess, path: str, headers: dict[str, str]) -> t
 
 
 def call_all_methods(member: MemberProcess, client: GrpcClient) -> dict[str, tuple[str, str]]:
-    """The status of each request, all of them asked at the same time."""
+    """Send all requests concurrently and return the status of each."""
     with ThreadPoolExecutor(100) as pool:
         futures = {
             f"{rpc.name} {fields}": pool.submit(call_rpc, client, rpc, fields)
@@ -115,7 +116,7 @@ def call_all_methods(member: MemberProcess, client: GrpcClient) -> dict[str, tup
 def collect_statuses_without_quorum(
     members: MemberFactory, binary: Path, scenario: str
 ) -> dict[str, tuple[str, str]]:
-    """What a member of two answers after the other one was killed."""
+    """Kill one member of a two-member cluster and return the survivor's response statuses."""
     pair = [members(binary, name=name) for name in "ab"]
     # "Meanwhile" means that all requests arrive before the member notices the loss. That must also
     # hold on a busy machine.
@@ -145,8 +146,8 @@ def test_statuses_without_quorum_match_etcd(
         kvorum_future = pool.submit(collect_statuses_without_quorum, members, kvorum, scenario)
     expected, actual = etcd_future.result(), kvorum_future.result()
     if scenario == "a leader steps down meanwhile":
-        # Both kinds of leader renew a lease without asking the quorum, unless their own ticks have
-        # just been late. That depends on the machine.
+        # In both etcd and Kvorum, the leader renews a lease without a quorum check unless its
+        # recent ticks were delayed, which depends on machine load.
         allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
         assert {statuses.pop(KEEPALIVE_LABEL) for statuses in (expected, actual)} <= allowed
     differences = {

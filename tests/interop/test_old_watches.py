@@ -1,6 +1,8 @@
-"""What etcd before 3.5.8 sends watches, ours does not, and `chaos.serving` excuses: everything
-again when a snapshot is installed on the member that serves a watch; a notice before what it says
-to have come."""
+"""Reproduce two watch bugs of etcd before 3.5.8, and check that Kvorum has neither.
+
+Old etcd resends events after it installs a snapshot, and can send a progress notification before
+the events that it covers. `tests.e2e.chaos.serving` tolerates both.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from tests.harness.binaries import EtcdBinaries, get_etcd_full_version
 from tests.harness.wait import wait_for
 
 MESSAGES_TO_FILL_WINDOW = 600
-"""More messages than a leader sends without an answer; etcd's limit is 512."""
+"""More than a leader's maximum number of in-flight messages, which is 512 in etcd."""
 INITIAL_VALUES = [b"1", b"2", b"3"]
 
 
@@ -33,7 +35,7 @@ def binary(request: pytest.FixtureRequest) -> Path:
         return path
     reference: EtcdBinaries = request.getfixturevalue("etcd35")
     if get_etcd_full_version(reference.etcd) >= DUPLICATE_EVENTS_FIXED_IN:
-        pytest.skip("an etcd that has it mended")
+        pytest.skip("the bug is fixed in this etcd release")
     return reference.etcd
 
 
@@ -45,7 +47,7 @@ async def put_values(leader: ChaosMember, *values: bytes) -> None:
 
 
 async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
-    """What a watch is sent up to some value."""
+    """Return the values that a watch receives, up to and including `last`."""
     values: list[bytes] = []
     async with asyncio.timeout(20.0):
         while not values or values[-1] != last:
@@ -58,8 +60,10 @@ async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
 async def force_snapshot_install(
     follower: ChaosMember, leader: ChaosMember, settings: SnapshotSettings
 ) -> None:
-    """It stands still, with no more on the way to it than a window of single entries, until the
-    leader's log has gone on past all of that; and then it is sent a snapshot."""
+    """Pause the follower until it needs a snapshot, then wait for it to apply one.
+
+    Single-entry messages fill the in-flight window first, so no later entries are sent to it.
+    """
     follower.pause()
     async with leader.open_channel() as channel:
         for _ in range(MESSAGES_TO_FILL_WINDOW):
@@ -72,7 +76,7 @@ async def force_snapshot_install(
 
 
 async def watch_across_snapshot(cluster: ChaosCluster) -> list[bytes]:
-    """To a watch at a follower that falls behind, and then hears of one more write."""
+    """Return the values that a watch receives before and after its member installs a snapshot."""
     leader = await cluster.find_leader()
     assert leader is not None
     follower = next(member for member in cluster.all_members if member is not leader)
@@ -112,7 +116,7 @@ def test_only_old_etcd_resends_events_after_snapshot(
 
 
 async def record_response_order(cluster: ChaosCluster) -> list[str]:
-    """In what order they come to a watch of the past that asks for a notice at once."""
+    """Watch from a past revision, request progress immediately, and return the response order."""
     member = await cluster.find_leader()
     assert member is not None
     await put_values(member, *INITIAL_VALUES)

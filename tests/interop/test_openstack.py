@@ -1,4 +1,4 @@
-"""The test suites of etcd3gw and tooz, OpenStack's clients of the JSON gateway, as they come."""
+"""Run the unmodified test suites of etcd3gw and tooz, OpenStack's JSON gateway clients."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from tests.harness.project import ROOT
 
 REQUIREMENTS = ROOT / "tests/interop/requirements/openstack.txt"
 TOOZ_TEST_FILTER = r"test_coordination|test_partitioner\.TestPartitioner|test_etcd3gw"
-"""Those of tooz's tests that are for the chosen driver."""
-SUITES = {  # with what they say at the end: tooz's driver cannot do all that its others can
+"""Selects the tooz tests that use the configured driver."""
+SUITES = {  # test filters and expected summary; tooz skips features that its etcd driver lacks
     "etcd3gw": ([], {" - Passed: 39", " - Skipped: 0", " - Failed: 0"}),
     "tooz": ([TOOZ_TEST_FILTER], {" - Passed: 72", " - Skipped: 18", " - Failed: 0"}),
 }
 
 
 def test_openstack_client_suites_pass(members: MemberFactory, kvorum: Path, tmp_path: Path) -> None:
-    """Side by side, since most of their tests wait."""
+    """The suites run concurrently, because most of their time is spent waiting."""
     bin_dir, reason = ensure_virtualenv(REQUIREMENTS)
     require_prerequisite(bin_dir is not None, reason)
     assert bin_dir is not None
@@ -30,7 +30,7 @@ def test_openstack_client_suites_pass(members: MemberFactory, kvorum: Path, tmp_
         "PATH": f"{bin_dir}:{os.defpath}",
         "TOOZ_TEST_HTTP_URL": f"http://{member.endpoint}",
         "TOOZ_TEST_ETCD_PORT": str(member.client_port),
-        # One test waits for the end of a membership, which else is after 30 s.
+        # One test waits for a membership to expire, which takes 30 s by default.
         "TOOZ_TEST_URL": f"etcd3+http://{member.endpoint}?membership_timeout=15",
     }
     [packages] = bin_dir.parent.glob("lib/python*/site-packages")

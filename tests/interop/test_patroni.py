@@ -1,4 +1,4 @@
-"""Patroni keeps a PostgreSQL available, and agrees by the JSON gateway of a cluster of ours."""
+"""Run Patroni, a PostgreSQL failover manager, against the JSON gateway of a Kvorum cluster."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ from tests.harness.wait import wait_for
 
 REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20
-"""After which a primary that says nothing has lost its office: the least that Patroni takes."""
+"""How long an unresponsive primary keeps its role. This is the minimum that Patroni allows."""
 PSQL_CONNECTION_FAILED = 2
 """psql's exit code."""
 
-# PostgreSQL refuses to run as root. This user may read what root has installed and made for it.
+# PostgreSQL refuses to run as root. Run it as nobody, with access to the files that root created.
 DROP_PRIVILEGES = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
 DROP_PRIVILEGES += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 
 
 def find_postgres_bin_dir() -> Path | None:
-    """Where its programs are. Debian has them beside the path, by version."""
+    """Return PostgreSQL's bin directory. Debian has one per version, outside of PATH."""
     path = shutil.which("postgres")
     if path:
         return Path(path).resolve().parent
@@ -45,7 +45,7 @@ def find_postgres_bin_dir() -> Path | None:
 
 
 class PatroniNode:
-    """A machine with Patroni, and the PostgreSQL that it starts."""
+    """A Patroni process and the PostgreSQL server that it manages."""
 
     def __init__(self, name: str, directory: Path, postgres: Path) -> None:
         self.directory = directory / name
@@ -64,7 +64,7 @@ class PatroniNode:
                     "ttl": LEASE_SECONDS,
                     "loop_wait": 1,
                     "retry_timeout": 3,
-                    "synchronous_mode": True,  # what was acknowledged is on both
+                    "synchronous_mode": True,  # acknowledged writes are on both nodes
                 },
                 "initdb": ["no-sync", {"auth": "trust"}],
             },
@@ -98,7 +98,7 @@ class PatroniNode:
             )
 
     def kill(self) -> None:
-        """All of it at once. What PostgreSQL has started ends with it."""
+        """Kill Patroni and PostgreSQL. PostgreSQL's child processes exit on their own."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -107,7 +107,7 @@ class PatroniNode:
             os.kill(int(pid), signal.SIGKILL)
 
     def fetch_status(self, path: str) -> dict[str, Any] | None:
-        """What Patroni says of itself; None if the answer is no, or there is none."""
+        """Query Patroni's REST API. Return None on an error status or a connection failure."""
         try:
             with urllib.request.urlopen(f"http://{self.api}/{path}", timeout=5) as reply:
                 status: dict[str, Any] = json.load(reply)
@@ -117,7 +117,7 @@ class PatroniNode:
 
 
 class PatroniCluster:
-    """Two nodes, and a client that wants to write."""
+    """Two Patroni nodes, and a psql client that connects to the primary."""
 
     def __init__(self, directory: Path, postgres: Path) -> None:
         self.nodes = [PatroniNode(name, directory, postgres) for name in ("p1", "p2")]
@@ -126,7 +126,8 @@ class PatroniCluster:
         self._psql = [postgres / "psql", f"{address} target_session_attrs=read-write", "-Atc"]
 
     def run_sql(self, text: str) -> str | None:
-        """What the primary answers, whichever node it is; None if there is none."""
+        """Run a statement on the current primary. Return its output, or None if there is no
+        primary."""
         result = subprocess.run(
             [*self._psql, text], capture_output=True, text=True, timeout=30, check=False
         )
@@ -134,7 +135,7 @@ class PatroniCluster:
         return result.stdout.strip() or None
 
     def find_primary_and_replica(self) -> tuple[PatroniNode, PatroniNode] | None:
-        """The primary, and the replica once it has all that is acknowledged."""
+        """Return the primary and the replica, or None until the replica is in sync."""
         for primary, replica in (self.nodes, self.nodes[::-1]):
             if primary.fetch_status("primary") and replica.fetch_status("synchronous"):
                 return primary, replica
@@ -149,7 +150,9 @@ def cluster(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
 @pytest.fixture
 def patroni_cluster(cluster: list[MemberProcess], tmp_path: Path) -> Iterator[PatroniCluster]:
     postgres = find_postgres_bin_dir()
-    require_prerequisite(postgres is not None, "there is no PostgreSQL (Debian package postgresql)")
+    require_prerequisite(
+        postgres is not None, "PostgreSQL is not installed (Debian package postgresql)"
+    )
     bin_dir, reason = ensure_virtualenv(REQUIREMENTS)
     require_prerequisite(bin_dir is not None, reason)
     assert postgres is not None
@@ -178,19 +181,19 @@ def test_patroni_survives_member_outage_and_fails_over(
     killed_at = time.time()
 
     def has_outlived_lease() -> bool:
-        """Whether the primary holds an office that was renewed since: the one it had has ended."""
+        """Return whether the primary has kept its role for a full lease TTL since the outage."""
         state = primary.fetch_status("primary")
-        assert state is not None, "the primary has given up"
+        assert state is not None, "the primary stepped down"
         if "timeline" not in state:
             return False  # Patroni's query has timed out, so PostgreSQL's state is unknown
-        assert state["timeline"] == 1, "there was another one meanwhile"
+        assert state["timeline"] == 1, "unexpected failover"
         return bool(state["dcs_last_seen"] > killed_at + LEASE_SECONDS)
 
     assert patroni_cluster.run_sql("insert into orders values (1)")
     wait_for(has_outlived_lease, "the primary to outlive its lease", timeout=40, interval=0.5)
     cluster[1].start()
 
-    assert wait_for(patroni_cluster.find_primary_and_replica, "the replica to have all") == (
+    assert wait_for(patroni_cluster.find_primary_and_replica, "the replica to catch up") == (
         primary,
         replica,
     )

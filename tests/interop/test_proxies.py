@@ -1,7 +1,7 @@
-"""Kvorum's proxies and those of etcd 3.7, in front of etcd 3.7 members.
+"""Compare Kvorum's proxies with those of etcd 3.7, in front of etcd 3.7 members.
 
-Kvorum's gRPC proxy must answer like the member. So must etcd's, except for the flaws listed in
-`proxy_stories`, and the tests fail if one of those is gone.
+Both gRPC proxies must respond as the member does, except for the known etcd bugs listed in
+`proxy_scenarios`. The tests also fail if one of those bugs no longer occurs.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class ProxyPair(NamedTuple):
 
 
 class ProxyHarness:
-    """Starts members and proxies, which run until the last test of this module has ended."""
+    """Start members and proxies that run until the end of this test module."""
 
     def __init__(self, factory: MemberFactory, etcd: Path, kvorum: Path) -> None:
         self._factory, self.binaries = factory, (etcd, kvorum)
@@ -85,7 +85,7 @@ class ProxyHarness:
         return pair
 
     def get_shared_proxies(self, namespace: str) -> ProxyPair:
-        """Return gRPC proxies that pass on the cluster's member list."""
+        """Return gRPC proxies that forward the cluster's member list."""
         if namespace not in self._shared_proxies:
             flags = f"--namespace={namespace}", "--advertise-client-url="
             self._shared_proxies[namespace] = self.start_proxies("grpc-proxy", *flags)
@@ -128,17 +128,17 @@ def test_proxy_responses_match_member(
                 f"{label}: etcd's {etcd_proxy.responses[label]}, the member's {expected}"
             )
         if bug is not None and etcd_proxy.responses[label] == expected:
-            problems.append(f"{label}: it is no longer true of etcd's proxy that {bug.value}")
+            problems.append(f"{label}: this etcd proxy bug no longer occurs: {bug.value}")
     assert not problems, "\n".join(problems)
 
 
 def test_scenarios_call_every_method() -> None:
-    text = Path(__file__).with_name("proxy_stories.py").read_text()
+    text = Path(__file__).with_name("proxy_scenarios.py").read_text()
     assert [name for name in RPCS if f'"{name}"' not in text] == []
 
 
 class ProxyRequestGenerator(RequestGenerator):
-    """Random requests, except those that a proxy cannot answer like the member."""
+    """Generate random requests, skipping those for which a proxy cannot match the member."""
 
     def __init__(self, seed: int, namespace: str) -> None:
         super().__init__(seed)
@@ -153,7 +153,7 @@ class ProxyRequestGenerator(RequestGenerator):
             is_new = step.request not in self._reads
             self._reads.add(step.request)
             return is_new
-        # A member's check for duplicate keys misses open ranges, but a namespace gives them an end.
+        # The member's duplicate key check ignores open-ended ranges, but a namespace bounds them.
         if self._namespace and _has_put_in_open_delete_range(step):
             return False
         # Hashes include the namespace, and large requests exceed --max-send-bytes.
@@ -189,7 +189,7 @@ class ProxyTarget(ServerDriver):
 def test_proxy_responses_match_member_for_random_requests(
     harness: ProxyHarness, namespace: str, pytestconfig: pytest.Config
 ) -> None:
-    """Writes change the revision, so each way needs a member of its own to keep them equal."""
+    """Each of the three routes needs its own member, so that their revisions stay in step."""
     skip_unless(bool(namespace) or pytestconfig.getoption("long"), "needs --long")
     seed = get_session_seed()
     steps = pytestconfig.getoption("diff_steps") or 250
@@ -203,9 +203,7 @@ def test_proxy_responses_match_member_for_random_requests(
         has_empty_key = (
             namespace and step.path == TXN.path and "key is not provided" in reply.details
         )
-        if not (
-            has_empty_key or _has_empty_operation(step)
-        ):  # see Flaw.EMPTY_KEY and the next test
+        if not (has_empty_key or _has_empty_operation(step)):  # see EMPTY_KEY and the next test
             etcd_reply = etcd_client.call_raw(step.path, step.request)
             same = runner.comparator.normalize_reply(
                 step, reply
@@ -232,7 +230,7 @@ def _has_empty_operation(step: RequestStep) -> bool:
 def _classify_difference(
     step: RequestStep, kvorum_reply: RpcResult, etcd_reply: RpcResult
 ) -> EtcdProxyBug:
-    """Return why etcd's proxy has answered differently. Fail if there is no known reason."""
+    """Return the known bug that explains the response of etcd's proxy. Fail if there is none."""
     if not kvorum_reply.ok and (etcd_reply.code, etcd_reply.details) == (
         "UNKNOWN",
         kvorum_reply.details,
@@ -332,11 +330,11 @@ def test_health_passes_with_auth_and_fails_without_member(harness: ProxyHarness)
     with GrpcClient(member.endpoint) as client:
         recorder = RecordingClient(client, client, b"", is_etcd_proxy=False)
         enable_authentication(recorder)
-    # etcd's proxy reports that its own request, which has no token, was refused.
+    # etcd's proxy is unhealthy because its own probe has no token and is rejected.
     assert [proxy.http_get("/health")[0] for proxy in pair] == [503, 200]
     member.kill()
     with ThreadPoolExecutor() as pool:
-        # The first check may still use the old connection, and then gives that as the reason.
+        # The first probe may still use the old connection and report a different error.
         assert list(pool.map(lambda proxy: proxy.http_get("/health")[0], pair)) == [503, 503]
         expected, actual = pool.map(lambda proxy: proxy.http_get("/health"), pair)
     assert actual == expected
@@ -375,7 +373,7 @@ def test_proxy_accepts_all_etcd_flags(harness: ProxyHarness, command: str, tmp_p
 
 
 def _run_command(*command: object) -> tuple[int, str]:
-    """Return the exit code, and the output with the error message, but without the log."""
+    """Return the exit code, and stdout followed by the error message. Log lines are dropped."""
     result = subprocess.run(
         list(map(str, command)), capture_output=True, text=True, timeout=60, check=False
     )

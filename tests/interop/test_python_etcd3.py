@@ -1,4 +1,4 @@
-"""Runs the unchanged test suite of python-etcd3 0.12.0 against kvorum-etcd3, with both servers."""
+"""Run python-etcd3 0.12.0's unmodified test suite on kvorum-etcd3, against Kvorum and etcd."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def python(pytestconfig: pytest.Config) -> Path:
 
 
 def unpack_suite(python: Path, directory: Path) -> None:
-    """Put the release's tests, but not its code, into ``directory``."""
+    """Extract only the release's tests into ``directory``."""
     cache = python.parents[1]
     sdist = cache / f"{RELEASE}.tar.gz"
     with lock_directory(cache):
@@ -87,7 +87,7 @@ def start_suite(
 ) -> subprocess.Popen[bytes]:
     (directory / "conftest.py").write_text(CONFTEST)
     (directory / "etcdctl").symlink_to(etcdctl)
-    # The suite pauses the processes that pgrep finds. They must be those of this cluster.
+    # The suite pauses whatever pgrep finds, so make pgrep list only this cluster's members.
     pids = [str(member.process.pid) for member in cluster[1:] if member.process]
     (directory / "pgrep").write_text(f"#!/bin/sh\nprintf '%s\\n' {' '.join(pids)}\n")
     (directory / "pgrep").chmod(0o755)
@@ -106,7 +106,7 @@ def start_suite(
 def test_python_etcd3_suite_passes(
     python: Path, members: MemberFactory, kvorum: Path, etcd37_binary: Path, etcd35: EtcdBinaries
 ) -> None:
-    """Both runs are concurrent, because most of their tests sleep."""
+    """The two runs are concurrent, because most of their time is spent sleeping."""
     processes = {}
     try:
         for name, server in ("kvorum", kvorum), ("etcd", etcd37_binary):

@@ -1,4 +1,4 @@
-"""Recorded runs of etcd's own raft, replayed: every line must come out the same."""
+"""Replay the data-driven tests of etcd's Raft library. The output must match line for line."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_interaction_traces_match(raft_source: Path) -> None:
 
 
 class ConfChangeTrace:
-    """A configuration that is changed step by step; the log grows by one with each."""
+    """Apply a trace's configuration changes. Each command advances the last log index by one."""
 
     def __init__(self) -> None:
         self.tracker = ProgressTracker(10)
@@ -88,7 +88,7 @@ Voters = frozenset[MemberID]
 
 
 def handle_quorum(case: TraceCase) -> str:
-    """``committed`` or ``vote``, of one majority (cfg) or two joint ones (cfgj)."""
+    """Run a ``committed`` or ``vote`` command on a majority (cfg) or joint (cfgj) configuration."""
     options = case.get_options()
     voters = _parse_member_ids(options.get("cfg", []))
     joint = "cfgj" in options
@@ -142,20 +142,20 @@ def _handle_committed(incoming: Voters, outgoing: Voters, acks: Acks, joint: boo
 
 
 def _check_majority(voters: Voters, acks: Acks, index: int) -> None:
-    """What must not change the result: another way to count, no other half, the same half."""
+    """Cross-check the index with a naive implementation and equivalent joint configurations."""
     assert naive_quorum.compute_committed_index(voters, acks) == index
     assert compute_joint_quorum_index(voters, frozenset(), acks) == index
     assert compute_joint_quorum_index(voters, voters, acks) == index
     for voter in voters:
         acked = acks.get(voter, 0)
         if 0 < acked < index:
-            # Who is behind the result already does not count for it, however far behind.
+            # Lowering an index that is already below the commit index must not change the result.
             for lower in (acked - 1, 0):
                 assert compute_majority_index(voters, {**acks, voter: lower}) == index
 
 
 def _render_chart(voters: Voters, acks: Acks) -> str:
-    """A bar for every voter, longer the more voters it is ahead of."""
+    """Draw a bar for each voter, whose length is the number of voters with a lower index."""
     if not voters:
         return "<empty majority quorum>"
     width = len(voters)

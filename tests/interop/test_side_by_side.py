@@ -1,5 +1,7 @@
-"""Kvorum's client in one process with grpcio, with another client of etcd, whose messages have the
-same names, and with each protobuf that it supports."""
+"""Kvorum's client works in one process with grpcio and aetcd, on every supported protobuf.
+
+aetcd is another etcd client, whose protobuf messages have the same names as Kvorum's.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +19,18 @@ from tests.harness.need import require_prerequisite
 from tests.harness.project import ROOT
 
 LOCKED_REQUIREMENTS = (ROOT / "requirements.lock").read_text().splitlines()
-AETCD_VERSION_BY_PROTOBUF = {  # one of each major version, with an aetcd whose generated modules it takes
+AETCD_VERSION_BY_PROTOBUF = {  # one release per major version, with a compatible aetcd
     "4.21.12": "1.0.0a4",
     "5.29.6": "1.0.0",
     "6.33.6": "1.0.0",
     "7.36.2": "1.0.0",
 }
-APP_PATH = str(Path(__file__).with_name("side_by_side.py"))
+APP_PATH = str(Path(__file__).with_name("client_coexistence_app.py"))
 MODULES = ("kvorum.client", "aetcd", "grpc")
 
 
 def test_all_protobuf_major_versions_are_covered() -> None:
-    """From the oldest that the package takes to the one that we work with."""
+    """The list spans from the oldest supported version to the one in the lock file."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert f"protobuf>={next(iter(AETCD_VERSION_BY_PROTOBUF))}" in project["dependencies"]
     [newest] = [
@@ -58,7 +60,7 @@ def test_client_coexists_with_aetcd_and_grpcio(
     bin_dir, reason = ensure_virtualenv(requirements)
     require_prerequisite(bin_dir is not None, reason)
     assert bin_dir is not None
-    # Only Kvorum, because its neighbors in site-packages would hide the packages under test.
+    # Expose only Kvorum: the rest of site-packages would shadow the packages under test.
     package = Path(kvorum.__file__).parent
     for path in (package, *package.parent.glob("kvorum__mypyc.*.so")):
         (tmp_path / path.name).symlink_to(path)

@@ -1,4 +1,4 @@
-"""Snapshot and database files that etcd wrote and we read."""
+"""Test reading snapshot and database files written by etcd."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ class EtcdFiles(NamedTuple):
 
 
 def run_tool(*command: Path | str) -> str:
-    """What etcdctl or etcdutl prints."""
+    """Run etcdctl or etcdutl and return its output."""
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
 
 
 @pytest.fixture(scope="module")
 def etcd_files(module_members: MemberFactory, etcd35: EtcdBinaries) -> EtcdFiles:
-    """The files of a real server with enough keys for branch pages and one for overflow."""
+    """Files from etcd, with enough keys for branch pages and a value that needs overflow pages."""
     flags = [*FAST_ELECTION_FLAGS, "--snapshot-count=300", "--unsafe-no-fsync"]
     member = module_members(etcd35.etcd, flags=flags).start()
     backup = member.directory / "backup"
     with GrpcClient(member.endpoint).wait_connected() as client:
         wait_for(
             lambda: b"not_decided" not in member.http_get("/version")[1],
-            "etcd's version to be in what it saves",
+            "etcd to set its cluster version",
         )
         client.call(LEASE_GRANT, ID=LEASE_ID, TTL=1000)
         for i in range(700):
@@ -94,7 +94,7 @@ def test_etcd_database_is_read_completely(etcd_files: EtcdFiles, file_type: str)
 def test_rewritten_etcd_database_has_the_same_hash(
     etcd_files: EtcdFiles, etcd35: EtcdBinaries, tmp_path: Path
 ) -> None:
-    """Read from one file and written to another, key by key; the tool sees the same data."""
+    """After a key-by-key copy, etcdutl reports the same status for both files."""
     copy = tmp_path / "copy"
     with BoltFile(etcd_files.backup) as source:
         write_bolt_file(copy, {bucket: source.iter_leaves(bucket) for bucket in source.buckets()})

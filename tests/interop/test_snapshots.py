@@ -1,4 +1,4 @@
-"""Backups with the unmodified etcdctl and etcdutl 3.5, of members and for members of both kinds."""
+"""Save and restore snapshots across Kvorum and etcd with the stock etcdctl and etcdutl 3.5."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ COMMAND_TIMEOUT_SECONDS = 60
 
 
 def write_history(client: GrpcClient) -> None:
-    """One history: leases, deletions, transactions, values longer than a page, a compaction."""
+    """Write a fixed history with a lease, deletes, a transaction, large values and a compaction."""
     client.call(LEASE_GRANT, ID=LEASE_ID, TTL=5000)
     for number in range(400):
         lease = LEASE_ID * (number % 2)
@@ -55,7 +55,7 @@ def write_history(client: GrpcClient) -> None:
 
 @dataclass
 class SavedSnapshot:
-    """A backup, and what the member that it was made of says."""
+    """A snapshot file, and the state of the member when it was saved."""
 
     path: Path
     revision: int
@@ -90,7 +90,7 @@ def save_snapshot(tool_runner: ToolRunner, member: MemberProcess, path: Path) ->
 
 
 def assert_restored(client: GrpcClient, saved: SavedSnapshot) -> None:
-    """A member has what the backup had, and goes on from there."""
+    """Assert that the member has the snapshot's state and accepts new writes."""
     current = client.call(RANGE, **ALL_KEYS)
     assert (current.header.revision, list(current.kvs)) == (saved.revision, saved.kvs)
     assert client.call(HASH_KV).hash == saved.hash
@@ -132,7 +132,7 @@ def snapshot_pair(
 
 
 def compute_snapshot_hash(file: BoltFile) -> int:
-    """As the tool computes it: nothing is left out."""
+    """Compute the hash that etcdutl reports, which covers every bucket and key."""
     crc = 0
     for bucket in file.buckets():
         crc = google_crc32c.extend(crc, bucket)
@@ -156,8 +156,8 @@ def test_etcdutl_reports_correct_snapshot_status(
 
 
 def test_snapshot_contents_match_etcd(snapshot_pair: tuple[SavedSnapshot, SavedSnapshot]) -> None:
-    """Revisions, records, leases: byte for byte. Members, versions and places in the log differ,
-    as they do between any two clusters."""
+    """Revisions, records and leases are identical. Members, versions and log positions differ, as
+    they would between any two clusters."""
     from_etcd, from_kvorum = snapshot_pair
     assert (from_kvorum.revision, from_kvorum.hash) == (from_etcd.revision, from_etcd.hash)
     with BoltFile(from_etcd.path) as etcd_db, BoltFile(from_kvorum.path) as kvorum_db:
@@ -180,7 +180,7 @@ def test_kvorum_starts_from_etcd_snapshot(
     members: MemberFactory,
     kvorum: Path,
 ) -> None:
-    """It says that it converts, and the file that the tool has made stays as it is."""
+    """The member logs the conversion and leaves etcdutl's database file unchanged."""
     member = members(kvorum, flags=FLAGS)
     restore_snapshot(tool_runner, snapshot_pair[0], member)
     database = member.snap_dir() / "db"
@@ -217,8 +217,8 @@ def test_etcd_starts_from_kvorum_snapshot_of_mixed_cluster(
     tool_runner: ToolRunner,
     tmp_path: Path,
 ) -> None:
-    """In a cluster of both kinds everything is as the older one has it, the version too; a cluster
-    of ours alone is of a version that etcd 3.5 does not go back from."""
+    """A mixed cluster stays at version 3.5. A Kvorum-only cluster would have a newer version, which
+    etcd 3.5 refuses to downgrade from."""
     etcd = members(etcd35.etcd, flags=FLAGS, name="etcd").start()
     with GrpcClient(etcd.endpoint).wait_connected() as client:
         write_history(client)
@@ -235,7 +235,7 @@ def test_etcd_starts_from_kvorum_snapshot_of_mixed_cluster(
 
 
 def fetch_peer_hash(member: MemberProcess, revision: int) -> dict[str, Any]:
-    """What a member tells its peers, without what etcd 3.5 does not tell."""
+    """Return the response of the peer HashKV endpoint, without the fields that etcd 3.5 lacks."""
     connection = http.client.HTTPConnection("127.0.0.1", member.peer_port, timeout=20)
     try:
         body = json.dumps({"revision": revision})

@@ -1,6 +1,6 @@
-"""Data directories of a real etcd 3.5, taken over by a member; and given back, as far as that goes.
+"""Start Kvorum on an etcd 3.5 data directory, and switch back to etcd where that is possible.
 
-etcd is killed, not stopped, so that its log is ahead of its database, as after a power cut.
+etcd is killed rather than stopped, so its log is ahead of its database, as after a power failure.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ LEASE_ID = 0x5A4AA206751F080E
 
 @dataclass
 class KilledEtcdState:
-    """What a killed etcd left behind, and what it had said before."""
+    """The data directory of a killed etcd, and the state that it reported before the kill."""
 
     data_dir: Path
     compact_revision: int = 250
@@ -73,8 +73,11 @@ class KilledEtcdState:
 
 @pytest.fixture(scope="module")
 def etcd_state(etcd35: EtcdBinaries, module_members: MemberFactory) -> KilledEtcdState:
-    """etcd 3.5.0 to 3.5.4 can lose an answered write when it is killed (etcd-io/etcd#13766 and
-    #14370). What it would not find again itself is of no use here."""
+    """A data directory from which etcd itself recovers every write.
+
+    This may take several attempts: etcd 3.5.0 to 3.5.4 can lose an acknowledged write when killed
+    (etcd-io/etcd#13766 and #14370).
+    """
     for _ in range(5):
         state = populate_and_kill_etcd(etcd35, module_members)
         restarted = module_members(etcd35.etcd, flags=FAST_ELECTION_FLAGS)
@@ -88,7 +91,7 @@ def etcd_state(etcd35: EtcdBinaries, module_members: MemberFactory) -> KilledEtc
 
 
 def populate_and_kill_etcd(reference: EtcdBinaries, members: MemberFactory) -> KilledEtcdState:
-    """Snapshots are taken every hundred entries, and the last ones are in the log alone."""
+    """Write enough for several snapshots, then kill etcd with the last entries only in its log."""
     etcd = members(reference.etcd, flags=[*FAST_ELECTION_FLAGS, "--snapshot-count=100"]).start()
     state = KilledEtcdState(etcd.data_dir)
     with EtcdClient(etcd.endpoint).wait_connected() as client:
@@ -141,14 +144,14 @@ def record_state(client: EtcdClient, state: KilledEtcdState) -> None:
 
 @pytest.fixture
 def takeover_config(etcd_state: KilledEtcdState, tmp_path: Path) -> Iterator[ServerConfig]:
-    """A copy, and settings that are not those of the member that it was: they do not matter."""
+    """A config for a copy of etcd's data directory. The settings need not match etcd's."""
     shutil.copytree(etcd_state.data_dir, tmp_path / "data")
     yield make_member_config(tmp_path, snapshot_count=1_000_000)
-    shutil.rmtree(tmp_path / "data", ignore_errors=True)  # logs of 64 MB add up
+    shutil.rmtree(tmp_path / "data", ignore_errors=True)  # 64 MB WAL segments add up
 
 
 async def assert_state_matches(client: MemberClient, etcd_state: KilledEtcdState) -> None:
-    """All that etcd had said is said again."""
+    """Assert that the member reports the same state as etcd did."""
     current = await client.call(RANGE, **ALL_KEYS)
     assert (current.header.revision, list(current.kvs)) == (etcd_state.revision, etcd_state.kvs)
     assert (current.header.member_id, current.header.cluster_id) == (
@@ -191,7 +194,7 @@ async def test_kvorum_starts_on_unmodified_etcd_data_dir(
         assert (await client.call(STATUS)).raftTerm == 3
         assert await client.put(b"new", lease=LEASE_ID) == etcd_state.revision + 1
         await client.call(LEASE_REVOKE, ID=5)
-    assert read_file(database) == before  # it is only read
+    assert read_file(database) == before  # etcd's database is never modified
     async with run_member_with_config(takeover_config) as (_, client):
         response = await client.call(RANGE, **ALL_KEYS)
         assert response.header.revision == etcd_state.revision + 2
@@ -208,7 +211,7 @@ def read_file(path: Path) -> bytes:
 
 
 def remove_files(directory: Path, pattern: str) -> int:
-    """How many files were there."""
+    """Delete the matching files and return how many there were."""
     paths = list(directory.glob(pattern))
     for path in paths:
         path.unlink()
@@ -217,7 +220,7 @@ def remove_files(directory: Path, pattern: str) -> int:
 
 @async_test
 async def test_start_fails_without_etcd_database(takeover_config: ServerConfig) -> None:
-    """The log starts at entry 1, but so does that of a member that was restored from a backup."""
+    """A log that starts at entry 1 is not enough: so does the log of a restored member."""
     assert remove_files(get_snap_dir(takeover_config), "db") == 1
     with pytest.raises(UnusableDatabaseError, match=r"is missing.*restore a backup"):
         await Member(takeover_config).start()
@@ -235,7 +238,7 @@ async def test_etcd_database_is_not_needed_after_conversion(
         assert (await client.call(RANGE, **ALL_KEYS)).header.revision == etcd_state.revision + 1
 
 
-# What is refused
+# Special cases
 
 
 @async_test
@@ -248,7 +251,7 @@ async def test_data_dir_in_use_by_etcd_is_rejected(
         await Member(config).start()
     assert remove_files(get_snap_dir(config), "kvorum*") == 0
     with EtcdClient(etcd.endpoint).wait_connected() as client:
-        client.call(PUT_LEASED, key=b"k")  # it is none the worse for it
+        client.call(PUT_LEASED, key=b"k")  # etcd is unaffected
     etcd.kill()
 
 
@@ -287,13 +290,13 @@ async def test_member_of_larger_cluster_waits_for_quorum(
     await poll_until(
         lambda: member._server and len(member.server.consensus.applier.conf_state.voters) == 2
     )
-    assert not start_task.done()  # it has no leader, and waits for the other one
+    assert not start_task.done()  # there is no leader without the other member
     assert member.server.consensus.raft.leader == 0
     start_task.cancel()
     await asyncio.gather(start_task, return_exceptions=True)
 
 
-# The way back
+# Switching back to etcd
 
 
 @async_test
@@ -305,8 +308,11 @@ async def test_etcd_replays_entries_appended_by_kvorum(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As long as nobody has told it that the cluster is newer than it, and its own database still
-    reaches up to the newest snapshot. Every kind of entry that we write is read by it."""
+    """etcd can read every type of entry that Kvorum writes.
+
+    Switching back works only while the cluster version is not newer than etcd's, and etcd's
+    database is not older than the latest snapshot.
+    """
     monkeypatch.setattr("kvorum.member.server.cluster.versions.ETCD_VERSION", "3.5.1")
     async with run_member_with_config(takeover_config) as (_, client):
         for number in range(50):
@@ -335,10 +341,8 @@ async def test_etcd_replays_entries_appended_by_kvorum(
         etcd_hash = etcd_client.call(HASH_KV, revision=hash_kv.hash_revision)
     etcd.kill()
     remove_files(get_snap_dir(takeover_config), "kvorum.mdb*")
-    async with run_member_with_config(takeover_config) as (
-        _,
-        client,
-    ):  # and we read what it went on with
+    # Kvorum reads what etcd appended.
+    async with run_member_with_config(takeover_config) as (_, client):
         kvorum_hash = await client.call(HASH_KV, revision=hash_kv.hash_revision)
         assert (kvorum_hash.hash, kvorum_hash.compact_revision) == (
             etcd_hash.hash,

@@ -1,4 +1,4 @@
-"""The spans that a member sends to a collector, and those of a real etcd 3.7 for the same calls."""
+"""Compare the spans that Kvorum and etcd 3.7 send to a collector for the same calls."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ from tests.harness.rpc import (
 from tests.harness.wait import wait_for
 
 trace_service = pytest.importorskip(
-    "opentelemetry.proto.collector.trace.v1.trace_service_pb2", reason="the extra is not installed"
+    "opentelemetry.proto.collector.trace.v1.trace_service_pb2",
+    reason="the tracing extra is not installed",
 )
 
 TRACE_ID, PARENT_SPAN_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
@@ -39,7 +40,7 @@ TRACEPARENT_METADATA = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-01"),)
 
 
 class SpanSummary(NamedTuple):
-    """What is the same for both servers."""
+    """The fields of a span that must be equal for etcd and Kvorum."""
 
     name: str
     parent: str
@@ -50,7 +51,7 @@ class SpanSummary(NamedTuple):
 
 
 class FakeCollector:
-    """Takes spans by OTLP."""
+    """Receive spans over OTLP."""
 
     def __init__(self) -> None:
         self.resources: list[dict[str, Any]] = []
@@ -76,7 +77,7 @@ class FakeCollector:
         return trace_service.ExportTraceServiceResponse()
 
     def list_spans(self) -> list[SpanSummary]:
-        """Those of `TRACE_ID`, each after the one that it is in."""
+        """Return the spans of `TRACE_ID`, parents before children."""
         spans = [span for span in self._received if span.trace_id.hex() == TRACE_ID]
         names = {span.span_id: span.name for span in spans}
         spans.sort(key=lambda span: (span.start_time_unix_nano, span.kind != 2))
@@ -125,7 +126,7 @@ def call_rpc(
     channel: grpc.Channel, rpc: RpcMethod, metadata: Any = TRACEPARENT_METADATA, **fields: Any
 ) -> None:
     method = channel.unary_unary(rpc.path)
-    with suppress(grpc.RpcError):  # the span tells of it
+    with suppress(grpc.RpcError):  # the span records the error
         method(rpc.request(**fields).SerializeToString(), timeout=20, metadata=metadata)
 
 
@@ -157,7 +158,7 @@ def test_spans_match_etcd(
     for binary, collector in zip((etcd37_binary, kvorum), collectors, strict=True):
         member = start_traced_member(members, binary, collector.port)
         send_requests(member)
-        member.stop()  # it sends what waits
+        member.stop()  # flushes pending spans
     expected, actual = (collector.list_spans() for collector in collectors)
     for span in (*expected, *actual):
         assert span.attributes.pop("server.port", 0) != 0 or span.kind != 2
@@ -200,8 +201,10 @@ def test_startup_error_names_missing_tracing_extra(
 def test_client_propagates_trace_context(
     members: MemberFactory, kvorum: Path, collectors: tuple[FakeCollector, FakeCollector]
 ) -> None:
-    """Each of its calls is a span in that of the program, and what the server did is in the call's.
-    What goes on by itself, as the renewal of a lease, has none."""
+    """Each call is a child of the application's span, and the parent of the server's span.
+
+    Background work, such as lease renewal, is not traced.
+    """
     sdk = pytest.importorskip("opentelemetry.sdk.trace")
     from opentelemetry import trace
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor

@@ -1,4 +1,4 @@
-"""Logs that etcd wrote and we read, and that we wrote and etcd reads."""
+"""Kvorum reads WAL files written by etcd, and etcd reads those written by Kvorum."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.member.wal import wal_layout
 FLAGS = [*FAST_ELECTION_FLAGS, "--unsafe-no-fsync"]
 VALUE_SIZE_BYTES = 1_000_000
 VALUE_COUNT = 66
-"""Enough for one cut at 64 MB."""
+"""Enough values to fill a 64 MB segment and start a second one."""
 
 
 @contextmanager
@@ -40,7 +40,7 @@ def run_member(member: MemberProcess) -> Iterator[GrpcClient]:
 
 @pytest.fixture(scope="module")
 def etcd_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
-    """The data of a real server: small and large puts, a delete, a lease, snapshots, one cut."""
+    """An etcd data directory with puts, a delete, a lease, snapshots and two WAL segments."""
     member = module_members(etcd35.etcd, flags=["--snapshot-count=50", *FLAGS])
     with run_member(member) as client:
         for i in range(60):
@@ -109,7 +109,7 @@ def test_snapshot_records_match_snapshot_files(etcd_data_dir: Path) -> None:
 
 
 def test_encoder_reproduces_etcd_wal_bytes(etcd_data_dir: Path) -> None:
-    """What etcd wrote, decoded and encoded by us, is the same file."""
+    """Decoding and re-encoding a segment written by etcd gives the same bytes."""
     directory = etcd_data_dir / "member" / "wal"
     first = min(directory.glob("*.wal"))
     written = first.read_bytes()
@@ -146,7 +146,7 @@ def small_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
         for i in range(60):
             client.call(PUT, key=b"key%d" % i, value=bytes([1 + i]) * 700)
     data = member.data_dir
-    # Applied entries are in the database already; without it the log alone must tell them.
+    # Delete the database, so that every entry has to be replayed from the log.
     for path in (data / "member" / "snap").iterdir():
         path.unlink()
     tail = max((data / "member" / "wal").glob("*.wal"))
@@ -157,7 +157,7 @@ def small_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
 def test_etcd_applies_entries_appended_by_kvorum(
     small_data_dir: Path, members: MemberFactory, etcd35: EtcdBinaries
 ) -> None:
-    """We open its log, add committed puts over a cut, and it applies them and goes on."""
+    """Kvorum appends committed puts across a segment boundary, and etcd resumes from that log."""
     member = members(etcd35.etcd, flags=FLAGS)
     shutil.copytree(small_data_dir, member.data_dir)
     directory = member.wal_dir()
@@ -186,7 +186,7 @@ def test_etcd_applies_entries_appended_by_kvorum(
     assert any(b"after" in entry.data for entry in new)
 
 
-# What each makes of damage. The log is small so that the server starts fast.
+# File locks. The log is small so that the server starts quickly.
 
 
 def test_etcd_and_kvorum_respect_each_others_wal_locks(

@@ -1,7 +1,6 @@
-"""Checks the dashboard: the types of its scripts, and that what is other people's is as they made
-it.
+"""Type-check the dashboard's scripts, and verify that its vendored files are unmodified.
 
-Without a way to the npm registry it says so, and is content; not so in CI.
+If the npm registry is unreachable, this prints a warning and succeeds, except in CI.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ UPSTREAM_DIRS: Final = {
     "uPlot.esm.js": "uplot/dist",
     "uPlot.min.css": "uplot/dist",
 }
-"""Where in its package each file is."""
+"""The directory in node_modules that each vendored file comes from."""
 
 
 def main() -> int:
@@ -42,13 +41,13 @@ def main() -> int:
         return 1 if os.environ.get("CI") else 0
     modified = sorted(_find_modified_vendor_files(node_modules))
     if modified:
-        print("not as in their packages:", *modified)
+        print("vendored files differ from their npm packages:", *modified)
     command = [node_modules / ".bin" / "tsc", "--project", SCRIPT_DIR / "tsconfig.json"]
     return subprocess.run(command, env=build_node_env(), check=False).returncode or len(modified)
 
 
 def _find_modified_vendor_files(node_modules: Path) -> set[str]:
-    """Files that are not those of the packages, and such that nobody knows."""
+    """Return the vendored files that are modified, missing, or not listed in `UPSTREAM_DIRS`."""
     files = (path for path in VENDOR_DIR.rglob("*") if path.is_file() and path.suffix != ".txt")
     shipped = {str(path.relative_to(VENDOR_DIR)): path for path in files}
     return (shipped.keys() ^ UPSTREAM_DIRS.keys()) | {

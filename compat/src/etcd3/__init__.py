@@ -9,7 +9,7 @@ from etcd3.locks import Lock
 from etcd3.members import Member
 
 __version__ = "0.12.0"
-"""The release of python-etcd3 whose interface this is. Programs check it to detect features."""
+"""The python-etcd3 release that this package emulates. Applications check it to detect features."""
 
 __all__ = [
     "Endpoint",

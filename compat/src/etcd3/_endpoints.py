@@ -15,7 +15,7 @@ _SERVER_NAME_OPTION: Final = "grpc.ssl_target_name_override"
 
 
 class CertificateFiles(NamedTuple):
-    """The files for TLS. Without a CA certificate, the system's CAs are trusted."""
+    """The TLS files. Without a CA certificate, the system's CAs are trusted."""
 
     ca_cert: StrPath | None = None
     cert_key: StrPath | None = None
@@ -52,7 +52,7 @@ class Endpoint:
 def build_client_settings(
     endpoints: Sequence[Endpoint], user: str | None, password: str | None, timeout: float
 ) -> ClientSettings:
-    """Return the client's settings. Raises ValueError if the arguments do not fit together, and
+    """Return the client's settings. Raises ValueError if the arguments are inconsistent, and
     FileNotFoundError if a certificate file is missing."""
     if not endpoints:
         raise ValueError("at least one endpoint is required")

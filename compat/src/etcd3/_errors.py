@@ -1,4 +1,4 @@
-"""Translates the errors of Kvorum's client into those that programs for python-etcd3 expect."""
+"""Translates the errors of Kvorum's client into those that python-etcd3 applications expect."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EXCEPTION_BY_STATUS: Final = {
 
 @contextmanager
 def translate_errors() -> Iterator[None]:
-    """Replace the client's exceptions in this block."""
+    """Translate Kvorum's exceptions in this block into python-etcd3's."""
     try:
         yield
     except Error as error:
@@ -47,7 +47,7 @@ def _to_etcd3_exception(error: Error) -> Exception:
     if isinstance(error, Unavailable | OutcomeUnknown):
         return exceptions.ConnectionFailedError(f"etcd connection failed: {error}")
     status = error.code if error.code in Code.__members__ else "UNKNOWN"
-    # A program that catches grpc.RpcError has imported grpc, so there is no need to import it here.
+    # Code that catches grpc.RpcError has already imported grpc, so it is not imported here.
     grpc = sys.modules.get("grpc")
     if grpc is None:
         return exceptions.RpcError(Code[status], error.message)

@@ -38,11 +38,11 @@ ResponseT = TypeVar("ResponseT")
 CancelFunction: TypeAlias = Callable[[], None]
 
 _MAINTENANCE_TIMEOUT_SECONDS: Final = 3600.0
-"""Seconds for calls that process the whole database, if the client has no ``timeout``."""
+"""The timeout for calls that process the whole database, if the client has no ``timeout``."""
 _HASH: Final = RpcMethod("/etcdserverpb.Maintenance/Hash", pb.HashResponse, True, local=True)
 _LIST_ALARMS: Final = methods.ALARM._replace(retryable=True)
 _GRANT_ONCE: Final = methods.LEASE_GRANT._replace(retryable=False)
-"""For leases with a given ID: a second attempt would fail if the first one has succeeded."""
+"""Grants with an explicit ID are not retried: a retry would fail if the first attempt succeeded."""
 
 _SORT_ORDERS: Final = {None: "NONE", "ascend": "ASCEND", "descend": "DESCEND"}
 _SORT_TARGETS: Final = {None: "KEY"} | {
@@ -102,7 +102,7 @@ class Alarm:
 class MultiEndpointEtcd3Client:
     """A client for several servers of one cluster. Threads can share it.
 
-    It always fails over, whatever ``failover`` says, and also uses the addresses that the members
+    It always fails over, regardless of ``failover``, and also uses the addresses that the members
     advertise. ``timeout`` limits each call, including retries, in seconds; None means 5. With a
     ``user``, the client logs in immediately. Otherwise, it connects when it is first used.
     """
@@ -125,7 +125,7 @@ class MultiEndpointEtcd3Client:
         self._view = SessionView(self._session)
         self._transport = Transport(self._session)
         self._only_endpoint = self._session.endpoint if len(endpoint_list) == 1 else None
-        """The only server that the program has named. Calls about one member must go there."""
+        """The endpoint, if exactly one was specified. Member-specific calls must go there."""
         self.timeout = timeout
         self.uses_secure_channel = all(endpoint.secure for endpoint in endpoint_list)
         self.transactions = Transactions()
@@ -165,7 +165,8 @@ class MultiEndpointEtcd3Client:
         default_timeout: float = DEFAULT_TIMEOUT_SECONDS,
         **options: Any,
     ) -> ResponseT:
-        """Return the response. ``default_timeout`` is the timeout if the client has none."""
+        """Send a request and return the response. ``default_timeout`` applies if the client has no
+        timeout."""
         operation = self._session.call(method, request, self.timeout or default_timeout, **options)
         with translate_errors():
             return self._transport.run(operation)
@@ -396,7 +397,7 @@ class MultiEndpointEtcd3Client:
         return Lease(response.ID, response.TTL, self)
 
     def revoke_lease(self, lease_id: int) -> None:
-        """End a lease and delete its keys. Raises RpcError if it has already ended."""
+        """Revoke a lease and delete its keys. Raises RpcError if it no longer exists."""
         self._send_request(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
 
     def refresh_lease(self, lease_id: int) -> Iterator[pb.LeaseKeepAliveResponse]:
@@ -442,7 +443,7 @@ class MultiEndpointEtcd3Client:
         )
 
     def status(self) -> Status:
-        """Return a member's status. A client with one endpoint asks only that server."""
+        """Return a member's status. A client with one endpoint queries only that server."""
         status = self._send_request(methods.STATUS, pb.StatusRequest(), at=self._only_endpoint)
         leader = next((member for member in self.members if member.id == status.leader), None)
         return Status(status.version, status.dbSize, leader, status.raftIndex, status.raftTerm)
@@ -450,7 +451,7 @@ class MultiEndpointEtcd3Client:
     def _send_maintenance_request(
         self, method: RpcMethod[ResponseT], request: Message
     ) -> ResponseT:
-        """Have one member work on its database, without failover."""
+        """Send a database maintenance request to one member, without failover."""
         return self._send_request(
             method,
             request,

@@ -6,7 +6,7 @@ from kvorum.common.pb import mvccpb
 
 
 class Event:
-    """A change of one key. The ``prev_`` attributes describe the key before the change. They are
+    """A change to one key. The ``prev_`` attributes describe the key before the change. They are
     empty or 0 unless the watch has ``prev_kv=True``."""
 
     def __init__(self, event: mvccpb.Event) -> None:

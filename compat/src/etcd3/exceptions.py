@@ -1,4 +1,5 @@
-"""The exceptions. The ``__cause__`` of each is the more detailed error of Kvorum's client."""
+"""python-etcd3's exceptions. Their ``__cause__`` is the more detailed error from Kvorum's
+client."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ class InternalServerError(Etcd3Exception):
 
 
 class NoServerAvailableError(Etcd3Exception):
-    """Never raised, because failed servers are always tried again. Programs may still catch it."""
+    """Never raised, because failed servers are always retried. Defined for code that catches it."""
 
 
 class PreconditionFailedError(Etcd3Exception):

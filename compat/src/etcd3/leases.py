@@ -1,4 +1,4 @@
-"""Leases, which the program must refresh itself."""
+"""Leases, which the application must refresh itself."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Lease:
-    """A lease with its ``id``, and its ``ttl`` in seconds. Each property asks a server."""
+    """A lease with its ``id``, and its ``ttl`` in seconds. Each property queries a server."""
 
     def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client) -> None:
         self.id = lease_id
@@ -22,7 +22,7 @@ class Lease:
         return f"<Lease {self.id:x}, ttl={self.ttl}>"
 
     def revoke(self) -> None:
-        """End the lease and delete its keys. Raises RpcError if it has already ended."""
+        """Revoke the lease and delete its keys. Raises RpcError if it no longer exists."""
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[pb.LeaseKeepAliveResponse]:

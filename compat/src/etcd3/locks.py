@@ -1,4 +1,4 @@
-"""Locks with python-etcd3's keys, so that they also exclude programs that still use it."""
+"""Locks that use the same keys as python-etcd3, so that the two libraries can share a lock."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Lock:
             if remaining is not None and remaining <= 0:
                 return False
             try:
-                # Starting after the attempt's revision includes a release that came in between.
+                # Watch from the attempt's revision, so that a release since then is not missed.
                 self.etcd_client.watch_once(self.key, remaining, start_revision=revision + 1)
             except WatchTimedOut:
                 if deadline is not None and monotonic() >= deadline:
@@ -57,15 +57,15 @@ class Lock:
         lease = self.etcd_client.lease(self.ttl)
         txn = Txn([Create(self.key) == 0], [Put(self.key, self.uuid, lease)], [Get(self.key)])
         try:
-            # This may be sent twice, because the new lease identifies a key that it has created.
+            # Retrying is safe: the lease ID shows whether an earlier try created the key.
             response = self.etcd_client._send_request(RETRYABLE_TXN, txn.build_request())
             if response.succeeded or response.responses[0].response_range.kvs[0].lease == lease.id:
                 self.lease = lease
                 return 0
             return response.header.revision
         finally:
-            # After an error, this also deletes the key if it was created. If it fails, the lease
-            # expires.
+            # After an error, revoking the lease also deletes the key if it was created. If revoking
+            # fails, the lease eventually expires.
             if self.lease is not lease:
                 with suppress(Etcd3Exception, RpcError):
                     lease.revoke()

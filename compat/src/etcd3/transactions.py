@@ -123,7 +123,7 @@ class Delete:
 
 @dataclass
 class Txn:
-    """A transaction, which can also be an operation of another one."""
+    """A transaction, which can be nested in another transaction."""
 
     compare: Iterable[BaseCompare]
     success: Iterable[Operation] | None = None

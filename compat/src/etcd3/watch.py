@@ -44,7 +44,7 @@ class WatchResponse:
 
 
 class Watch:
-    """One watch, on its own connection. One thread may iterate over it, and any may cancel it."""
+    """A watch on its own connection. Only one thread may iterate over it, but any can cancel it."""
 
     def __init__(
         self,
@@ -70,8 +70,8 @@ class Watch:
         key_range = to_bytes(key), to_bytes(range_end or b"")
         after = start_revision - 1 if start_revision else None
         self._stream = WatchStream(transport, view, key_range, after=after, previous=prev_kv)
-        # Not a method of this object: with such a cycle, an abandoned watch would keep its
-        # connection until the next garbage collection.
+        # The callback must not be a method of this object: the reference cycle would keep an
+        # abandoned watch's connection open until the next garbage collection.
         self._responses: deque[pb.WatchResponse] = deque()
         self._stream.on_response = self._responses.append
         with translate_watch_errors():
@@ -85,8 +85,7 @@ class Watch:
             self._stream.cancel_call()
 
     def _read_responses(self) -> Iterator[WatchResponse]:
-        """Wait for responses, even during an outage. Raises WatchTimedOut at the view's
-        ``until``."""
+        """Wait for responses, even during an outage. Raises WatchTimedOut at the deadline."""
         delivered = self._stream.position
         try:
             with translate_watch_errors():
@@ -124,13 +123,12 @@ class Watcher:
         self._registry_lock = threading.Lock()
         self._callback_lock = threading.Lock()
         """Held during each callback. python-etcd3 runs all callbacks of a client in one thread, so
-        programs rely on them not overlapping."""
+        applications rely on them not overlapping."""
 
     def start(
         self, key: StrOrBytes, deadline: float | None = None, **options: Any
     ) -> tuple[int, Watch]:
-        """Create a watch and return it with its ID. It times out at the time ``deadline`` of the
-        monotonic clock."""
+        """Create a watch and return it with its ID. ``deadline`` is on the monotonic clock."""
         watch = Watch(self._transport, self._view.replace(deadline=deadline), key, **options)
         with self._registry_lock:
             watch_id = next(self._ids)

@@ -1,4 +1,4 @@
-"""A client for etcd and Kvorum: `Client` for ordinary programs, and `AsyncClient` for asyncio.
+"""A client for etcd and Kvorum: `Client` for blocking code, and `AsyncClient` for asyncio.
 
 ::
 
@@ -8,7 +8,7 @@
         db.put("config/theme", "dark")
         print(db.get("config/theme", default="light").text)
 
-Each name is loaded when it is first used, so that a program without an event loop does not load
+Each name is loaded when it is first used, so that an application without an event loop does not load
 asyncio.
 """
 

@@ -8,7 +8,7 @@ INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
 """The limits of etcd's signed 64-bit numbers: revisions, versions, leases and lifetimes."""
 _MAX_DURATION_SECONDS: Final = INT64_MAX / 10**9
-"""Seconds. This is 292 years, because etcd counts nanoseconds."""
+"""About 292 years, because etcd counts nanoseconds."""
 
 
 def check_int(name: str, value: SupportsIndex, minimum: int = 0, maximum: int = INT64_MAX) -> int:

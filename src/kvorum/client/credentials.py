@@ -47,7 +47,7 @@ class ReloadingCredentials(TlsCredentials):
 
 def explain_tls_failure(credentials: TlsCredentials | None, message: str) -> str:
     """Explain which side refused the connection, and why, based on OpenSSL's message. Return an
-    empty text if the certificate files have changed, because another attempt may then succeed."""
+    empty string if the certificate files have changed, because another attempt may then succeed."""
     if isinstance(credentials, ReloadingCredentials) and credentials.reload_files():
         return ""
     reason = next(

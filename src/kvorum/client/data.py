@@ -45,7 +45,7 @@ class Entry(Generic[V_co]):
 
     @property
     def value(self) -> V_co:
-        """The value: bytes, or an object if the client is `typed`. Raises Unfit if the stored value
+        """The value: bytes, or an object if the client is `typed`. Raises InvalidValue if the stored value
         does not match the client's type."""
         if self.model is bytes:
             return self.raw  # type: ignore[return-value]
@@ -89,8 +89,8 @@ class CommitResult(Generic[V_co]):
     revision: int
     """The revision of the store after the transaction."""
     found: dict[str, Entry[V_co]]
-    """The entries that the `Get` steps returned, by key. Each `Get` sees the effect of the steps
-    before it."""
+    """The entries that the `Get` operations returned, by key. Each `Get` sees the effect of the
+    operations before it."""
     deleted: int
     """How many keys were deleted."""
 

@@ -16,7 +16,7 @@ class Error(Exception):
         self.message = message
         """The error message. Messages from servers are passed on unchanged."""
         self.code = code
-        """The name of the gRPC status, such as ``"UNAVAILABLE"``. Empty if no server was asked."""
+        """The name of the gRPC status, such as ``"UNAVAILABLE"``. Empty if no server was contacted."""
         self.endpoint = ""
         """For Unavailable and OutcomeUnknown, the URL of the last server that was tried."""
 
@@ -62,7 +62,7 @@ class AccessDenied(Error):
 
 class InvalidRequest(Error):
     """Raised when the request is invalid or too large, or when a certificate file cannot be used.
-    Correct the program or its settings."""
+    Correct the application or its settings."""
 
 
 class InvalidValue(Error, ValueError):
@@ -128,7 +128,7 @@ _ERROR_BY_MESSAGE: Final[dict[str, type[Error]]] = {
 
 
 def was_not_applied(error: RpcError) -> bool:
-    """Whether the request certainly had no effect, so that another server can be asked."""
+    """Whether the request certainly had no effect, so that another server can be tried."""
     return error.unprocessed or error.message in _NOT_APPLIED_MESSAGES
 
 
@@ -142,7 +142,7 @@ def is_transient(error: RpcError) -> bool:
 
 
 def to_client_error(error: RpcError, *, not_applied: bool = True, endpoint: str = "") -> Error:
-    """Return the client's exception for a gRPC status. For temporary failures, ``not_applied`` says
+    """Return the client's exception for a gRPC status. For transient failures, ``not_applied`` says
     whether the request certainly had no effect, and ``endpoint`` is the server that failed."""
     code_name = Code(error.code).name if error.code in _GRPC_CODES else str(error.code)
     error_type = _ERROR_BY_MESSAGE.get(error.message)

@@ -1,4 +1,4 @@
-"""Leases and locks, as the program sees them."""
+"""Leases and locks, as the application sees them."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class Lease:
         return boottime() < self._expires_at and self._pid == os.getpid()
 
     def heartbeat(self, timeout: float) -> None:
-        """Report progress, and promise to do so again within `timeout` seconds. If the program
-        misses that, the client stops renewing the lease. It is then lost, and another program can
+        """Report progress, and promise to do so again within `timeout` seconds. If the application
+        misses that, the client stops renewing the lease. It is then lost, and another client can
         take over once its `ttl` has passed.
 
         Until the first call, the lease is renewed for as long as the process lives, even if the
@@ -53,11 +53,11 @@ class Lease:
         return f"<{type(self).__name__} {self.id:x}, {'held' if self.held else 'not held'}>"
 
     def set_expiry(self, expires_at: float) -> None:
-        """Note that the server keeps the lease until this time, by the clock of `boottime`."""
+        """Record that the server keeps the lease until this time, by the clock of `boottime`."""
         self._expires_at = expires_at
 
     def mark_ended(self) -> None:
-        """Note that the lease was lost or released."""
+        """Record that the lease was lost or released."""
         self._expires_at = 0.0
 
 

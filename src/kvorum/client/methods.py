@@ -16,7 +16,7 @@ class RpcMethod(NamedTuple, Generic[M]):
     """Whether the method is idempotent, so that it can be retried even if the first attempt may
     have succeeded."""
     writes: bool = False
-    """For methods that are repeatable only because the caller said so. If all attempts fail, it is
+    """For methods that are retryable only because the caller opted in. If all attempts fail, it is
     unknown whether one of them took effect."""
     local: bool = False
     """Whether a member can respond on its own, even without a leader."""
@@ -40,7 +40,7 @@ COMPACT: Final = _define_method("KV/Compact", pb.CompactionResponse)
 WATCH: Final = _define_method("Watch/Watch", pb.WatchResponse, retryable=True)
 
 LEASE_GRANT: Final = _define_method("Lease/LeaseGrant", pb.LeaseGrantResponse, retryable=True)
-"""Repeatable because an unused lease expires automatically."""
+"""Retryable because an unused lease expires automatically."""
 LEASE_REVOKE: Final = _define_method("Lease/LeaseRevoke", pb.LeaseRevokeResponse, retryable=True)
 KEEP_ALIVE: Final = _define_method(
     "Lease/LeaseKeepAlive", pb.LeaseKeepAliveResponse, retryable=True

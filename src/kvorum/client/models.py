@@ -25,7 +25,7 @@ def require_model_library(model: Any) -> Any:
 
 
 def deserialize(key: str, raw: bytes, model: Any) -> Any:
-    """Convert a stored value to an object. Raises Unfit if it does not match the model."""
+    """Convert a stored value to an object. Raises InvalidValue if it does not match the model."""
     try:
         if hasattr(model, "model_validate_json"):
             return model.model_validate_json(raw)

@@ -16,8 +16,9 @@ _MAX_BACKOFF_SECONDS: Final = 1.0
 
 
 class OutageBackoff:
-    """Decides how long ``description`` pauses between attempts, and logs when an outage starts and ends.
-    ``deadline`` is the time on the monotonic clock at which to give up; None waits indefinitely."""
+    """Computes the delay between attempts, and logs when an outage starts and ends. ``description``
+    names the waiter in the log. ``deadline`` is when to give up (monotonic clock); None waits
+    indefinitely."""
 
     def __init__(self, description: str, deadline: float | None = None) -> None:
         self._description = description
@@ -35,7 +36,7 @@ class OutageBackoff:
         return min(self._delay, remaining)
 
     def reset(self) -> None:
-        """Note that a server has responded."""
+        """Record that a server has responded."""
         if self._delay:
             log.warning("%s has reached a server again", self._description)
         self._delay = 0.0

@@ -1,8 +1,7 @@
-"""How a request gets its response: which server to ask, with which credentials, and what to do
-after a failure.
+"""Endpoint selection, authentication and retries for requests.
 
-This is shared by both forms of the client. A `Plan` is a generator that yields what to send and
-receives the response. The blocking and the async form differ only in how they send and wait.
+The async and blocking clients share this module. A `Plan` is a generator that yields what to send
+and receives the response, so the two clients differ only in how they send and wait.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ _MAX_LOGIN_RETRIES: Final = 3
 """How many times a call may log in again because its token was refused."""
 _MIN_BACKOFF_SECONDS: Final = 0.025
 _MAX_BACKOFF_SECONDS: Final = 0.5
-"""Seconds between two rounds through all servers."""
+"""The delay after every server has been tried once."""
 _MIN_ATTEMPT_SECONDS: Final = 0.1
 """An attempt with fewer seconds than this may time out even if the server is responding."""
 _MAX_ENDPOINTS: Final = 64
@@ -94,14 +93,14 @@ class SleepStep(NamedTuple):
 
 
 class DeadlineExceeded(Exception):
-    """Raised when the time is up."""
+    """Raised when a deadline has passed."""
 
 
 Plan: TypeAlias = Generator[SendStep | SleepStep, Any, T]
 
 
 class Session:
-    """What all clients that share connections have in common: the servers, the token and the newest
+    """The state of all clients that share connections: the servers, the token and the newest
     revision."""
 
     def __init__(self, settings: ClientSettings) -> None:
@@ -144,7 +143,7 @@ class Session:
         return max(self._revisions.copy())
 
     def record_revision(self, revision: int) -> None:
-        """Note the revision of a response. Without the GIL, a thread that compares and assigns a
+        """Record the revision of a response. Without the GIL, a thread that compares and assigns a
         number could overwrite a newer one, and a lock could stay locked in a fork."""
         revisions = self._revisions
         if revision not in revisions:
@@ -189,7 +188,7 @@ class Session:
     ) -> Plan[tuple[StreamCall, M]]:
         """Start a streaming call, and return it with its first response, which must arrive within
         ``timeout`` seconds. You can send further requests, unless ``half_close`` is set, which only the
-        async form supports."""
+        async client supports."""
         message = request.SerializeToString()
         call, raw = yield from self._send_traced(
             method,
@@ -204,8 +203,8 @@ class Session:
     def _send_traced(
         self, method: RpcMethod[Any], message: bytes, timeout: float, **options: Any
     ) -> Plan[Any]:
-        """Send a request until there is a response or no hope of one, in a span if the program uses
-        tracing."""
+        """Send a request with retries, inside a tracing span if the application uses
+        OpenTelemetry."""
         plan = self._send_with_retries(method, message, timeout, **options)
         if "opentelemetry.trace" in sys.modules and not SUPPRESS_TRACING.get():
             from kvorum.client.tracing import wrap_in_span
@@ -265,7 +264,7 @@ class Session:
             retries = retries or RetryState(self, at, deadline)
             remaining = timeout - (monotonic() - started_at)
             endpoint = yield from retries.handle_failure(failure, method, remaining)
-            # The pause may have used up the time, but the last attempt needs some, too.
+            # The backoff may have used up the time, but the last attempt needs some, too.
             remaining = max(timeout - (monotonic() - started_at), 0.001)
         if self.settings.discover_endpoints and not self._members_discovered and at is None:
             yield from self._discover_endpoints(endpoint, remaining)
@@ -366,9 +365,9 @@ class Session:
         return False
 
     def _discover_endpoints(self, endpoint: Endpoint, timeout: float) -> Plan[None]:
-        """Ask a server for the addresses of all members, to use them in addition to the given ones.
+        """Ask a server for the addresses of all members, to use them in addition to the configured ones.
         Addresses that are less secure than the current one are ignored."""
-        # Set before the response arrives. Otherwise, all concurrent calls would ask, too.
+        # Set before the response arrives. Otherwise, every concurrent call would request the list.
         self._members_discovered = True
         message = pb.MemberListRequest().SerializeToString()
         try:
@@ -376,9 +375,9 @@ class Session:
                 endpoint, MEMBER_LIST.path, message, timeout, self._leaderless_metadata
             )
         except RpcError as error:
-            # The call before this one has its response, and must not fail because of this. That
-            # call may have needed no token, at a time when logging in was impossible. The next call
-            # asks again.
+            # The caller's request has already succeeded, and must not fail because of this one. It
+            # may have needed no token, at a time when logging in was impossible. In that case, the
+            # next call retries the discovery.
             self._members_discovered = error.message not in INVALID_TOKEN_MESSAGES
             return
         response = pb.MemberListResponse.FromString(raw)
@@ -404,7 +403,7 @@ def format_unclosed_warning(session: Session) -> str:
 
 
 class RetryState:
-    """The failed attempts of one call, which decide what to try next."""
+    """Tracks the failed attempts of one call, and decides what to try next."""
 
     __slots__ = (
         "_attempt_count",
@@ -432,7 +431,7 @@ class RetryState:
         self._attempt_count = 0
 
     def pick_verified_endpoint(self, remaining: float) -> Plan[Endpoint]:
-        """Return the server to ask, after making sure that it belongs to this cluster."""
+        """Return the server to use, after making sure that it belongs to this cluster."""
         while not self._endpoint.is_verified:
             if not (yield from self._session.verify_endpoint(self._endpoint, remaining)):
                 if self._pinned_endpoint is not None:
@@ -444,7 +443,7 @@ class RetryState:
     def handle_failure(
         self, error: RpcError, method: RpcMethod[Any], remaining: float
     ) -> Plan[Endpoint]:
-        """Return the server to ask next. Raises the call's error if there is nothing left to
+        """Return the server for the next attempt. Raises the call's error if there is nothing left to
         try."""
         session = self._session
         if error.message in INVALID_TOKEN_MESSAGES and session.settings.user:

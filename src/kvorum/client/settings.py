@@ -23,7 +23,7 @@ DEFAULT_PORT: Final = 2379
 DEFAULT_TIMEOUT_SECONDS: Final = 5.0
 CONNECT_TIMEOUT_SECONDS: Final = 2.0
 MAX_RESPONSE_BYTES: Final = 2**31 - 1
-"""Bytes, as in etcd's client."""
+"""The same limit as in etcd's client."""
 _DEFAULT_ENDPOINT: Final = f"127.0.0.1:{DEFAULT_PORT}"
 _TLS_FILE_FIELDS: Final = {"cacert": "ca_file", "cert": "cert_file", "key": "key_file"}
 """The settings that name files, and the corresponding fields of `TlsConfig`."""
@@ -65,7 +65,7 @@ class ClientSettings(NamedTuple):
 
 
 class _ConnectionSpec(NamedTuple):
-    """What one text says about the servers, and possibly about other settings."""
+    """A parsed connection string: the servers, and possibly other settings."""
 
     endpoints: list[str]
     userinfo: str = ""
@@ -82,7 +82,7 @@ def resolve_settings(
     timeout: float,
 ) -> ClientSettings:
     """Return the settings. ``login`` is the user and the password, and ``paths`` are the files of
-    `_TLS_FILE_FIELDS`. Raises ValueError for invalid ones, and Refused for files that cannot be used. With
+    `_TLS_FILE_FIELDS`. Raises ValueError for invalid ones, and InvalidRequest for files that cannot be used. With
     endpoints, the environment is ignored, so that a password from the shell is never sent to an
     address in the code."""
     environ: Mapping[str, str] = (
@@ -141,7 +141,7 @@ def resolve_settings(
 
 def _read_environment(*, has_user: bool) -> Mapping[str, str]:
     """Return etcdctl's variables. Unless they name servers, the member in ``KVORUM_DIR`` provides
-    the missing ones, as for ``kvorumctl``. Raises Refused and ValueError."""
+    the missing ones, as for ``kvorumctl``. Raises InvalidRequest and ValueError."""
     variables = {name: value for name, value in os.environ.items() if value}
     if "ETCDCTL_DISCOVERY_SRV" in variables:
         raise ValueError(

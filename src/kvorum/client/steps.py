@@ -1,4 +1,4 @@
-"""The steps and conditions of a transaction, for `Client.commit`."""
+"""The operations and conditions of a transaction, for `Client.commit`."""
 
 from __future__ import annotations
 

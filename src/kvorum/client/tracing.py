@@ -1,5 +1,5 @@
 """Creates OpenTelemetry spans for calls, which the server's spans continue. Loaded only if the
-program has imported that library."""
+application has imported that library."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.client.session import Plan, SendStep
 
 T = TypeVar("T")
 
-# The program may configure its tracer provider later: OpenTelemetry's tracer then finds it.
+# The application may configure its tracer provider later: OpenTelemetry's tracer then finds it.
 _TRACER: Final = trace.get_tracer("kvorum.client")
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 

@@ -1,1 +1,1 @@
-"""What clients, members and tools share: protocols, settings and small helpers."""
+"""Code shared by clients, members and tools: protocols, settings and small utilities."""

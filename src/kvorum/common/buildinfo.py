@@ -17,7 +17,7 @@ _GO_ARCH: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 def get_python_version() -> str:
-    """Return a text such as ``python3.12.1``, which is shown in place of the Go version."""
+    """Return a string such as ``python3.12.1``, which is shown in place of the Go version."""
     return "python" + ".".join(map(str, sys.version_info[:3]))
 
 

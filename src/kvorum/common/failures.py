@@ -1,6 +1,6 @@
 """Reports errors that occur while serving a client, once and in a consistent format.
 
-They do not affect anybody else. The call or connection is ended, and the member continues.
+They do not affect other clients. The call or connection is ended, and the member continues.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ lg = get_logger()
 
 
 def log_request_error(operation: str, error: BaseException) -> None:
-    """A `ErrorReporter` that writes a line to the log."""
+    """An `ErrorReporter` that writes a line to the log."""
     lg.error(
         "failed to serve a client",
         served=operation[:MAX_LOGGED_CHARS],
@@ -39,7 +39,7 @@ def format_truncated_error(error: BaseException) -> str:
 
 
 def make_counting_error_reporter(counter: Counter) -> ErrorReporter:
-    """Create a `ErrorReporter` that also increments the counter ``counter``."""
+    """Create an `ErrorReporter` that logs the error and increments ``counter``."""
 
     def report_error(operation: str, error: BaseException) -> None:
         counter.value += 1

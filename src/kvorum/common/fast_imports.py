@@ -1,7 +1,7 @@
-"""Speeds up imports, which take most of the CPU time of a start.
+"""Speeds up imports, which take most of the CPU time at startup.
 
 BTrees creates 21 families of trees, each also in Python, and registers them with zope.interface.
-This took a fifth of a start, although Kvorum only needs three types that are written in C.
+This took a fifth of the startup time, although Kvorum only needs three types that are written in C.
 `preload_btrees` imports only these, and replaces the surrounding packages with empty ones. This is
 only done in Kvorum's own processes, where no other code needs the rest.
 

@@ -1,13 +1,13 @@
 """Runs parts of Kvorum in other processes, and kills processes that hang.
 
-Python runs only one thread at a time, so the member leaves long operations to helper processes:
+Python runs only one thread at a time, so the member leaves long operations to worker processes:
 writing the index, checking and sending databases, encrypting backups. The following rules determine
 how long it waits for them:
 
-- A helper can take as long as it needs while it makes progress, which means that it uses the CPU or
+- A worker can take as long as it needs while it makes progress, which means that it uses the CPU or
   waits for the disk.
-- A helper that has done neither for `STALL_TIMEOUT_SECONDS` seconds, while the member was waiting for it, is
-  killed. This is logged, and the caller gets an `OSError`, as if the helper had crashed.
+- A worker that has done neither for `STALL_TIMEOUT_SECONDS` seconds, while the member was waiting for it, is
+  killed. This is logged, and the caller gets an `OSError`, as if the worker had crashed.
 - Time during which the member itself was not running does not count, because a suspended virtual
   machine, or a signal to the whole process group, stops both.
 """
@@ -28,12 +28,12 @@ from kvorum.common.log import get_logger
 from kvorum.common.process import read_proc_stat
 
 STALL_TIMEOUT_SECONDS: Final = 10.0
-"""How long a helper can make no progress before it counts as hanging, in seconds."""
+"""How long a worker can make no progress before it counts as hanging, in seconds."""
 NETWORK_STALL_TIMEOUT_SECONDS: Final = 300.0
-"""The same for a helper that waits for servers on the network, whose timeouts are shorter than
+"""The same for a worker that waits for servers on the network, whose timeouts are shorter than
 this."""
 POLL_INTERVAL_SECONDS: Final = 0.5
-"""The time between two checks of a helper that somebody is waiting for, in seconds."""
+"""How often to check a worker's progress while waiting for it, in seconds."""
 _REAP_TIMEOUT_SECONDS: Final = 5.0
 """How long to wait for a killed process to exit, in seconds.
 
@@ -44,11 +44,11 @@ lg = get_logger()
 
 
 class WorkerStalledError(TimeoutError):
-    """Raised when a helper has made no progress and was killed."""
+    """Raised when a worker has made no progress and was killed."""
 
 
 class WorkerResult(NamedTuple):
-    """The result of a helper.
+    """The result of a worker.
 
     ``reason`` is the last line that it wrote to standard error. If there was a traceback, this is
     the error message.
@@ -67,7 +67,7 @@ def run_worker_process(
 ) -> WorkerResult:
     """Run a module in a new interpreter, and wait until it exits.
 
-    It is killed soon after ``should_stop`` returns true. Raises HelperHangs if it made no progress for
+    It is killed soon after ``should_stop`` returns true. Raises WorkerStalledError if it made no progress for
     ``stall_timeout`` seconds, and OSError if it cannot be started.
     """
     process = start_worker_process(
@@ -92,19 +92,19 @@ def run_worker_process(
 
 
 class WorkerProcess:
-    """A helper that receives requests and sends responses over pipes.
+    """A worker that receives requests and sends responses over pipes.
 
-    Reading from ``output`` and calling `write` wait as long as the helper makes progress, and raise
-    `WorkerStalledError` if it does not. Only one thread at a time can do this, or close the helper.
+    Reading from ``output`` and calling `write` wait as long as the worker makes progress, and raise
+    `WorkerStalledError` if it does not. Only one thread at a time can do this, or close the worker.
     """
 
     def __init__(
         self, module: str, *arguments: str, buffer_size: int = 1 << 16, pipe_size: int = -1
     ) -> None:
-        """Start the helper. Raises OSError if this fails.
+        """Start the worker. Raises OSError if this fails.
 
-        ``buffer_size`` is the number of bytes to read at a time. ``pipe_size`` is the number of bytes that
-        the helper can write before they are read.
+        ``buffer_size`` is the number of bytes to read at a time. ``pipe_size`` is the number of
+        bytes that the worker can write before they are read.
         """
         self._process = process = start_worker_process(
             module,
@@ -126,7 +126,7 @@ class WorkerProcess:
         )
 
     def write(self, data: bytes) -> None:
-        """Send all of ``data``. Raises OSError, for example if the helper has exited."""
+        """Send all of ``data``. Raises OSError, for example if the worker has exited."""
         remaining = memoryview(data)
         while remaining:
             self._watchdog.wait_for_pipe(self._input, select.POLLOUT)
@@ -136,7 +136,7 @@ class WorkerProcess:
     def kill(self) -> None:
         """Kill the process. Any thread can do this.
 
-        If another one is waiting for a response, it gets none.
+        If another thread is waiting for a response, it gets none.
         """
         self._process.kill()
 
@@ -155,7 +155,7 @@ def start_worker_process(module: str, *arguments: str, **options: Any) -> subpro
     with FORK_LOCK:
         process = subprocess.Popen(
             [sys.executable, "-m", "kvorum.common.fast_imports", module, *arguments],
-            # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's helpers
+            # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's workers
             # stay in the sidecar's session, because that is what has the low priority.
             **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),
             **options,
@@ -181,14 +181,14 @@ class _ProcessWatchdog:
         self._idle_checks = 0  # the number of consecutive checks without progress
 
     def wait_for_pipe(self, pipe: IO[bytes], event: int) -> None:
-        """Wait until a pipe is readable or writable. Raises HelperHangs."""
+        """Wait until a pipe is readable or writable. Raises WorkerStalledError."""
         poller = select.poll()
         poller.register(pipe, event)
         while not poller.poll(POLL_INTERVAL_SECONDS * 1000):
             self.check_progress()
 
     def check_progress(self) -> None:
-        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting. Raises HelperHangs."""
+        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting. Raises WorkerStalledError."""
         activity = _read_process_activity(self._process.pid)
         # Count the checks and not the time between them, during which this process may have been
         # suspended.
@@ -220,7 +220,7 @@ def _read_process_activity(pid: int) -> object:
 
 
 class _WatchdogPipeReader(RawIOBase):
-    """This process's end of a pipe from a helper."""
+    """This process's end of a pipe from a worker."""
 
     def __init__(self, pipe: IO[bytes], watchdog: _ProcessWatchdog) -> None:
         self._pipe = pipe

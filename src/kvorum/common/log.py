@@ -70,7 +70,7 @@ class LogCore:
 
     All of these can be changed at any time. ``settings`` contains the current arguments of
     `configure_logging`, or None if the sinks were set in another way. ``is_redirected`` means that the sinks
-    belong to a program that embeds the member.
+    belong to an application that embeds the member.
     """
 
     def __init__(self) -> None:
@@ -208,7 +208,7 @@ class Logger:
 
 
 def _find_caller(module_path: str) -> str:
-    """Return the location of the code that writes to the log, as ``folder/file.py:line``.
+    """Return the location of the code that writes to the log, as ``directory/file.py:line``.
 
     Compiled code has no frame, and therefore no line number. In this case, the frame found here is
     from a different directory than ``module_path``, and the line is shown as 0.
@@ -242,7 +242,8 @@ def format_exception_stack(error: BaseException) -> str:
 
 
 def to_duration(seconds: float) -> timedelta:
-    """Convert a measured time into a field: ``lg.info("...", took=log.took(end - start))``."""
+    """Convert seconds to a duration field: ``lg.info("...", took=log.to_duration(end -
+    start))``."""
     return timedelta(seconds=seconds)
 
 
@@ -385,7 +386,7 @@ def configure_logging(
     """Set up the log of the process according to etcd's --log-* flags.
 
     `rotation` is the JSON in --log-rotation-config-json if rotation is enabled, and otherwise None.
-    If the log already has these settings, this does nothing, because several members in one program
+    If the log already has these settings, this does nothing, because several members in one process
     may have the same ones. Raises ValueError if a setting is invalid, and OSError if a file cannot
     be opened.
     """
@@ -394,7 +395,7 @@ def configure_logging(
     settings = (level, format, tuple(outputs), rotation)
     if _core.settings == settings:
         return
-    # If a program has taken over the log, it decides where the lines are written.
+    # If an application has redirected the log, it decides where the lines are written.
     if _core.is_redirected:
         set_log_level(level)
         return
@@ -406,9 +407,9 @@ def configure_logging(
 
 
 def redirect_log(sink: LogSink | None) -> None:
-    """Send all lines as JSON to a program's own sink, or to standard error again if it is None.
+    """Send all lines as JSON to an application's own sink, or to standard error again if it is None.
 
-    While a program has taken over the log, `configure_logging` only sets the level.
+    While the log is redirected, `configure_logging` only sets the level.
     """
     _core.format = "json"
     _core.replace_sinks([sink or StreamSink(2)])

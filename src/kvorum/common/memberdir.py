@@ -11,7 +11,7 @@ from typing import Final
 DIR_ENV_VAR: Final = "KVORUM_DIR"
 """The environment variable that names the directory."""
 CLIENT_ENV_FILE: Final = "kvorumctl.env"
-"""It contains etcdctl's environment variables, as lines of ``NAME=value``."""
+"""The file with etcdctl's environment variables, as lines of ``NAME=value``."""
 
 
 def read_env_file(path: str) -> dict[str, str]:

@@ -23,7 +23,7 @@ def parse_bool(text: str) -> bool:
 
 
 def parse_int(text: str, low: int, high: int) -> int:
-    """Parse a whole number from ``low`` to ``high``, which can be written as 0x10, 0o17, 017, 0b1
+    """Parse an integer from ``low`` to ``high``, which can be written as 0x10, 0o17, 017, 0b1
     or 1_000.
 
     Raises ValueError.

@@ -51,8 +51,8 @@ def mark_process_dedicated() -> None:
 
 
 def collect_garbage() -> None:
-    """Free reference cycles, and Python's caches of objects, each of which can keep a megabyte from
-    being returned. In somebody else's program, that could take long, so this does nothing."""
+    """Free reference cycles and Python's object caches, each of which can pin a megabyte. Do
+    nothing if Kvorum is embedded in an application, where a collection could be slow."""
     if _is_dedicated:
         gc.collect()
 

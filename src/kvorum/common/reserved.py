@@ -11,5 +11,5 @@ JOIN_USER_PREFIX: Final = "kvorum-join-"
 
 
 def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:
-    """Whether this is a single key of Kvorum's, and not a range or an application's key."""
+    """Whether this is a single reserved key, and not a range or an application's key."""
     return not range_end and key.startswith(KEY_PREFIX.encode())

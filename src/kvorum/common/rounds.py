@@ -1,4 +1,4 @@
-"""A queue in which clients take turns, so that a client with many requests delays only itself."""
+"""A queue that serves clients round-robin, so that a busy client delays only itself."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ def identify_client(caller: object) -> object:
 
 
 class FairQueue(Generic[T]):
-    """Returns one item per client in turn.
+    """Returns one item per client, in round-robin order.
 
-    Clients that have added only one item have their own queue, which gets every other turn. So they
-    do not wait for hundreds of clients with a backlog. RFC 8290 favors sparse flows in a similar
-    way.
+    Clients that have added only one item share a separate queue, which supplies every other item,
+    so they do not wait for hundreds of clients with a backlog. RFC 8290 favors sparse flows in a
+    similar way.
 
     The items of one client are returned in the order in which they were added. Clients are compared
     like the keys of a dict.
@@ -65,6 +65,6 @@ class FairQueue(Generic[T]):
         client, items = self._backlogs.popitem(last=False)
         item = items.popleft()
         if items:
-            # The client is now last in the dict, so all others get a turn before it.
+            # The client is now last in the dict, so all others are served before it.
             self._backlogs[client] = items
         return item

@@ -29,9 +29,9 @@ def discard_stdout() -> None:
 
 
 def escape_for_terminal(text: str | bytes) -> str:
-    """Return text from others, such as a key, as a single line that is safe to show in a terminal.
+    """Return untrusted text, such as a key, as a single line that is safe to show in a terminal.
 
-    Everything that has no visible shape is escaped: control codes, which could hide or forge lines,
+    Everything that is not printable is escaped: control codes, which could hide or forge lines,
     marks that reverse the direction of text, and bytes that are not valid UTF-8.
     """
     if isinstance(text, bytes):

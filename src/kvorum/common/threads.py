@@ -1,7 +1,7 @@
 """A thread pool that keeps working while the interpreter shuts down.
 
 The pools of the standard library refuse new work as soon as the main thread has run its last line.
-An embedded member must serve the program's other threads after that, and then stop cleanly.
+An embedded member must serve the application's other threads after that, and then stop cleanly.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ _CONTINUATION_BYTES: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
 
 
 def _build_byte_pairs(high_bytes: list[bytes]) -> tuple[bytes, ...]:
-    """Return every byte that is followed by others, combined with each of ``high_bytes``."""
+    """Return every pair of a continuation byte and one of ``high_bytes``."""
     # Cutting the pairs out of one string takes half the time of concatenating them.
     data = b"".join([high.join(_CONTINUATION_BYTES) + high for high in high_bytes])
     return unpack("2s" * (len(data) // 2), data)

@@ -1,12 +1,12 @@
-"""Runs members inside a Python program. Any etcd client can connect to them.
+"""Runs members inside a Python application. Any etcd client can connect to them.
 
 ::
 
     async with embed.Member(embed.config(data_dir="data")) as member:
-        ...  # in a program with an event loop
+        ...  # in an application with an event loop
 
     with embed.run(data_dir="data", listen_client_urls="http://127.0.0.1:0") as member:
-        print(member.client_url)  # in any other program; port 0 picks a free port
+        print(member.client_url)  # in any other application; port 0 picks a free port
 
     member = embed.start(data_dir="data")  # without a with block; stop it with member.stop()
 
@@ -14,7 +14,7 @@
         ...  # for tests: three members, whose data is deleted at the end
 
     with embed.join("10.0.0.1, 10.0.0.2, 10.0.0.3", secret=secret, data_dir="data") as db:
-        ...  # the copies of this program form a cluster
+        ...  # the instances of this application form a cluster
 
 `config` accepts etcd's settings, which are named like the flags, with underscores. `log_to` sends
 the members' logs to Python's ``logging``.
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from kvorum.embed.logs import log_to
     from kvorum.embed.member import Member
 else:
-    # Names are imported at their first use. A program that calls `join` does not need the server,
+    # Names are imported at their first use. An application that calls `join` does not need the server,
     # which takes three times as long to import as the client, and a member does not need `join`.
     _LAZY_EXPORTS = {
         "BackgroundMember": "embed.blocking",

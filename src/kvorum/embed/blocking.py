@@ -1,4 +1,4 @@
-"""Runs a member in a background thread, for programs without an event loop.
+"""Runs a member in a background thread, for applications without an event loop.
 
 KeyboardInterrupt can be raised between any two lines of the caller's thread. So that thread opens
 nothing, and waits only on plain locks, which an exception cannot leave half updated. The member's
@@ -70,7 +70,7 @@ def start(
     *, on_fatal: FatalErrorCallback | None = None, **settings: Unpack[Settings]
 ) -> BackgroundMember:
     """Start a member in a background thread, and return it once it serves clients. It runs until
-    you call its ``stop``, or until the program exits. The settings are those of `config`.
+    you call its ``stop``, or until the application exits. The settings are those of `config`.
 
     If the member fails while it runs, it closes its ports and files. Then ``on_fatal`` is called
     with the error, in a separate thread.
@@ -155,7 +155,7 @@ class BackgroundMember:
             raise self.failure or RuntimeError("the program exited while the member was starting")
 
     def _stop_and_wait(self, interrupts: int = MAX_DEFERRED_INTERRUPTS) -> None:
-        """Tell the member to stop, and wait for its thread."""
+        """Signal the member to stop, and wait for its thread."""
         try:
             # The thread adds itself to `_running_members` before it reads this. So if it is not there yet,
             # it will not open anything.
@@ -207,7 +207,7 @@ class BackgroundMember:
 
     def _run_event_loop(self, pool: ThreadPool) -> None:
         # This does not use `asyncio.Runner`, which needs a new thread to close the loop. Python
-        # 3.12 cannot start one while the program exits.
+        # 3.12 cannot start one while the application exits.
         loop = uvloop.new_event_loop()
         try:
             loop.set_default_executor(pool)
@@ -221,7 +221,7 @@ class BackgroundMember:
                 loop.close()
 
     async def _serve_until_stopped(self) -> None:
-        """Serve until the member fails or is told to stop, which can happen while it starts."""
+        """Serve until the member fails or is stopped, which can happen while it starts."""
         member, loop, stop_event = self._member, asyncio.get_running_loop(), asyncio.Event()
         self._wake = lambda: loop.call_soon_threadsafe(stop_event.set)
         if self._stop_requested:
@@ -264,7 +264,7 @@ class _InterruptSafeEvent:
             self._lock.release()
 
     def wait(self, timeout: float) -> None:
-        """Wait until the flag is set. Only one thread is woken, the others run into the timeout."""
+        """Wait until the event is set. Only one thread is woken; the others time out."""
         self._lock.acquire(timeout=timeout)
 
 

@@ -1,4 +1,4 @@
-"""Runs several members in one program, for tests."""
+"""Runs several members in one application, for tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leaves the reason why a member stops in its data directory, and sends it to the other members.
+"""Records the reason why a member stops in its data directory, and sends it to the other members.
 
 The process is about to exit, and its disk or network may hang. So all of this runs in threads that
 are abandoned after `REPORT_TIMEOUT_SECONDS`. The member's event loop does not run meanwhile, which means that a
@@ -62,11 +62,11 @@ _DISK_FAILED_ERRNOS: Final = (errno.EIO, errno.EROFS)
 
 
 class ExitReporter:
-    """The last words of the member with these settings. No method raises an exception if they
+    """Stores and sends a member's exit report. No method raises an exception if the report
     cannot be stored or sent.
 
     The file is locked until the process exits. A second process that is started with the same
-    directory by mistake therefore cannot speak for the member.
+    directory by mistake therefore cannot report on the member's behalf.
     """
 
     def __init__(self, config: ServerConfig) -> None:
@@ -77,7 +77,7 @@ class ExitReporter:
         self._identity, self._previous_report = read_exit_report_file(config.data_dir)
 
     def withdraw_previous_report(self) -> None:
-        """Withdraw the last words of the previous run. Call this before the member starts."""
+        """Withdraw the exit report of the previous run. Call this before the member starts."""
         previous = self._previous_report
         if self._lock_report_file() and previous is not None:
             _run_parallel_with_timeout(
@@ -186,7 +186,7 @@ def _run_parallel_with_timeout(*jobs: Callable[[], None]) -> None:
 async def _post_report_to_peers(
     config: ServerConfig, identity: MemberIdentity, report: ExitReport
 ) -> None:
-    """Send the words to all other members. etcd members respond with 404, which is ignored."""
+    """Send the report to all other members. etcd members respond with 404, which is ignored."""
     headers, body = {CLUSTER_ID_HEADER: f"{identity.cluster:x}"}, report.encode()
     with closing(TlsManager(config)) as security:
         http = HttpClient(Dialer(security.dial_credentials, source=config.local_address))

@@ -1,4 +1,4 @@
-"""Keeps a member's sockets, locks and pipes out of the processes that the program forks.
+"""Keeps a member's sockets, locks and pipes out of the processes that the application forks.
 
 A child inherits every descriptor. It would keep the member's ports and files locked after the
 member has stopped, and keep connections open that nobody serves. So each child replaces these
@@ -40,7 +40,8 @@ _guards: Final[set[ForkGuard]] = set()
 
 
 class ForkGuard:
-    """The directories and addresses of a member, from before it opens them until `release`."""
+    """Keeps a member's files and sockets out of forked children, from before the member opens them
+    until `release`."""
 
     def __init__(
         self, get_config: Callable[[], ServerConfig], listeners: Iterable[ListenerGroup]
@@ -48,8 +49,8 @@ class ForkGuard:
         self._get_config = get_config
         self._listeners = tuple(listeners)
         self._owner_pid = os.getpid()
-        # Children inherit this pipe, and give it up last. Once the member has closed its own end,
-        # the end of the file therefore means that no child holds anything.
+        # Children inherit this pipe, and drop it last. Once the member has closed the write end,
+        # EOF therefore means that no child holds any of its descriptors.
         with FORK_LOCK:
             self._read_fd, self._write_fd = os.pipe()
             os.set_blocking(self._read_fd, False)
@@ -63,7 +64,7 @@ class ForkGuard:
     async def release(self) -> None:
         """Wait until no child holds anything. Call this after the member has closed everything."""
         try:
-            await asyncio.sleep(0)  # asyncio closes connections in the next turn of the loop
+            await asyncio.sleep(0)  # asyncio closes connections in the next loop iteration
         finally:
             with FORK_LOCK:
                 _guards.discard(self)
@@ -84,7 +85,7 @@ class ForkGuard:
             yield os.path.realpath(path)
 
     def has_directory_conflict(self) -> bool:
-        """Whether another member in this process has claimed one of these directories."""
+        """Whether another member in this process uses one of these directories."""
         directories = set(self.iter_directories())
         return any(directories.intersection(other.iter_directories()) for other in _guards - {self})
 
@@ -108,7 +109,7 @@ async def _wait_for_pipe_eof(pipe: int) -> None:
 
 
 def _drop_inherited_fds() -> None:
-    """In a new child, give up everything that belongs to the members of the parent."""
+    """In a new child, drop all descriptors that belong to the parent's members."""
     guards = list(_guards)
     _guards.clear()
     if not guards:
@@ -134,7 +135,7 @@ def _iter_private_fds() -> Iterator[int]:
 
 
 def _iter_guarded_fds(guards: list[ForkGuard]) -> Iterator[int]:
-    """Yield the descriptors of files in the claimed directories, and of sockets with the claimed
+    """Yield the descriptors of files in the guarded directories, and of sockets with the guarded
     addresses. These include accepted connections."""
     directories = tuple(f"{path}/" for guard in guards for path in guard.iter_directories())
     addresses = [address for guard in guards for address in guard.iter_addresses()]

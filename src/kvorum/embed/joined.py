@@ -1,4 +1,4 @@
-"""Lets the copies of a program form their own cluster.
+"""Lets the instances of an application form their own cluster.
 
 This module only starts or finds a process, supervises it, and connects a client. The process is
 `kvorum.commands.copies`, which does everything else.
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 C = TypeVar("C", "Client[bytes]", "AsyncClient[bytes]")
 
 MIN_SECRET_BYTES: Final = 20
-"""In bytes. Anyone who can connect to a copy can test guesses of the secret offline."""
+"""Anyone who can connect to an instance can test guesses of the secret offline."""
 MIN_SECRET_BITS: Final = 40
 """The estimate for 20 random hex digits is about 60."""
 _RESTART_BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
@@ -53,16 +53,17 @@ _CONNECT_TIMEOUT_SECONDS: Final = 1.0
 """How long the client tries to connect to one member. During an election, it tries them all, and
 two frozen ones must not delay it for long."""
 _EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
-"""Prefixes of environment variables that are meant for the program or for another server."""
+"""Prefixes of environment variables that are meant for the application or for another server."""
 
 log: Final = logging.getLogger("kvorum.join")
 
 _connections: Final[WeakSet[socket.socket]] = WeakSet()
-"""This program's connections to the processes of members."""
+"""This application's connections to the processes of members."""
 
 
 def _close_inherited_connections() -> None:
-    """Close them in a forked child, which would otherwise keep members running after its parent."""
+    """Close the connections in a forked child, which would otherwise keep members running after its
+    parent exits."""
     for connection in list(_connections):
         connection.close()
 
@@ -82,29 +83,31 @@ def join(
     create: bool = True,
     timeout: float | None = None,
 ) -> Iterator[Client[bytes]]:
-    """Form a cluster with the other copies of this program, and return a client for it.
+    """Form a cluster with the other instances of this application, and return a client for it.
 
-    `instances` lists one ``host`` or ``host:port`` for each copy, or is a single DNS name for all of
-    them. Each copy uses three consecutive ports, by default 2379 to 2381. Pass this copy's
-    `address` if several of them belong to this machine. `secret` is the same random text of at
-    least 20 characters for all copies, and gives full access to the cluster. `data_dir` is a
-    directory that only this copy uses. Processes that pass the same one, such as the workers of a
-    web server, are one copy: they share its member, which runs until the last of them has left.
+    `instances` lists one ``host`` or ``host:port`` for each instance, or is a single DNS name for
+    all of them. Each instance uses three consecutive ports, by default 2379 to 2381. Pass this
+    instance's `address` if several of the addresses belong to this machine. `secret` is the same
+    random text of at least 20 characters for all instances, and gives full access to the cluster.
+    `data_dir` is a directory that only this instance uses. Processes that pass the same directory,
+    such as the workers of a web server, are one instance: they share its member, which runs until
+    the last of them has left.
 
-    `members` (1, 3 or 5) copies store the data and vote, and the others are only clients. The
-    cluster is created once, when all copies in the list are running with empty directories. With
-    ``create=False``, this copy only joins an existing cluster. A member that is away for
-    `replace_after` seconds is replaced, if a copy without a member is running. If the running
-    copies differ in `members`, the largest number applies once enough copies are running for it.
+    `members` (1, 3 or 5) instances store the data and vote, and the others are only clients. The
+    cluster is created once, when all instances in the list are running with empty directories. With
+    ``create=False``, this instance only joins an existing cluster. A member that is unreachable for
+    `replace_after` seconds is replaced, if an instance without a member is running. If the running
+    instances differ in `members`, the largest number applies once enough instances are running for
+    it.
 
     The member runs in a separate process, which is restarted if it fails and stops with the
-    program. The ``with`` block begins once it is safe to stop another copy. Until then, the logger
-    "kvorum.join" reports what is missing. At the end of the block, a member hands over to a copy
-    without one, if there is any, which can take 20 seconds.
+    application. The ``with`` block begins once it is safe to stop another instance. Until then, the
+    logger "kvorum.join" reports what is missing. At the end of the block, a member hands over to an
+    instance without one, if there is any, which can take 20 seconds.
 
-    Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and Refused if
-    this copy cannot run with these addresses or this directory. If the cluster's only member loses
-    its data, the client's calls raise Refused.
+    Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and InvalidRequest
+    if this instance cannot run with these addresses or this directory. If the cluster's only member
+    loses its data, the client's calls raise InvalidRequest.
     """
     from kvorum.client import Client
 
@@ -141,7 +144,7 @@ async def join_async(
     members: int = 3,
     replace_after: float = 60.0,
     create: bool = True,
-    timeout: float | None = None,  # noqa: ASYNC109 - its error says what the copy was waiting for
+    timeout: float | None = None,  # noqa: ASYNC109 - its error says what the join was waiting for
 ) -> AsyncIterator[AsyncClient[bytes]]:
     """Do the same as `join` for ``async with``, and return an AsyncClient."""
     from kvorum.client import AsyncClient
@@ -187,7 +190,7 @@ def _build_join_options(
     replace_after: float,
     create: bool,
 ) -> JoinOptions:
-    """Check the arguments of `join`. Raises ValueError, TypeError, Refused."""
+    """Check the arguments of `join`. Raises ValueError, TypeError, InvalidRequest."""
     if not isinstance(secret, str | bytes):
         raise TypeError(f"secret must be text or bytes, not {type(secret).__name__}")
     # A secret from a file often ends with a line break, and the same one from a variable does not.
@@ -239,11 +242,11 @@ def _parse_instance_addresses(instances: str | Iterable[str]) -> list[str]:
 
 
 class _MemberSupervisor:
-    """Keeps the copy's process running, and handles its reports, in a thread."""
+    """Keeps the member's process running, and handles its reports, in a thread."""
 
     def __init__(self, options: JoinOptions) -> None:
         self.ready = Future[None]()
-        """Done when the program can continue, or if the copy cannot run."""
+        """Done when the application can continue, or if the instance cannot run."""
         self._options = options
         self._stopped = Future[None]()
         self._leaving = threading.Event()
@@ -252,7 +255,7 @@ class _MemberSupervisor:
         self._is_started = False
         self._connection: socket.socket | None = None
         self._member_pid: int | None = None
-        """The ID of the member's process, while this program is connected to it and can see it."""
+        """The ID of the member's process, while this application is connected to it and can see it."""
         self._kill_deadline = math.inf
         """When that process must have reacted to `release_member`, on the monotonic clock."""
         self._is_restart_expected = False
@@ -263,7 +266,7 @@ class _MemberSupervisor:
         self._reason = STARTING_MESSAGE
         self._fatal_error = ""
         self._is_cluster_lost = False
-        """Whether the program's cluster is gone for good."""
+        """Whether the application's cluster is gone for good."""
         self._failures = 0
 
     def start(self) -> None:
@@ -271,7 +274,7 @@ class _MemberSupervisor:
         self._is_started = True
 
     def create_client(self, client_type: type[C]) -> C:
-        """Return a client that follows the changes of members. Raises Refused, Unavailable."""
+        """Return a client that follows membership changes. Raises InvalidRequest, Unavailable."""
         if not self.ready.done():
             raise Unavailable(f"cannot join the cluster: {self._reason}")
         with self._lock:
@@ -284,8 +287,8 @@ class _MemberSupervisor:
         return client
 
     def release_member(self) -> Future[None]:
-        """Leave the member. The result is done once it has stopped, or has confirmed that other
-        programs still use it."""
+        """Release the member. The result is done once it has stopped, or has confirmed that other
+        applications still use it."""
         if os.getpid() == self._owner_pid:  # in a forked child, it belongs to the parent
             with self._lock:
                 self._leaving.set()
@@ -301,7 +304,7 @@ class _MemberSupervisor:
         return completed
 
     def kill_if_overdue(self) -> None:
-        """End the process if it hangs, or if no other program uses it and this one cannot wait. A
+        """End the process if it hangs, or if no other application uses it and this one cannot wait. A
         member's files survive this."""
         if os.getpid() == self._owner_pid and time.monotonic() >= self._kill_deadline:
             with self._lock, suppress(OSError):
@@ -336,7 +339,7 @@ class _MemberSupervisor:
 
     def _supervise_process(self) -> bool:
         """Connect to the member's process or start it, and handle its reports until the connection
-        ends. Return False if the program is leaving, or is a fork in which gevent kept this
+        ends. Return False if the application is leaving, or is a fork in which gevent kept this
         thread."""
         with self._lock:
             if self._leaving.is_set() or os.getpid() != self._owner_pid:
@@ -374,7 +377,7 @@ class _MemberSupervisor:
 
     def _handle_report(self, kind: str, value: Any) -> None:
         if kind in ("access", "serves"):
-            # After a failover, the client returns to this copy's member as soon as that works. It
+            # After a failover, the client returns to this instance's member as soon as that works. It
             # is then unaffected by failures of the others.
             with self._lock:
                 self._connection_info = value if kind == "access" else self._connection_info
@@ -431,13 +434,13 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
         for name, value in os.environ.items()
         if not name.startswith(_EXCLUDED_ENV_PREFIXES)
     }
-    # The program may have found Kvorum through a path that it added itself. Its own directory comes
+    # The application may have found Kvorum through a path that it added itself. Its own directory comes
     # first in that list, and is left out because its modules could hide those of Python.
     paths = sys.path if sys.flags.safe_path else sys.path[1:]
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
     parent_socket, child_socket = socket.socketpair()
-    parent_socket.settimeout(None)  # the program may have set a default
+    parent_socket.settimeout(None)  # the application may have set a default
     with child_socket:
         try:
             child = subprocess.Popen(
@@ -445,7 +448,7 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
                 stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=environment,
-                # Ctrl-C must reach only the program, which needs the member to release its locks.
+                # Ctrl-C must reach only the application, which needs the member to release its locks.
                 start_new_session=True,
             )
         except OSError:

@@ -33,7 +33,7 @@ class _LoggingSink:
     def write(self, line: bytes, level: str) -> None:
         try:
             self._forward_to_logger(line, level)
-        # The error comes from the program's logger, filters or handlers. The member must continue.
+        # The error comes from the application's logger, filters or handlers. The member must continue.
         except Exception:
             self.dropped += 1
 
@@ -52,4 +52,4 @@ class _LoggingSink:
         self._logger.handle(record)
 
     def close(self) -> None:
-        """Do nothing, because the logger belongs to the program."""
+        """Do nothing, because the logger belongs to the application."""

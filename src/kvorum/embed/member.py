@@ -1,4 +1,4 @@
-"""A member with everything that belongs to it: the server and its listeners, from start to stop."""
+"""The lifecycle of a member: starts and stops the server and its listeners."""
 
 from __future__ import annotations
 
@@ -48,14 +48,15 @@ if TYPE_CHECKING:
     from kvorum.member.api.rpc.tracing import RpcTracer
 
 MAX_START_ATTEMPTS: Final = 3
-"""How often a start begins again because the member has found damage while it was catching up."""
+"""Maximum number of startup attempts. Startup is retried if the member finds corruption while it
+catches up."""
 _INTERRUPT_ERRORS: Final = (KeyboardInterrupt, SystemExit)
 
 lg = get_logger()
 
 
 class Member:
-    """A member of a cluster, running in this program. Create its ``config`` with
+    """A member of a cluster, running in this application. Create its ``config`` with
     `kvorum.embed.config`. The member belongs to the event loop in which it is started, and is twice
     as fast with uvloop.
 
@@ -256,14 +257,14 @@ class Member:
         install_call_timers(config, self.telemetry.grpc, methods)
         self.server.reporter.calls.start_sampling(methods)
         if self._tracing is not None:
-            # The gate wraps the handlers, so it must come after everything else that does.
+            # The interceptors wrap the handlers, so they must come after all other wrappers.
             self._tracing.instrument_methods(methods)
         self._interceptors = InterceptorChain(self.server, methods)
         self._interceptors.start()
         return methods
 
     async def _open_or_repair(self, peers: BoundSockets, acceptor: TlsAcceptor | None) -> None:
-        """Open the files and start the server. Replace damaged files with the help of the other
+        """Open the files and start the server. Replace corrupt files with the help of the other
         members."""
         http = self._http
         assert http is not None
@@ -308,7 +309,7 @@ class Member:
         acceptor: TlsAcceptor | None,
     ) -> None:
         """Start the server. Other members can connect before consensus starts, because it may need
-        to hear from them."""
+        their messages."""
         peer_network = PeerNetwork(self.config, boot_state, http, self.telemetry)
         self._server = Server(
             self.config,

@@ -1,4 +1,4 @@
-"""What `kvorum.embed.joined` and the process that it starts have in common."""
+"""The options and the socket that `kvorum.embed.join` shares with the process that it starts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 JOIN_SOCKET_NAME: Final = "join.sock"
-"""The Unix socket in the data directory through which further programs share the member."""
+"""The Unix socket in the data directory through which other applications share the member."""
 STARTING_MESSAGE: Final = "the member's process is starting"
 STOP_TIMEOUT_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
@@ -28,18 +28,18 @@ class JoinOptions(NamedTuple):
     replace_after: float
     create: bool
     handover: float = 20.0
-    """How long a member that leaves waits for its successor, in seconds. Together with
+    """How long a member that leaves waits for its replacement, in seconds. Together with
     `STOP_TIMEOUT_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
     cluster: str = ""
-    """The token of the cluster that an earlier process of this program belonged to. Unlike the data
-    directory, it cannot be deleted, so the program never continues with a different cluster."""
+    """The token of the cluster that an earlier process of this application belonged to. Unlike the data
+    directory, it cannot be deleted, so the application never continues with a different cluster."""
 
     started: float = 0.0
-    """When the program called ``join``, in seconds since 1970."""
+    """When the application called ``join``, in seconds since 1970."""
 
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""
-        return f"<JoinOrders for {self.data_dir}>"
+        return f"<JoinOptions for {self.data_dir}>"
 
 
 def get_pid_namespace() -> str:
@@ -68,7 +68,7 @@ def connect_to_member_process(data_dir: str) -> socket.socket | None:
     """Connect to the process that runs the member of this directory; None if there is none, or if
     it is stopping."""
     connection = socket.socket(socket.AF_UNIX)
-    connection.settimeout(None)  # the program may have set a default
+    connection.settimeout(None)  # the application may have set a default
     try:
         with short_socket_path(data_dir) as path:
             connection.connect(path)

@@ -1,4 +1,4 @@
-"""Notices when the files of a running member are deleted.
+"""Detects when the files of a running member are deleted.
 
 Linux keeps a deleted file usable for as long as it is open. The member would continue to
 acknowledge writes, and all of them would be gone at its next start.
@@ -38,7 +38,7 @@ class DataDirMonitor:
             missing = self._find_missing_path()
         except (FileNotFoundError, NotADirectoryError) as error:
             missing = error.filename
-        except OSError:  # for example, too many open files, which says nothing about these
+        except OSError:  # such as too many open files, which does not mean data loss
             return None
         if not missing:
             return None

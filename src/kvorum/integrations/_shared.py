@@ -1,4 +1,4 @@
-"""What the integrations for Celery and APScheduler have in common."""
+"""Functions shared by the Celery and APScheduler integrations."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def connect_with_prefix(target: UrlOrClient, prefix: str) -> Client:
     """Return a new client for the keys with `prefix`, which follows any prefix in `target`.
 
     It shares the servers and credentials of a given client, but has its own connections, so closing
-    it does not affect the program. Raises the errors of `Client`.
+    it does not affect the application. Raises the errors of `Client`.
     """
     if not isinstance(target, Client | AsyncClient):
         return (Client(target) if target not in (None, "") else Client()).namespace(prefix)

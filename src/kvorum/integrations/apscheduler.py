@@ -34,9 +34,9 @@ _TRIGGER_TYPES = {
     "or": combining.OrTrigger,
 }
 _JOB_ENDED_EVENTS = events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR | events.EVENT_JOB_MISSED
-_MAX_RUNS_PER_CLAIM = 1000  # run times per claim, so that one job cannot stall the others
-_CLAIM_WINDOW_SECONDS = 0.1  # seconds of claiming before the claimed jobs start
-_RETRY_SECONDS = 1  # seconds
+_MAX_RUNS_PER_CLAIM = 1000  # so that one job cannot stall the others
+_CLAIM_WINDOW_SECONDS = 0.1  # time spent claiming before the claimed jobs start
+_RETRY_SECONDS = 1
 _NEXT_RUN_TIME = "next_run_time"
 _SIMPLE_FIELDS = (
     "args",
@@ -126,7 +126,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._running: dict[str, Any] = {}
         self._pending_claim: Any = None  # kept until its outcome is known
         self._failed, self._conflicting_job = False, None
-        self._is_saturated = False  # whether a job was passed over because its executor is busy
+        self._is_saturated = False  # whether a job was skipped because its executor is busy
         self._hooked_executors: list[Any] = []
         self._leases = ExitStack()
         self._db = db = connect_with_prefix(self._url, "apscheduler/")
@@ -315,7 +315,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         return [job]
 
     def _hook_executor_success(self, executor: Any) -> None:
-        """Notice runs that a custom executor reports as successful, but without any event."""
+        """Detect runs that a custom executor reports as successful, but without any event."""
         if executor in self._hooked_executors:
             return
         self._hooked_executors.append(executor)
@@ -343,7 +343,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 )
             if scheduled_at == job.times[-1].timestamp() and not job.is_interrupted:
                 job.done = True
-                with suppress(Error):  # _settle tries again
+                with suppress(Error):  # `_release_ended_runs` retries
                     self._release_claim(name, job)
 
     def _release_ended_runs(self) -> None:
@@ -482,7 +482,7 @@ def _deserialize_trigger(type: str, **state: Any) -> Any:
 
 def _is_same_trigger(new: dict[str, Any], old: dict[str, Any]) -> bool:
     """Compare two stored triggers. A start date does not count if it comes from the clock, as the
-    defaults do, because it is then different each time the program starts."""
+    defaults do, because it is then different each time the application starts."""
     parts, old_parts = new.get("triggers", ()), old.get("triggers", ())
     if len(parts) != len(old_parts) or not all(map(_is_same_trigger, parts, old_parts)):
         return False

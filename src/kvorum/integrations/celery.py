@@ -49,13 +49,13 @@ def _get_ttl_setting(app: Any) -> int:
 
 
 def _now_ms() -> int:
-    """All times are whole milliseconds since 1970, so that every machine computes the same."""
+    """Return the Unix time in milliseconds. Integers give the same results on every machine."""
     return time.time_ns() // 1_000_000
 
 
 def _is_schedule_predictable(schedule: Any) -> bool:
     """Whether the due times can be computed in advance. Subclasses and other clocks can change them
-    in any way, so those schedules must be asked, as Celery's own scheduler does."""
+    in any way, so those schedules must be polled, as Celery's own scheduler does."""
     is_builtin = type(schedule) in (schedules.schedule, schedules.crontab, schedules.solar)
     is_patched = not vars(schedule).keys().isdisjoint(("is_due", "now", "remaining_estimate"))
     return is_builtin and not is_patched and schedule.nowfun is None
@@ -154,7 +154,7 @@ class _RunPlan:
 
     last_run_at = wake_at = 0
     pending = 0
-    """When a polled at-least-once schedule said that it was due, until that run is sent."""
+    """When a polled at-least-once schedule reported that it was due, until that run is sent."""
     guards: list[Any]
 
     def __init__(self, entry: Any) -> None:
@@ -207,7 +207,7 @@ class _RunPlan:
             self.next_due_after(_now_ms())
 
     def poll_schedule(self) -> bool:
-        """Ask the schedule whether it is due, and set `wake_at` to when it wants to be asked again."""
+        """Return whether the schedule is due, and set `wake_at` to the time of the next poll."""
         schedule, elapsed = (
             self.entry.schedule,
             timedelta(seconds=time.time() - self.last_run_at / 1000),
@@ -222,7 +222,7 @@ class _RunPlan:
         return bool(is_due)
 
     def next_due_after(self, time_ms: int) -> int:
-        """Return the first due time after `time_ms`, or for a polled schedule, when to ask it."""
+        """Return the first due time after `time_ms`, or for a polled schedule, when to poll it."""
         schedule = self.entry.schedule
         if self.is_polled:
             return 0
@@ -231,7 +231,7 @@ class _RunPlan:
         if isinstance(self.rule, float) and not (schedule.relative and self.rule >= 60):
             interval: int = round(self.rule * 1000)
             return time_ms + interval - (time_ms - self.last_run_at) % interval
-        # Ask other schedules with a stopped clock, and late enough not to get the same event.
+        # Query other schedules with a frozen clock, set late enough not to get the same event.
         frozen_time = datetime.fromtimestamp(time_ms // 1000 + 1, self.zone)
         frozen = object.__new__(type(schedule))
         vars(frozen).update(vars(schedule), nowfun=lambda: frozen_time)
@@ -283,7 +283,7 @@ class _RunPlan:
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]
-    """Sends the due tasks while this process leads, and waits for its turn otherwise."""
+    """Sends the due tasks while this process is the leader, and stands by otherwise."""
 
     max_interval = 1
     _thread: Thread | None = None
@@ -308,7 +308,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._db, self._closed = _create_client(self.app).namespace("beat/"), Event()
         self._changed_keys = SimpleQueue[str]()
         self._next_poll_times: dict[str, int] = {}
-        """When to ask each polled schedule again after its last run."""
+        """The time of the next poll for each polled schedule."""
         self._hung_threads: list[Thread] = []
         self._held_at = 0.0
 
@@ -373,7 +373,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             lock.heartbeat(self._ttl + 1)  # the wait below takes up to a second
             if (
                 abs(_now_ms() - compared_at) >= 1000
-            ):  # programs can call `add`, or change `schedule`
+            ):  # applications can call `add`, or change `schedule`
                 previous, compared_at = configured, _now_ms()
                 configured = {name: dict(entry) for name, entry in self.schedule.copy().items()}
                 names = [n for n in previous | configured if previous.get(n) != configured.get(n)]
@@ -404,7 +404,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             log.error("beat: The schedule of %r has failed: %r", plan.entry.name, error)
             is_due, plan.wake_at = False, _now_ms() + _MAX_POLL_MS
         self._next_poll_times[plan.entry.name] = plan.wake_at
-        if is_due and plan.at_least_once:  # it may not say so again, so the next leader must know
+        if is_due and plan.at_least_once:  # persist this, because it may be reported only once
             self._record_run(plan, plan.last_run_at, lock, pending=plan.select_due_time(_now_ms()))
             return False
         return is_due
@@ -463,7 +463,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 if not result:
                     self._changed_keys.put(key)
                 return bool(result) or (key in result.found and result.found[key].text == value)
-            except (OutcomeUnknown, Unavailable) as error:  # this ends with Lost
+            except (OutcomeUnknown, Unavailable) as error:  # this ends with LeaseLost
                 log.warning("beat: Cannot record %r yet: %s", plan.entry.name, error)
 
     def _send_due_tasks(self, plans: list[_RunPlan], lock: Lock) -> None:
@@ -498,7 +498,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             options = plan.options | {
                 "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {due_text}")),
                 "headers": {**(plan.options.get("headers") or {}), "due": due_text},
-                "retry": False,  # a retry could double the message
+                "retry": False,  # a retry could duplicate the message
             }
             self.apply_async(self.Entry(**dict(entry, options=options)), producer, advance=False)
         except Exception as error:

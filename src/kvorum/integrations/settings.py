@@ -31,7 +31,7 @@ _MAX_LOOKBACK_VERSIONS = 20  # earlier versions to try if the value is invalid a
 
 
 class LiveSettings(Generic[T]):
-    """The settings of a program. Any thread can read them, without a request."""
+    """The settings of an application. Any thread can read them, without a request."""
 
     def __init__(self, updater: _SettingsUpdater, _: object) -> None:
         self._updater, self._owner_pid = updater, os.getpid()
@@ -66,7 +66,7 @@ class _SettingsUpdater(MirrorUpdater):
         try:
             self.value = self._parse_entry(entry)
         except InvalidValue as error:
-            # A copy of the program that restarts must get the same value as those still running.
+            # An instance that restarts must get the same value as those still running.
             previous = await self._find_last_valid_value(entry)
             if self.value is None:  # no valid change has arrived in the meantime
                 self.value = self._default if previous is None else previous
@@ -139,7 +139,7 @@ def live(
 
     `default` applies while the key does not exist. `on_change` receives the new settings, and
     `on_invalid` the reason why a value was rejected. Both must return quickly, and must not wait
-    for the client. Entering the block raises Unfit if there is no valid value and no default.
+    for the client. Entering the block raises InvalidValue if there is no valid value and no default.
     """
     check_callback("on_change", on_change)
     check_callback("on_invalid", on_invalid)

@@ -33,7 +33,7 @@ class _RendezvousBackend(dynamic.RendezvousBackend):
         self._outage_timeout = params.get_as_int("outage_timeout", 3600)
 
     def commit(self, *ops: Any, **options: Any) -> Any:
-        """Repeat a transaction until a server responds."""
+        """Retry a transaction until a server responds."""
         backoff, failed = OutageBackoff("torchrun", monotonic() + self._outage_timeout), False
         try:
             while True:

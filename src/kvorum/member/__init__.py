@@ -1,1 +1,1 @@
-"""What serves requests: a member of a cluster, from its listeners down to the files on disk."""
+"""A cluster member: everything that serves requests, from the listeners to the files on disk."""

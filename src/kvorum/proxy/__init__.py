@@ -1,7 +1,8 @@
-"""Programs that stand between clients and a cluster of Kvorum or etcd members.
+"""Proxies between clients and a cluster of Kvorum or etcd members.
 
-`gateway` forwards TCP connections. All other modules form the gRPC proxy: `service` receives the
-calls, `upstream` chooses a member for them, and `pool` a connection. `watches`, `cache` and
-`shared_calls` save the cluster work. `namespace` rewrites keys with the help of `messages`,
-`resolver` lists the other proxies, and `web` serves plain HTTP.
+`tcp_gateway` forwards TCP connections. All other modules form the gRPC proxy: `grpc_service`
+receives the calls, `upstream` chooses a member for them, and `connection_pool` chooses a
+connection. `watch_coalescing`, `range_cache` and `call_coalescing` reduce the load on the cluster.
+`namespace` rewrites keys using `message_rewriter`, `resolver` lists the other proxies, and
+`http_endpoints` serves health checks and metrics.
 """

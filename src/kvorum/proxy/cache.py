@@ -1,4 +1,4 @@
-"""Keeps the responses to serializable reads for a moment."""
+"""Briefly caches the responses to serializable reads."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvorum.proxy.messages import MAX_INLINE_MESSAGES, iter_nested_messages
 from kvorum.proxy.shared_calls import RequestSender, create_shared_task
 
 TTL_SECONDS: Final = 1.0
-"""Seconds until an entry expires. The proxy does not see writes that take another way, expired
-leases or revoked permissions, so they take this long to show."""
+"""Seconds until an entry expires. The proxy does not see writes that bypass it, expired leases or
+revoked permissions, so these can take this long to become visible."""
 MAX_ENTRIES: Final = 2048
 MAX_BYTES: Final = 16 << 20
 """The maximum size of all requests and responses in the cache."""
 _MAX_KEY: Final = b"\xff" * 4096
-"""The end of a range that has none."""
+"""The upper bound of an open-ended range."""
 
 _CacheKey = tuple[bytes, Metadata]
 
@@ -35,8 +35,11 @@ class _CacheEntry:
 
 
 class RangeCache:
-    """An entry is created when its read starts. So concurrent reads share it, and a write also
-    removes the responses that are still on their way. ``size`` is in bytes."""
+    """Caches range responses. ``size`` is in bytes.
+
+    An entry is created when its read starts, so concurrent reads share it, and a write also
+    invalidates responses that are still in flight.
+    """
 
     def __init__(self) -> None:
         self.hits = self.misses = self.size = 0
@@ -96,6 +99,6 @@ class RangeCache:
 
 
 def _get_key_bounds(request: Any) -> tuple[bytes, bytes]:
-    """Return bounds that include all keys of a request. They are cut, to keep comparisons fast."""
+    """Return bounds that include all keys of a request. They are truncated to keep comparisons fast."""
     end = getattr(request, "range_end", b"") or request.key
     return request.key[: len(_MAX_KEY)], _MAX_KEY if end == b"\0" else end[: len(_MAX_KEY)]

@@ -1,4 +1,4 @@
-"""Forwards TCP connections to the members, without looking at their contents."""
+"""Forwards TCP connections to the members, without inspecting their contents."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class TcpGateway:
 
     def _rank_members(self) -> list[SrvRecord]:
         """Return the members by priority, and in weighted random order within each (RFC 2782).
-        Members without a weight take turns."""
+        Members without a weight are used round-robin."""
         self._members.append(self._members.pop(0))
         now = monotonic()
 

@@ -47,7 +47,7 @@ class ConnectionLaneSelector:
     def acquire_lane(
         self, request: Any, size: int, client: object, cost: RequestCost | None = None
     ) -> AbstractContextManager[object]:
-        """Hold a lane for a request of ``size`` bytes. None is the lane of all cheap requests. Pass
+        """Acquire a lane for a request of ``size`` bytes. None is the lane of all cheap requests. Pass
         the ``cost`` if it follows from the method.
 
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
@@ -62,7 +62,8 @@ class ConnectionLaneSelector:
             return _track_open_call(self._shared_calls, client, None)
         cost = cost or RequestCost.CALLS
         lanes = self._open_calls[cost]
-        # Starting at a place of its own keeps a client that cancels its calls in one lane, too.
+        # The search starts at a client-specific index, so that a client that cancels its calls also
+        # stays in one lane.
         indexes = ((hash(client) + offset) % LANES_PER_COST for offset in range(LANES_PER_COST))
         index = min(indexes, key=lambda n: -1 if client in lanes[n] else len(lanes[n]))
         return _track_open_call(lanes[index], client, (cost, index))

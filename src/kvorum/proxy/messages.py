@@ -1,4 +1,4 @@
-"""Changes the messages inside a request or a response, without keeping other clients waiting."""
+"""Rewrites the messages nested in a request or a response, without blocking other clients."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from kvorum.common import errors
 from kvorum.member.server.places import JobLimiter
 
 MAX_INLINE_MESSAGES: Final = 32
-"""This many parts are handled at once."""
+"""The number of nested messages that are processed without yielding to the event loop."""
 MESSAGES_PER_STEP: Final = 256
-"""Further ones are handled in steps of this size, which take about a millisecond."""
+"""Further messages are processed in steps of this size, which take about a millisecond each."""
 MAX_NESTED_MESSAGES: Final = 100_000
 """Far more than a member accepts, unless its ``--max-txn-ops`` is over 10,000."""
 
@@ -40,7 +40,7 @@ def iter_nested_messages(message: Message, limit: int = sys.maxsize) -> Iterator
 
 
 class MessageRewriter:
-    """Takes one step per turn of the event loop, for which the clients take turns."""
+    """Rewrites messages in steps: one step per event loop iteration, round-robin among clients."""
 
     def __init__(self) -> None:
         self._step_limiter = JobLimiter(
@@ -50,7 +50,8 @@ class MessageRewriter:
     async def rewrite(
         self, remaining: Iterator[Any], transform: Callable[[Any], None], client: object
     ) -> None:
-        """Call ``transform`` with each of the `iter_nested_messages` of a message. Raises errors.TooManyOps."""
+        """Call ``transform`` on each message from `iter_nested_messages`. Raises
+        errors.TooManyOps."""
         has_more = _rewrite_batch(remaining, transform, MAX_INLINE_MESSAGES)
         while has_more:
             await self.yield_to_other_clients(client)
@@ -63,7 +64,7 @@ class MessageRewriter:
 
 
 def _rewrite_batch(remaining: Iterator[Any], transform: Callable[[Any], None], count: int) -> bool:
-    """Change up to ``count`` parts. Return whether there may be more."""
+    """Rewrite up to ``count`` messages. Return whether there may be more."""
     processed = 0
     for message in islice(remaining, count):
         transform(message)

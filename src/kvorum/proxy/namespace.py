@@ -1,5 +1,5 @@
-"""Adds the ``--namespace`` to the keys in requests, and removes it from those in responses. These
-functions change one of the `messages.iter_nested_messages`."""
+"""Adds the ``--namespace`` prefix to the keys in requests, and removes it from those in responses.
+Each function modifies a single message from `iter_nested_messages`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def add_prefix(prefix: bytes, message: Any) -> None:
 
 
 def remove_prefix(prefix: bytes, message: Any) -> None:
-    """Remove the prefix again, and hide the keys of a lease that do not have it."""
+    """Remove the prefix, and hide the keys of a lease that do not have it."""
     if isinstance(message, pb.LeaseTimeToLiveResponse):
         message.keys[:] = [key[len(prefix) :] for key in message.keys if key.startswith(prefix)]
     for name in ("key", "name"):

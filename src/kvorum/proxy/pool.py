@@ -28,7 +28,8 @@ IDLE_TIMEOUT_SECONDS: Final = 30.0
 
 
 class PooledConnection:
-    """``calls`` has the path of each open call. ``pending_calls`` counts those that wait to connect."""
+    """A connection to a member. ``calls`` maps each open call to its path. ``pending_calls`` counts
+    the calls that are waiting to connect."""
 
     def __init__(self, channel: Channel, lane: object = None) -> None:
         self.channel = channel
@@ -68,7 +69,7 @@ class PooledConnection:
 
         def on_call_done(code: int, message: str) -> None:
             del self.calls[stream]
-            self._refill_reset_tokens()  # first, so that this reset is not forgiven at once
+            self._refill_reset_tokens()  # refill first, or it would offset this reset
             self._reset_tokens -= not stream.rpc.peer_done
             self.last_used = monotonic()
             previous_callback(code, message)
@@ -78,7 +79,7 @@ class PooledConnection:
 
 
 class ConnectionPool:
-    """``connect`` returns a new channel to the member."""
+    """The connections to one member. ``connect`` returns a new channel to it."""
 
     def __init__(self, connect: Callable[[], Channel]) -> None:
         self._connect = connect
@@ -110,7 +111,7 @@ class ConnectionPool:
         return self._connections[-1]
 
     def fail_calls(self, message: str, *, path_suffixes: tuple[str, ...]) -> None:
-        """End calls with UNAVAILABLE, but ``path_suffixes`` those whose paths have one of these ends."""
+        """Fail the calls whose paths end in one of ``path_suffixes`` with UNAVAILABLE."""
         for connection in self._connections:
             for stream, path in list(connection.calls.items()):
                 if path.endswith(path_suffixes):

@@ -28,8 +28,11 @@ lg = get_logger()
 
 @dataclass(eq=False)
 class ProxyRegistry:
-    """``address`` is this proxy's. ``prefix`` is empty if it does not register. ``send_request`` makes a
-    call as a client would. The proxy logs in as ``user`` if the cluster requires it."""
+    """Registers this proxy's ``address`` under ``prefix``, and lists the registered proxies.
+
+    An empty ``prefix`` disables registration. ``send_request`` makes a call as a client would. The
+    proxy logs in as ``user`` if the cluster requires it.
+    """
 
     send_request: Callable[[str, Message, Metadata], Awaitable[bytes]] = field(repr=False)
     address: str
@@ -59,7 +62,7 @@ class ProxyRegistry:
         return response
 
     async def keep_registered(self, ttl: int) -> None:
-        """Keep this proxy's address below the prefix, with a lease of ``ttl`` seconds."""
+        """Keep this proxy's address registered under the prefix, with a lease of ``ttl`` seconds."""
         while True:
             try:
                 await self._register_and_renew_lease(ttl)

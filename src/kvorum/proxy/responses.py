@@ -1,4 +1,4 @@
-"""Counts the responses that are arriving from a member in the memory budget of their client."""
+"""Charges the responses that arrive from a member to their client's memory budget."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from kvorum.member.api.rpc.unary import wait_until_writable
 
 _OVER_BUDGET_MESSAGE: Final = "the proxy has no room for the response now"
 _PRERESERVED_BYTES: Final = 4096
-"""Bytes of a response that are a part of what every call reserves."""
+"""Responses up to this size are covered by the memory that every call reserves."""
 
 
 class ResponseMemoryTracker:
-    """The memory for the responses to one call, each of which is needed ``copies`` times. If the
-    call ``is_read``, a response for which there is no room is dropped and requested again."""
+    """Tracks the memory for the responses to one call. Each response is counted ``copies`` times.
+    If ``is_read`` is set, a response that exceeds the budget is dropped and requested again."""
 
     def __init__(self, call: ServerCall, copies: int, *, is_read: bool) -> None:
         self._call = call
@@ -37,7 +37,7 @@ class ResponseMemoryTracker:
             account.budget.refused += 1
             error = errors.ResponseExceedsBudget if self._is_read else errors.ResponseDropped
             stream.rpc.cancel(error.code, error.message)
-        # A read for the cache goes on without its first client. The others will ask again.
+        # A cached read can outlive the client that started it. The other clients will retry.
         elif self._is_read and (self._call.done or not account.can_buffer(size - self._size)):
             self._needed_bytes = size
             stream.rpc.cancel(Code.RESOURCE_EXHAUSTED, _OVER_BUDGET_MESSAGE)
@@ -45,7 +45,8 @@ class ResponseMemoryTracker:
             self.set_usage(size)
 
     def charge_shared_response(self, response: bytes) -> None:
-        """Count a response that was received for another call. Raises RpcError, for `fetch_within_budget`."""
+        """Count a response that was received for another call. Raises an RpcError that makes
+        `fetch_within_budget` retry if the response does not fit."""
         size = len(response) * self._copies
         if size > max(self._size, _PRERESERVED_BYTES):
             if not self._call.account.can_buffer(size - self._size):
@@ -60,8 +61,7 @@ class ResponseMemoryTracker:
             self._call.account.add_buffered(delta)
 
     async def fetch_within_budget(self, send: Callable[[], Awaitable[bytes]]) -> bytes:
-        """Return the result of ``send``, which is repeated until there is room for it. Raises
-        RpcError."""
+        """Return the result of ``send``, retrying until it fits in the budget. Raises RpcError."""
         while True:
             try:
                 return await send()

@@ -1,4 +1,4 @@
-"""The gRPC methods of the proxy. Most of them only pass on their requests and responses.
+"""The gRPC methods of the proxy. Most of them only forward their requests and responses.
 
 A member limits what each connection may cost. But it sees the proxy's clients as one, so the proxy
 applies such limits itself, to each of its own connections.
@@ -45,13 +45,14 @@ from kvorum.proxy.watches import ProxyWatchStream, WatchCoalescer
 MIN_RENEWAL_INTERVAL_SECONDS: Final = 0.25
 """Seconds between two renewals of a lease."""
 MAX_QUEUED: Final = 1024
-"""A stream is paused at this many open requests, or at one with this many bytes."""
+"""A stream is paused when this many requests are queued, or when a request exceeds this many
+bytes."""
 MAX_PARSE_STEPS: Final = 20_000
 """The size of a transaction whose fields are parsed, as for `check_field_count`. This is twice what a
 member accepts by default."""
 MAX_PASSWORD_CALLS: Final = 8
-"""How many calls with a password a member gets at a time. It queues them per connection, so a long
-queue there would make all clients wait for one."""
+"""The maximum number of concurrent calls with a password that are sent to a member. The member
+queues them per connection, so a long queue there would let one client delay all others."""
 EXTRA_COPIES: Final = 2
 """Unlike in a member, a request is also in memory with its prefix, and in the upstream's frames."""
 TIME_SLICE_SECONDS: Final = Limits().time_slice_seconds / 4
@@ -150,7 +151,7 @@ class GrpcProxy:
             renew = partial(self._renew_lease, call, metadata)
             _spawn_call_task(call, _serve_bidi_stream(call, rpc, renew, end_on_half_close=True))
         else:
-            # Parsed here, where the connection's time in this turn of the event loop is counted.
+            # Parsed here, where the connection's time in this event loop iteration is counted.
             _spawn_call_task(
                 call, self._forward_call(rpc, call, _parse_request(rpc, message), metadata)
             )
@@ -207,8 +208,8 @@ class GrpcProxy:
                     raw = await stream.recv() or b""
 
     async def send_request(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
-        """Return the response to a unary request, which may be changed, as a client would get it.
-        Raises RpcError, errors.TooManyOps."""
+        """Send a unary request, and return the response as a client would receive it. This may
+        modify ``request``. Raises RpcError, errors.TooManyOps."""
         await self._add_prefix(METHODS[path], request, None)
         return await self._forward_unary(METHODS[path], request, metadata, None, memory=None)
 
@@ -308,7 +309,8 @@ def _parse_header_revision(response: bytes) -> int:
 
 
 def _spawn_call_task(call: ServerCall, work: TaskCoroutine) -> asyncio.Task[None]:
-    """Run the work for a call, which ends with its outcome. Cancel it if the client leaves."""
+    """Run ``work`` in a task, and end the call with its outcome. Cancel it if the client
+    disconnects."""
 
     def on_task_done(task: asyncio.Task[None]) -> None:
         work.close()  # in case the task was canceled before its first step

@@ -1,4 +1,4 @@
-"""Chooses the member that receives the proxy's calls, and moves on when that one fails."""
+"""Chooses the member that receives the proxy's calls, and fails over when that member fails."""
 
 from __future__ import annotations
 
@@ -31,12 +31,13 @@ RENEWAL_TIMEOUT_SECONDS: Final = 2.0
 """The timeout of a lease renewal. `PROBE_TIMEOUT_SECONDS` would be too late to save the lease."""
 PROBE_INTERVAL_SECONDS: Final = 1.0
 PROBE_TIMEOUT_SECONDS: Final = 8.0
-"""A member that does not respond to a probe for this long is left, if another one works."""
+"""If a member does not respond to a probe for this long, the proxy switches to a healthy one."""
 NO_LEADER_TIMEOUT_SECONDS: Final = 3.0
 """After this long without a leader, streams that require one end, as on a member."""
 
 _PROBE_PATH: Final = "/grpc.health.v1.Health/Check"
-"""It needs no login. Unlike a ping, members allow it at any rate, and it can require a leader."""
+"""The health check needs no login. Unlike a ping, it is allowed at any rate, and it can require a
+leader."""
 _IDEMPOTENT_METHODS: Final = (
     "/Range",
     "/RangeStream",
@@ -58,7 +59,7 @@ class UpstreamClient:
     """Sends all calls to one member, so that a client's serializable reads see its earlier writes.
 
     ``urls`` starts with the member in use. ``on_leaderless`` is called repeatedly while no member
-    has a leader. A request may have ``max_send_bytes`` bytes; 0 means any number.
+    has a leader. A request may have ``max_send_bytes`` bytes; 0 means no limit.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class UpstreamClient:
         start = partial(
             self.open_stream, path, message, is_read=is_read, lane=lane, on_data=on_data
         )
-        # A member without a leader may be isolated, so it is asked to refuse the call.
+        # A member without a leader may be isolated, so the first attempt requires a leader.
         try:
             return (await start((*metadata, REQUIRE_LEADER)))[1]
         except RpcError as error:
@@ -133,7 +134,7 @@ class UpstreamClient:
                     if not (is_read or was_not_applied(error)):
                         raise
                     failures.append(error.with_traceback(None))  # it would refer to the request
-            # If the members respond, their refusal is the answer, and the client may try again.
+            # If a member has rejected the call, report that error. The client can retry.
             rejection = next((error for error in failures if not error.unprocessed), None)
             if rejection or monotonic() > deadline:
                 raise rejection or failures[0]
@@ -206,8 +207,9 @@ class UpstreamClient:
         return next((url for url, reason in zip(others, failures, strict=True) if not reason), None)
 
     async def auto_sync_endpoints(self, interval: float, is_own_url: Callable[[URL], bool]) -> None:
-        """Keep using the addresses that the voting members advertise, except the proxy's own.
-        Never give up TLS. Calls to a previous address have one interval to finish."""
+        """Periodically switch to the addresses that the voting members advertise, except the
+        proxy's own. Never downgrade from TLS. Calls to a previous address have one interval to
+        finish."""
         request = pb.MemberListRequest(linearizable=True).SerializeToString()
         while True:
             await asyncio.sleep(interval)
@@ -230,7 +232,7 @@ class UpstreamClient:
 
 
 def _should_fail_over(error: RpcError) -> bool:
-    """Whether another member may do better. One that limits a client's requests works."""
+    """Whether another member may succeed. A member that rate-limits a client is healthy."""
     if error.message == errors.RequestTooManyRequests.message:
         return False
     return error.code == Code.UNAVAILABLE or was_not_applied(error)

@@ -45,11 +45,11 @@ WATCHER_MEMORY_BYTES: Final = 512
 FEED_MEMORY_BYTES: Final = 12288
 """The bytes for a watcher, and for a feed with its task and stream, without their keys."""
 WATCHERS_PER_STEP: Final = 100
-"""How many watchers of a call that has ended are removed per turn of the event loop."""
+"""How many watchers of a call that has ended are removed per event loop iteration."""
 PROGRESS_TIMEOUT_SECONDS: Final = 0.5
 """How long to wait for progress. Members ignore the request while a watch catches up."""
 _WATCH_LANE: Final = "watches"
-"""A watch may replay much history, so watches share no connection with other calls."""
+"""A watch may replay a lot of history, so watches share no connection with other calls."""
 _EVENT_FILTERS: Final = (pb.WatchCreateRequest.NOPUT, pb.WatchCreateRequest.NODELETE)
 _PROGRESS_REQUEST: Final = pb.WatchRequest(
     progress_request=pb.WatchProgressRequest()
@@ -57,7 +57,7 @@ _PROGRESS_REQUEST: Final = pb.WatchRequest(
 
 
 class WatchCoalescer:
-    """All feeds, by their subject: the encoded request without the options that may differ."""
+    """Tracks all feeds by their spec: the encoded request without the options that may differ."""
 
     def __init__(self, upstream: UpstreamClient, prefix: bytes, rewriter: MessageRewriter) -> None:
         self.upstream = upstream
@@ -109,7 +109,8 @@ class WatchCoalescer:
 
 @dataclass(eq=False, slots=True)
 class ProxyWatcher:
-    """A client's watch. It needs the events from ``start_revision``, or from where its feed is."""
+    """A client's watch. It needs the events from ``start_revision`` or from its feed's position,
+    whichever is later."""
 
     owner: ProxyWatchStream
     id: int
@@ -118,7 +119,7 @@ class ProxyWatcher:
     wants_progress: bool
     feed: UpstreamWatchFeed | None = None
     reserved_bytes: int = 0
-    """The bytes that it has in the memory budget."""
+    """The bytes reserved for this watcher in the memory budget."""
 
 
 class UpstreamWatchFeed:
@@ -144,7 +145,8 @@ class UpstreamWatchFeed:
             del self._coalescer.feeds[self._spec]
 
     def request_progress(self) -> Awaitable[bool]:
-        """Ask the member for its progress. The result waits for any response, or the feed's end."""
+        """Send a progress request. The result completes on any response, or when the feed
+        closes."""
         self._changed.clear()
         if self._stream is not None:
             self._stream.rpc.send(_PROGRESS_REQUEST)
@@ -190,7 +192,7 @@ class UpstreamWatchFeed:
             owner.call.reject_request(code, message)
 
     def _handle_response(self, response: pb.WatchResponse) -> bool:
-        """Pass on a response of the member. Return whether more are needed."""
+        """Forward a response from the member. Return whether more are needed."""
         self._changed.set()
         if response.compact_revision:
             for watcher in list(self.watchers):
@@ -280,8 +282,8 @@ class ProxyWatchStream:
         )
 
     def _start_access_check(self, *reads: pb.RequestOp) -> Callable[[], Awaitable[bytes]]:
-        """Ask for the current revision, and whether the reads are allowed. Members check both
-        branches of a transaction, but never execute this one."""
+        """Query the current revision, and whether the reads are allowed. Members check permissions
+        for both branches of a transaction, but the branch with these reads never runs."""
         check = pb.TxnRequest(failure=reads).SerializeToString()
         send = partial(
             self._coalescer.upstream.send_request,
@@ -300,7 +302,8 @@ class ProxyWatchStream:
         except RpcError as error:
             if error.code == Code.UNAVAILABLE:
                 raise
-            # This is how a member puts it. etcd's client logs in again only after this form.
+            # Use the same format as a member. etcd's client logs in again only if it sees this
+            # format.
             reason = f"rpc error: code = {GRPC_CODE_NAMES[error.code]} desc = {error.message}"
         if reason:
             self._send_response(-1, created=True, canceled=True, cancel_reason=reason)
@@ -348,7 +351,7 @@ class ProxyWatchStream:
         """Respond once all watchers have all events up to the current revision. Like a member,
         do not respond if one of them is waiting for its client, or starts in the future."""
         watchers = self.watchers.values()
-        with suppress(RpcError):  # the token has expired, so only the feeds can tell
+        with suppress(RpcError):  # the token has expired, so rely on the feeds
             self._header = pb.TxnResponse.FromString(await self._start_access_check()()).header
         while watchers and not self.paused:
             # Clients resume after this revision, so it must not be before an event they have.
@@ -366,7 +369,7 @@ class ProxyWatchStream:
             await asyncio.gather(*(feed.request_progress() for feed in lagging_feeds))
 
     def cancel_watcher(self, watch_id: int, compact_revision: int = 0) -> None:
-        """Stop a watcher, and tell its client. As on a member, an unknown ID is ignored, and the ID
+        """Stop a watcher, and notify its client. As on a member, an unknown ID is ignored, and the ID
         of a compacted watch stays in use until the client cancels it."""
         if (watcher := self.watchers.get(watch_id)) is None:
             return

@@ -1,4 +1,4 @@
-"""The proxy's plain HTTP: the health and the metrics of the cluster, and its own."""
+"""The proxy's HTTP endpoints: health and metrics, both for the cluster and for the proxy itself."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def create_http_handler(
                 await proxy.send_request(RANGE.path, pb.RangeRequest(key=b"a"))
         except (RpcError, TimeoutError) as error:
             message = getattr(error, "message", "context deadline exceeded")
-            # A cluster that requires authentication has answered, too.
+            # An authentication error also shows that the cluster is responding.
             if (
                 getattr(error, "code", 0) != Code.PERMISSION_DENIED
                 and message not in INVALID_TOKEN_MESSAGES

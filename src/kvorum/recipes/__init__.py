@@ -1,17 +1,17 @@
-"""Ready-made solutions for coordinating programs on several hosts.
+"""Ready-made solutions for coordinating processes on several hosts.
 
-- `Barrier`: programs wait until all of them have arrived.
+- `Barrier`: processes wait until all of them have arrived.
 - `Counter`: a number to which each addition is applied exactly once.
 - `Partitions`: numbered parts of the work are divided among the workers that are running.
 - `Queue`: each job is done by one worker, or by another one if that worker dies.
-- `RateLimiter`: all programs together may do something only so often.
+- `RateLimiter`: all processes together stay within a rate limit.
 - `ReadWriteLock`: any number of readers or a single writer can hold it.
-- `Semaphore`: a limited number of programs can hold a place at a time.
+- `Semaphore`: a limited number of processes can hold a permit at a time.
 
 Recipes keep waiting through outages. They raise Unavailable only if the client has never reached a
 server, or if there is none when the call's ``timeout`` has passed.
 
-Each recipe also has an async form with the same methods and arguments, for `AsyncClient`.
+Each recipe also has an async version with the same methods and arguments, for `AsyncClient`.
 """
 
 from __future__ import annotations

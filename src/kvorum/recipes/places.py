@@ -1,4 +1,4 @@
-"""What the holder of a place or a job works with, in both forms."""
+"""Claims on permits, locks, partitions and jobs, for both the async and the blocking recipes."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from kvorum.client.data import V_co
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A place that the program holds, with its lease.
+    """A permit, lock, partition or job that this process holds, with its lease.
 
-    A program that was frozen may lose its place without noticing, and continue. To prevent late
-    writes, pass ``when=place.entry`` to `commit`, or have other stores reject a ``place.token``
+    A process that was frozen may lose its claim without noticing, and continue. To prevent late
+    writes, pass ``when=claim.entry`` to `commit`, or have other stores reject a ``claim.token``
     that is lower than one they have already seen.
     """
 
     lease: Lease
-    """The lease of the place. Keys written with ``lease=place.lease`` are deleted when the place is
+    """The claim's lease. Keys written with ``lease=claim.lease`` are deleted when the claim is
     released or lost."""
     entry: Entry[Any]
-    """The entry that represents the place. It does not change while the place is held."""
+    """The entry that represents the claim. It does not change while the claim is held."""
 
     @property
     def held(self) -> bool:
-        """Whether the place is guaranteed to still be held. The client checks its own clock, and
+        """Whether the claim is guaranteed to still be held. The client checks its own clock, and
         treats the lease as expired no later than the server does."""
         return self.lease.held
 
     def heartbeat(self, timeout: float) -> None:
-        """Report progress, and give up the place unless this is called again within `timeout`
-        seconds. Without this, a program that hangs keeps its place. See `Lease.heartbeat`."""
+        """Report progress, and give up the claim unless this is called again within `timeout`
+        seconds. Without this, a process that hangs keeps its claim. See `Lease.heartbeat`."""
         self.lease.heartbeat(timeout)
 
     @property
     def token(self) -> int:
-        """A number that grows each time the place changes hands."""
+        """A fencing token: a number that grows with each new holder."""
         return self.entry.mod_revision
 
 

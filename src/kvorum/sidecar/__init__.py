@@ -1,6 +1,6 @@
-"""The sidecar process of a member, which observes it: the service Insight, the dashboard's files
-and backups. Nothing that happens here delays a client.
+"""The sidecar process that observes a member. It runs the Insight service, serves the dashboard's
+files, and takes backups. Nothing that happens here delays a client.
 
-The server process starts it, and connects it with a socket pair (`kvorum.member.server.sidecar`).
-It exits when that connection is closed.
+The server process starts it, and connects to it through a socket pair
+(`kvorum.member.server.sidecar`). It exits when that connection is closed.
 """

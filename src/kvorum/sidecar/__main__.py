@@ -23,7 +23,7 @@ STARTUP_CPU_SECONDS: Final = 1.0
 """Seconds of CPU time that the process may use before its session gets the low priority. It loads
 most of its modules for the first request, and an operator may be waiting for that."""
 MAX_MEMORY_BYTES: Final = 1 << 30
-"""Bytes. Mapped files do not count."""
+"""The memory limit of this process. Mapped files do not count."""
 _PR_SET_PDEATHSIG: Final = 1
 """The option PR_SET_PDEATHSIG of prctl(2)."""
 

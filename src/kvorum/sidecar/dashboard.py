@@ -30,7 +30,7 @@ UI_DIRECTORY: Final = Path(__file__).with_name("ui")
 URL_PREFIX: Final = "/ui/"
 INDEX_FILE: Final = "index.html"
 DEFAULT_TOKEN_PATTERN: Final = re.compile("etcd-cluster|[0-9a-f]{16}")
-"""Cluster tokens that nobody has chosen: the default, and those created by ``kvorum up``."""
+"""Cluster tokens that the user did not choose: the default, and those created by ``kvorum up``."""
 
 _JAVASCRIPT_TYPE: Final = "text/javascript; charset=utf-8"
 _CONTENT_TYPES: Final = {
@@ -56,8 +56,7 @@ _CONTENT_SECURITY_POLICY: Final = (
 
 
 class _StaticFile(NamedTuple):
-    """A file in the form in which it is sent. ``body`` is its body, compressed with gzip if
-    ``is_gzipped``."""
+    """A file that is ready to send. ``body`` is compressed if ``is_gzipped``."""
 
     body: bytes
     is_gzipped: bool
@@ -81,8 +80,7 @@ class Dashboard:
     def serve_file(
         self, method: str, path: str, if_none_match: str, accept_encoding: str
     ) -> HttpResponse:
-        """Return a file. ``if_none_match`` and ``accept_encoding`` are the headers If-None-Match and
-        Accept-Encoding."""
+        """Return the response for a static file."""
         if method != "GET":
             return method_not_allowed_response("GET")
         file = self._files.get(path.removeprefix(URL_PREFIX) or INDEX_FILE)
@@ -99,8 +97,8 @@ class Dashboard:
 
 
 def _load_static_files(directory: Path, variables: dict[str, str]) -> dict[str, _StaticFile]:
-    """Return all files by their paths below ``directory``. The ``variables`` are inserted into the first
-    page."""
+    """Return all files by their paths relative to ``directory``. ``variables`` are substituted into
+    the index page."""
     bodies = {
         str(path.relative_to(directory)): path.read_bytes()
         for path in directory.rglob("*")
@@ -126,7 +124,7 @@ def _load_static_files(directory: Path, variables: dict[str, str]) -> dict[str, 
 
 
 def _build_static_file(suffix: str, body: bytes, security_headers: Headers) -> _StaticFile:
-    # A weak tag (``W/``), because the compressed and the plain form of a file share it (RFC 9110,
+    # A weak tag (``W/``), because the compressed and the uncompressed form of a file share it (RFC 9110,
     # section 8.8.1).
     etag = f'W/"{sha256(body).hexdigest()[:20]}"'
     headers = [

@@ -1,4 +1,4 @@
-"""Access to the files of the member, which the server process has open."""
+"""Read-only access to the member's database and index, which the server process has open."""
 
 from __future__ import annotations
 

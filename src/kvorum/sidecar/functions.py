@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 
 class SidecarIpcHandlers:
-    """Everything in the sidecar process. It is created by `start`, the first function that the
-    server calls. ``unix_time`` returns seconds since 1970."""
+    """Owns the sidecar's components, and handles calls from the server process. The components are
+    created by `start`, which the server calls first. ``unix_time`` returns seconds since 1970."""
 
     def __init__(self, unix_time: Callable[[], float] = time.time) -> None:
         self.server: ServerProcessClient
@@ -51,7 +51,7 @@ class SidecarIpcHandlers:
     def start(
         self, config: bytes, identity: tuple[int, int, float], last_logged_report: int
     ) -> None:
-        """Start to observe the member with these settings."""
+        """Start observing the member with these settings."""
         settings: ServerConfig = pickle.loads(config)
         context = SidecarContext(
             settings,
@@ -75,7 +75,7 @@ class SidecarIpcHandlers:
         self._tasks.add(task)
 
     def on_server_report(self, data: bytes) -> None:
-        """Record a report of the server."""
+        """Record a report from the server."""
         report = decode_activity_report(marshal.loads(data))
         self.insight.observe(report)
         if self._backups is not None:
@@ -104,7 +104,7 @@ class SidecarIpcHandlers:
             await self._backups.wait_until_saved(revision)
 
     async def close(self) -> None:
-        """End all tasks. The sidecar process just exits instead."""
+        """Cancel all tasks. The sidecar process just exits instead."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

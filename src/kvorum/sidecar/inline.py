@@ -1,4 +1,4 @@
-"""Runs the sidecar in the server's own process. This is for programs that cannot start another
+"""Runs the sidecar in the server's own process. This is for applications that cannot start another
 Python process, and for tests."""
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class InProcessStoreReader:
     async def refresh(self) -> Store:
         revision = self.store.rev
         await self.store.backend.commit()
-        # More may have been written since, which is not in a view.
+        # Revisions written during the commit may not be visible in a view.
         self.committed_revision = revision
         return self.store
 
@@ -37,8 +37,8 @@ class InProcessStoreReader:
 
 
 class InProcessSidecarLauncher:
-    """Starts the sidecar of a member with this store. ``handlers`` is the last one that was
-    started."""
+    """Starts the sidecar of a member with this store. ``handlers`` belongs to the most recently
+    started sidecar."""
 
     def __init__(self, store: Store) -> None:
         self.handlers: SidecarIpcHandlers

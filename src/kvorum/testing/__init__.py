@@ -1,4 +1,4 @@
-"""Fixtures to test programs that use etcd, and checkers for the responses of a cluster.
+"""Fixtures to test software that use etcd, and checkers for the responses of a cluster.
 
 In pytest, the fixtures ``kvorum`` and ``kvorum_cluster`` are available as soon as
 ``kvorum[server]`` is installed. They give each test a new `Member`, or a `Cluster` of three.

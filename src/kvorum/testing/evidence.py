@@ -1,4 +1,4 @@
-"""Finds out what a history reveals about individual revisions, regardless of the order of its
+"""Derives what a history reveals about individual revisions, regardless of the order of its
 operations.
 
 Every response contains revisions: its own, in the header, and those at which the returned pairs
@@ -94,7 +94,7 @@ class RevisionConstraints:
             self.all_results_have_revisions = False
         if isinstance(request, Get) and isinstance(result, GetResult):
             # Reads of an old revision, and serializable reads, show the state at another moment
-            # than their own. The search compares all others at their place in the order.
+            # than their own. The search compares all others at their position in the order.
             read_at = request.revision or (revision if request.serializable else 0)
             if read_at:
                 self._reads_at.setdefault(read_at, []).append(operation)
@@ -133,8 +133,8 @@ class RevisionConstraints:
     def find_contradiction(
         self, state: KeyspaceState, changed: Sequence[bytes], since: float
     ) -> str:
-        """Return why this ``state``, made by changing the keys ``changed`` at the time ``since`` or
-        later, cannot have existed. Return an empty text if nothing is known against it."""
+        """Return why ``state``, reached by changing the keys ``changed`` at time ``since`` or
+        later, cannot have existed. Return an empty string if nothing contradicts it."""
         revision = state.revision
         applied_keys = self._changed_keys.get(revision)
         if changed and applied_keys is not None and applied_keys != set(changed):

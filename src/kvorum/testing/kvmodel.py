@@ -77,7 +77,7 @@ class ExecutionOutcome(NamedTuple):
 
 
 def apply_request(state: KeyspaceState, request: Request) -> ExecutionOutcome:
-    """Carry out a request on a state."""
+    """Apply a request to a state."""
     if isinstance(request, Get):
         return ExecutionOutcome(_execute_get(state.pairs, state.revision, request), state, ())
     executor = _RequestExecutor(state)
@@ -117,7 +117,7 @@ def derive_watch_events(
 
 
 class _RequestExecutor:
-    """Carries out one request. The pairs of the state are copied before the first change, so that a
+    """Executes one request. The pairs of the state are copied before the first change, so that a
     request that changes nothing needs no copy."""
 
     def __init__(self, state: KeyspaceState) -> None:

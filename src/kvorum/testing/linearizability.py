@@ -2,11 +2,11 @@
 
 ::
 
-    verdict = check(history)
-    assert verdict.ok, verdict.explanation
+    result = check(history)
+    assert result.ok, result.explanation
 
 A history is linearizable if each operation can be assigned one moment between its start and its
-end, so that all results are those of `kvmodel` if the operations happen at these moments (Herlihy
+end, so that all results are those of `kv_model` if the operations happen at these moments (Herlihy
 and Wing, 1990)::
 
     client 1   |--- put a=1 ---|
@@ -22,10 +22,10 @@ separately.
 
 Members can report what they applied at a revision (``applied``). That shows which operation made
 the revision, even if many outcomes are unknown. It is only used to rule orders out: the order that
-is found must still explain all results, each in its time.
+is found must still explain all results, and respect their start and end times.
 
 If a history has revisions, it must contain every write to the key space, including expired leases
-(as `Revoke` with an unknown outcome). Serializable reads have no place in the order. They are
+(as `Revoke` with an unknown outcome). Serializable reads are not part of the order. They are
 compared with the state at their revision.
 """
 
@@ -91,7 +91,7 @@ def check(
     Optional evidence makes the check stricter and faster: ``events`` that watches received, and
     ``applied``, which contains all events of some revisions as members applied them.
 
-    Raises Undecided if there is no verdict after ``max_steps`` steps.
+    Raises SearchLimitExceededError if there is no result after ``max_steps`` steps.
     """
     operations = list(history)
     constraints = RevisionConstraints(operations, events, applied or {})
@@ -211,7 +211,7 @@ class _LinearizationSearch:
         self._visited: set[tuple[int, int, KeyspaceState]] = set()
         """The operations taken, as bits, and the state that they led to. No such pair is tried
         twice."""
-        # For the explanation: the largest number of known operations that ever fitted, and where.
+        # For the explanation: the largest number of completed operations that ever fit, and where.
         self._max_depth = -1
         self._deepest_dead_end: tuple[list[_SearchMove], KeyspaceState, list[int]] = (
             [],
@@ -294,8 +294,8 @@ class _LinearizationSearch:
             yield from choices
 
     def _mark_visited(self, state: KeyspaceState) -> bool:
-        """Whether this is the first time that the operations chosen so far have led to this
-        state."""
+        """Mark this combination of chosen operations and state as visited. Return whether it was
+        new."""
         key = (self._pending.removed_mask, self._used_mask, state)
         if key in self._visited:
             return False
@@ -341,7 +341,7 @@ class _LinearizationSearch:
     def _build_move(
         self, state: KeyspaceState, since: float, operation: Operation, index: int
     ) -> _SearchMove | None:
-        """Return the move of an operation, or None if the evidence contradicts the state after
+        """Return the move of an operation, or None if the constraints rule out the state after
         it."""
         self._steps_left -= 1
         if self._steps_left < 0:
@@ -362,7 +362,7 @@ class _LinearizationSearch:
 
     def _describe_result_mismatch(self, state: KeyspaceState, operation: Operation) -> str:
         """Return the difference between an operation's result and the one that it would have at
-        ``state``, or an empty text if there is none."""
+        ``state``, or an empty string if there is none."""
         actual, request = operation.result, operation.request
         assert actual is not None
         if isinstance(request, Get) and request.revision:

@@ -16,9 +16,9 @@ from itertools import pairwise
 
 
 class PendingOperationList:
-    """Operations by number. ``times`` contains their start and end times. Iterating yields the
-    operations that can come next. ``removed_mask`` has one bit for each operation that was taken, and
-    ``remaining`` is the number of the others."""
+    """Operations by index. ``times`` contains their start and end times. Iterating yields the
+    operations that can come next. ``removed_mask`` has one bit for each removed operation, and
+    ``remaining`` counts the others."""
 
     def __init__(self, times: Sequence[tuple[float, float]]) -> None:
         self.removed_mask = 0
@@ -53,7 +53,7 @@ class PendingOperationList:
         return math.inf if node == self._tail else self._ends[(node >> 1) - 1]
 
     def remove(self, index: int) -> None:
-        """Take an operation out of the list."""
+        """Remove an operation from the list."""
         self.removed_mask |= 1 << index
         self.remaining -= 1
         for node in (2 * index + 1, 2 * index + 2):

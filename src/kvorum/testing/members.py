@@ -49,8 +49,8 @@ PRESTARTED_MEMBERS: Final = 2
 be ready if the previous test was very short."""
 
 MAX_RETIRED_PORTS: Final = 100
-"""How many ports of former members are kept from being used again. A client that a test has left
-running continues to look for its server, and must not find that of another test."""
+"""Number of ports of removed members that stay reserved. A client that a test left running keeps
+reconnecting, and must not reach another test's server."""
 
 
 class Member:
@@ -348,7 +348,7 @@ class Factory:
             )
             for i in range(size)
         ]
-        # Before any of them starts, because each receives the addresses of all.
+        # Do this before any member starts, because each needs the addresses of all.
         for member in members:
             member._cluster_members = members
         for member in members:
@@ -374,7 +374,7 @@ class _PortReservation:
         self._socket.bind((HOST, 0))
         self.number: int = self._socket.getsockname()[1]
         # Linux lets two sockets bind the same port as long as only one of them listens. On other
-        # systems, the holder would keep the member from using the port.
+        # systems, this socket would keep the member from using the port.
         if sys.platform != "linux":
             self.close()
 

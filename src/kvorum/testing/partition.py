@@ -31,7 +31,7 @@ class PartitionableEventLoop(uvloop.Loop):
     _protocol_factory: Any = None
 
     def set_ports(self, config: ServerConfig) -> None:
-        """Note the member's ports."""
+        """Record the member's ports."""
         self._client_port = config.listen_client_urls[0].port
         self._peer_port = config.listen_peer_urls[0].port
 
@@ -50,7 +50,7 @@ class PartitionableEventLoop(uvloop.Loop):
         with suppress(OSError):  # this descriptor is not a socket, or not connected
             sock = socket.socket(fileno=fd)
             try:
-                # The connection to the tests' process is a unix socket.
+                # The connection to the test process is a unix socket.
                 if sock.family != socket.AF_UNIX and sock.getsockname()[1] != self._client_port:
                     sock.shutdown(socket.SHUT_RDWR)
             finally:
@@ -61,13 +61,13 @@ class PartitionableEventLoop(uvloop.Loop):
         if self._is_isolated:
             self._is_isolated = False
             sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-            # The tests' process reserves the port with its own socket. Only with this option can
-            # there be another one.
+            # The test process reserves the port with its own socket, so binding it again requires
+            # this option.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(("127.0.0.1", self._peer_port))
             self._listener = await super().create_server(self._protocol_factory, sock=sock)
 
-    # --- asyncio's calls ------------------------------------------------------------------------
+    # --- asyncio overrides----------------------------------------------------------------------
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
         if self._is_isolated:

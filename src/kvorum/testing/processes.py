@@ -1,4 +1,4 @@
-"""The tests' side of the processes in which members run.
+"""Controls the fork server and the member processes from the test process.
 
 Both sides exchange lines of JSON: ``[number, request, *arguments]`` and
 ``[number, result, error]``. When a process is ready, it sends a result with the number 0.
@@ -34,7 +34,7 @@ class MemberError(Exception):
 
 
 class ProcessControlChannel:
-    """Sends requests to another process, and waits for the responses. Threads take turns."""
+    """Sends requests to another process, and waits for the responses. Thread-safe."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
@@ -68,7 +68,7 @@ class ProcessControlChannel:
             return self._read_response(self._last_request_id)
 
     def _read_response(self, request_id: int) -> Any:
-        """Read the response with this number. Skip responses whose callers were interrupted by
+        """Read the response with this ID. Skip responses whose callers were interrupted by
         Ctrl-C."""
         response_id = -1
         while response_id != request_id:
@@ -105,8 +105,8 @@ class ProcessControlChannel:
 
 
 class ForkServerClient:
-    """The process from which members are forked; see the module `template`. However the tests'
-    process ends, this one then stops, too, and removes all members and their data."""
+    """Starts and controls the fork server (see the `fork_server` module). However the test process
+    exits, the fork server then stops too, and removes all members and their data."""
 
     def __init__(self, module_args: Sequence[str] = ("kvorum.testing.template",)) -> None:
         """``module_args`` is the module to run, followed by its first arguments.
@@ -172,7 +172,7 @@ def _build_child_environment() -> dict[str, str]:
 
 
 class ForkedMemberProcess(ProcessControlChannel):
-    """One process of a member, from start to end."""
+    """A handle to one process of a member. Each restart creates a new one."""
 
     def __init__(
         self, fork_server: ForkServerClient, directory: Path, settings: dict[str, object]

@@ -1,4 +1,4 @@
-"""Runs a member in a separate process, and carries out the tests' requests there."""
+"""Runs a member in a separate process, and executes the tests' commands there."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ class _ControlCommandHandler:
         return self._server.state.cluster.members[self._server.consensus.raft.leader].name
 
     async def _submit_and_wait(self, submit: Callable[[CallbackCaller], None]) -> str:
-        """Send a request to the server. Return the error message, or an empty text if it
+        """Send a request to the server. Return the error message, or an empty string if it
         succeeded."""
         done: asyncio.Future[str] = self._loop.create_future()
         submit(CallbackCaller(done.set_result))

@@ -2,7 +2,7 @@
 
 Importing everything that a member needs takes half a second of CPU time. This process does it once.
 A fork has the modules already, and accepts clients about 50 ms later. ``FD`` is a socket to the
-tests' process, whose `processes.ForkServerClient` sends the requests.
+test process, whose `ForkServerClient` sends the requests.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from typing import Any, Final, NoReturn
 from kvorum.common.fast_imports import pause_gc_then_freeze, preload_btrees
 
 PARENT_POLL_SECONDS: Final = 1.0
-"""Seconds between checks whether the tests' process still exists. Usually, its end closes the
-socket, but a fork of it may have a copy."""
+"""Interval between checks that the test process still exists. Its exit usually closes the socket,
+but a fork of it may hold a copy."""
 
 
 def main(control: socket.socket) -> None:
@@ -130,8 +130,8 @@ class _ForkedMemberManager:
                 return
 
     def remove(self, directory: str) -> None:
-        """Note that a member's data can be deleted. This happens after the response, so that the
-        test does not wait for it."""
+        """Schedule a member's data for deletion. This happens after the response, so that the test
+        does not wait for it."""
         self._pending_deletions.append(directory)
 
     def delete_pending_directories(self) -> None:
@@ -144,7 +144,7 @@ class _ForkedMemberManager:
 
 
 def _run_forked_member(directory: str, settings: dict[str, Any], channel: int) -> NoReturn:
-    """Run a member in the forked process. This never returns to the template's code."""
+    """Run a member in the forked process. This never returns to the fork server's code."""
     try:
         log = os.open(f"{directory}/log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         os.dup2(log, 1)
@@ -157,8 +157,8 @@ def _run_forked_member(directory: str, settings: dict[str, Any], channel: int) -
     except BaseException:
         traceback.print_exc()
     finally:
-        # Otherwise, this fork would clean up like the template: kill all members, and remove their
-        # data.
+        # Otherwise, this child would run the fork server's cleanup, which kills all members and
+        # removes their data.
         os._exit(1)
 
 

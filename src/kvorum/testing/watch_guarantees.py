@@ -12,7 +12,7 @@ bookmarkable   a progress notice with a revision means that everything up to it 
 faithful       an event is what happened: kind, pair and, if requested, the pair before
 =============  ===================================================================================
 
-The caller says what really happened. This can come from the order that `linearizability.check`
+The caller supplies what really happened. This can come from the order that `linearizability.check`
 finds, from a member's own store, or from another watch that you trust.
 """
 
@@ -107,7 +107,7 @@ others."""
 
 
 def is_progress_notification(response: Response) -> bool:
-    """Whether a response is a progress notice."""
+    """Whether a response is a progress notification."""
     return not (response.events or response.created or response.canceled or response.fragment)
 
 

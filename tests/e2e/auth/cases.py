@@ -1,4 +1,5 @@
-"""Requests of every method, inside, at the edge of and outside what some users may do."""
+"""Generates random requests for every method, inside, outside and at the edge of users'
+permissions."""
 
 from __future__ import annotations
 
@@ -20,18 +21,18 @@ USER_PERMISSIONS: Final = {
     "prefix": (WRITE, b"p/", b"p0"),
     "open": (READWRITE, b"t", b"\0"),
 }
-"""Users, and the one permission that each has by a role of its own."""
+"""Each user's only permission, granted through a role of the same name."""
 USERS: Final = ("root", *USER_PERMISSIONS, "roleless", "deleted")
 
 KEYS: Final = (b"k", b"k\0", b"j", b"l", b"p/", b"p/a", b"p", b"p.", b"p0", b"s\xff", b"t", b"z")
 RANGE_ENDS: Final = (b"", b"", b"\0", b"k\0", b"l", b"p/a", b"p0", b"p1", b"u", b"\xff", b"a")
 LEASE_IDS: Final = (1, 2, 3, 4)
 USER_AND_ROLE_NAMES: Final = ("a", "b", "c", "", "root", "one")
-"""Of the users and roles that requests make, change and ask for."""
+"""The user and role names that appear in generated requests."""
 
 
 class AuthCase(NamedTuple):
-    """One request of somebody."""
+    """A request and the caller that sends it."""
 
     caller: str
     path: str
@@ -42,12 +43,12 @@ ValueFactory = Callable[["AuthCaseGenerator"], Any]
 
 
 class AuthCaseGenerator:
-    """An endless sequence of them, which a seed decides."""
+    """Generates an endless, reproducible sequence of requests."""
 
     def __init__(
         self, rng: random.Random, callers: Sequence[str], methods: Collection[str] = ()
     ) -> None:
-        """``methods``: only these, by their names."""
+        """If ``methods`` is not empty, generate requests only for the methods it names."""
         self._rng = rng
         self._callers = callers
         self._paths = [
@@ -56,11 +57,11 @@ class AuthCaseGenerator:
         self._kv_paths = [path for path in KV_PATHS if path in self._paths]
 
     def next_case(self) -> AuthCase:
-        # Requests on keys have the most cases to try.
+        # Favor KV requests, which have the most edge cases.
         path = self.choose(self._kv_paths if self.random_bool(60) else self._paths)
         caller = self.choose(self._callers)
         if path.endswith("MemberAdd") and caller in ("root", "named root", "old"):
-            caller = "garbage"  # or the cluster would have a member that never starts
+            caller = "garbage"  # avoid adding a member that never starts
         return AuthCase(caller, path, REQUEST_FACTORIES[path](self))
 
     def random_bool(self, percent: float) -> bool:
@@ -69,7 +70,7 @@ class AuthCaseGenerator:
     def choose(self, choices: Sequence[Any]) -> Any:
         return self._rng.choice(choices)
 
-    # Requests on keys
+    # KV requests
 
     def make_range(self) -> pb.RangeRequest:
         return pb.RangeRequest(
@@ -94,7 +95,7 @@ class AuthCaseGenerator:
         )
 
     def make_txn(self, depth: int = 0) -> pb.TxnRequest:
-        """Mostly of one operation, which is mostly in the branch that is not taken."""
+        """Return a small transaction. Its operations are often in the branch that is not taken."""
         txn = pb.TxnRequest()
         if self.random_bool(50):
             txn.compare.add(
@@ -119,7 +120,7 @@ class AuthCaseGenerator:
             return pb.RequestOp(request_delete_range=self.make_delete())
         return pb.RequestOp(request_txn=self.make_txn(depth + 1))
 
-    # Others
+    # Other requests
 
     def make_watch(self) -> pb.WatchRequest:
         create = pb.WatchCreateRequest(key=self.choose(KEYS), range_end=self.choose(RANGE_ENDS))
@@ -253,7 +254,7 @@ REQUEST_FACTORIES: Final[dict[str, ValueFactory]] = {
         range_end=lambda cases: cases.choose(RANGE_ENDS),
     ),
 }
-"""By path. AuthDisable is not among them: it ends a run's tokens."""
+"""Keyed by method path. AuthDisable is omitted because it would invalidate all tokens."""
 
 KV_PATHS: Final = [
     f"{_PATH_PREFIX}KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn", "Txn")

@@ -1,4 +1,4 @@
-"""Two servers with the same users, which are asked the same things."""
+"""Runs etcd and Kvorum with identical users, so that their responses can be compared."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ _AUTH_PREFIX: Final = "/etcdserverpb.Auth/"
 _STATUS_ONLY_METHODS: Final = frozenset(
     ("Status", "Hash", "Snapshot", "Authenticate", "MemberList", "MemberAdd", "LeaseLeases")
 )
-"""Methods whose answers have what two servers never have in common, such as ports and sizes."""
+"""Methods whose response bodies are not compared, because they contain server-specific values such
+as ports and sizes."""
 
 
 class AuthTestServer:
-    """One of the servers. ``tokens`` has the metadata of each caller."""
+    """A server and its clients. ``tokens`` maps each caller to its auth token."""
 
     def __init__(self, member: MemberProcess, tokens: Mapping[str, str]) -> None:
         self.member = member
@@ -38,11 +39,11 @@ class AuthTestServer:
         self._cert_clients: dict[str, GrpcClient] = {}
 
     def add_certificate_client(self, caller: str, credentials: grpc.ChannelCredentials) -> None:
-        """One more caller, who has a certificate and no token."""
+        """Add a caller that authenticates with a client certificate instead of a token."""
         self._cert_clients[caller] = GrpcClient(self.member.endpoint, credentials).wait_connected()
 
     def set_up_auth(self) -> None:
-        """The users of `cases`, their tokens, some keys and leases; then users are checked."""
+        """Create the test users and roles, enable auth, and log in as each user."""
         for name in USERS:
             options = authpb.UserAddOptions()
             self.call_auth_as_root("UserAdd", name=name, password=PASSWORD, options=options)
@@ -58,7 +59,7 @@ class AuthTestServer:
         self.call_auth_as_root("UserDelete", name="deleted")
 
     def call_auth_as_root(self, method: str, **fields: Any) -> Any:
-        """What root asks of the Auth service."""
+        """Call an Auth method as root, and assert that it succeeds."""
         rpc = METHODS[_AUTH_PREFIX + method]
         reply = self.send_request(AuthCase("root", rpc.path, rpc.request(**fields)))
         assert reply.ok, (method, fields, reply)
@@ -77,8 +78,8 @@ class AuthTestServer:
         return client.get_first_stream_response(case.path, message, metadata=metadata)
 
     def dump_auth_buckets(self) -> dict[str, list[tuple[bytes, bytes]]]:
-        """What the database holds of users and roles. Hashes of passwords are salted, so only
-        whether there is one is kept."""
+        """Return the auth buckets from a snapshot. Password hashes are salted, so only their prefix
+        is kept."""
         path = "/etcdserverpb.Maintenance/Snapshot"
         metadata = [("token", self.tokens["root"])]
         parts = self.client.collect_stream(path, b"", metadata=metadata)
@@ -92,7 +93,7 @@ class AuthTestServer:
         return buckets
 
     def restart(self) -> None:
-        """Simple tokens are forgotten then, so that everybody who can logs in again."""
+        """Restart the server and log in again, because simple tokens do not survive a restart."""
         self.client.close()
         self.member.stop()
         self.member.start()
@@ -114,7 +115,7 @@ def read_buckets(file: Path, names: tuple[bytes, ...]) -> dict[str, list[tuple[b
 
 
 def normalize_response(path: str, reply: RpcResult) -> tuple[str, str, str]:
-    """What has to be the same in the answers to a request."""
+    """Return the parts of a response that must match between the servers."""
     rpc = METHODS[path]
     if not reply.ok or rpc.name in _STATUS_ONLY_METHODS:
         return reply.code, reply.details, ""
@@ -126,13 +127,13 @@ def normalize_response(path: str, reply: RpcResult) -> tuple[str, str, str]:
             part.header.ClearField("member_id")
             part.header.ClearField("raft_term")
     if rpc.name == "LeaseTimeToLive":
-        message.TTL = min(message.TTL, 1)  # seconds have passed
-        message.keys.sort()  # etcd keeps them in a map, which has no order
+        message.TTL = min(message.TTL, 1)  # the remaining TTL depends on timing
+        message.keys.sort()  # etcd stores the keys in an unordered map
     return reply.code, "", str(message)
 
 
 def make_client_cert_auth_flags(ca: CertificateAuthority) -> list[str]:
-    """For a member that wants to see certificates, and knows users by them."""
+    """Return the flags that make a member authenticate users by client certificate."""
     cert, key, _ = ca.issue("server")
     return [
         f"--cert-file={cert}",
@@ -148,7 +149,7 @@ def start_server_pair(
     flags: list[str],
     tokens: Mapping[str, str],
 ) -> tuple[AuthTestServer, AuthTestServer]:
-    """The reference and the server under test, both set up."""
+    """Start etcd and the server under test, and set up auth on both."""
     processes = [members(binary, flags=[*SERVER_FLAGS, *flags]) for binary in binaries]
     for member in processes:
         if "--client-cert-auth" in flags:

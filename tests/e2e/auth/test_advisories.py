@@ -1,7 +1,7 @@
-"""What has gone wrong with etcd's security, and the test that shows that it does not here.
+"""Maps etcd's known security issues to the tests that show Kvorum is not affected.
 
-`TESTS_BY_VULNERABILITY` has every advisory and every finding of the published audits, and every kind of bad input
-that has to do with users and TLS. Tests that are nowhere else are below.
+`TESTS_BY_VULNERABILITY` lists every advisory, every published audit finding, and every class of bad
+input related to auth and TLS. This module also contains the tests that fit nowhere else.
 """
 
 from __future__ import annotations
@@ -48,22 +48,22 @@ _DIFFERENTIAL_TEST: Final = "auth/test_like_etcd.py::test_everybody_gets_the_sam
 
 TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     # Advisories
-    "CVE-2018-1098, CVE-2018-1099, CVE-2018-5702: pages that a browser is made to ask with": (
+    "CVE-2018-1098, CVE-2018-1099, CVE-2018-5702: CSRF and DNS rebinding": (
         f"{THIS_FILE}::test_a_page_of_somebody_else_does_not_reach_the_gateway",
         "api/test_http.py::test_other_host",
         "api/test_http.py::test_some_origins",
     ),
-    "CVE-2018-16886: the gateway lends its own certificate's name": (
+    "CVE-2018-16886: gateway requests use the identity of the gateway's certificate": (
         "gateway/test_certificates.py::test_a_named_certificate_is_refused_once_users_are_checked",
         "tls/test_member.py::test_a_gateways_certificate_names_nobody",
     ),
-    "CVE-2020-15106, CVE-2020-15112: lengths and indexes in the log that cannot be": (
+    "CVE-2020-15106, CVE-2020-15112: invalid lengths and indexes in the WAL": (
         "wal/test_damage.py::test_any_flipped_byte_is_noticed",
         "wal/test_damage.py::test_junk_right_after_the_end",
         "wal/test_log.py::test_a_hole_between_entries",
         "crash/test_damage.py::test_both_repair_or_both_refuse",
     ),
-    "CVE-2020-15113: a data directory that others may read": (
+    "CVE-2020-15113: world-readable data directory": (
         "bootstrap/test_directories.py::test_others_may_look_at_the_data",
         "bootstrap/test_directories.py::test_directories_are_private",
     ),
@@ -75,10 +75,10 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     "CVE-2021-28235: passwords in logs and on disk": (
         f"{_ATTACK_TESTS}cve_2021_28235_no_password_is_kept_or_logged",
     ),
-    "CVE-2023-32082: names of keys by their lease": (
+    "CVE-2023-32082: key names leak through leases": (
         f"{_ATTACK_TESTS}cve_2023_32082_the_keys_of_a_lease",
     ),
-    "CVE-2026-33413: methods without a check": (
+    "CVE-2026-33413: methods without an auth check": (
         "auth/test_walk.py::test_no_method_serves_whom_it_should_not",
         "auth/test_walk.py::test_what_any_user_may_have",
         _DIFFERENTIAL_TEST,
@@ -86,16 +86,16 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     "CVE-2026-33343: operations inside transactions": (
         f"{_ATTACK_TESTS}cve_2026_33343_nested_operations",
     ),
-    "CVE-2026-33186: paths without their slash": (
+    "CVE-2026-33186: paths without a leading slash": (
         f"{_ATTACK_TESTS}cve_2026_33186_a_path_without_its_slash",
     ),
-    "CVE-2026-44283: the former value and the lease of a put": (
+    "CVE-2026-44283: unchecked prev_kv and lease in a put": (
         f"{_ATTACK_TESTS}cve_2026_44283_what_a_put_reads_and_whose_lease_it_takes",
     ),
-    "GHSA-xg4h-6gfc-h4m8: a watch of one key that is one of all": (
+    "GHSA-xg4h-6gfc-h4m8: open-ended watch authorized as a single key": (
         f"{_ATTACK_TESTS}ghsa_xg4h_a_watch_to_the_end_is_no_watch_of_a_key",
     ),
-    "GHSA-3wh4-j44w-pg92: a revocation list that not all listeners have": (
+    "GHSA-3wh4-j44w-pg92: CRL not enforced on all listeners": (
         "tls/test_member.py::test_all_listeners_have_the_same_rules",
     ),
     "GHSA-6vch-q96h-7gc3: handshakes that never end": (
@@ -106,24 +106,24 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         "h2/test_abuse.py::test_what_a_hostile_peer_gets",
         "h2/test_abuse.py::test_floods_are_counted_by_time",
     ),
-    "3.7.1: limits of requests between members, of heads, of nested costs": (
+    "3.7.1: limits on peer requests, headers and nested transaction costs": (
         "server/test_peer_routes.py::test_bad_requests_about_leases",
         "h2/test_http.py::test_a_slow_head_ends",
         "server/test_quota.py::test_a_transaction_costs_its_dearer_branch_also_inside",
         "peer/test_hostile.py::test_an_announced_message_that_never_comes_takes_no_memory",
     ),
-    "3.5.28 to 3.5.33: tokens in the log; a learner that an update makes a voter": (
+    "3.5.28 to 3.5.33: tokens in the log; a member update promotes a learner": (
         f"{THIS_FILE}::test_no_signed_token_is_logged",
         "api/test_membership_rpcs.py::test_a_learner_comes_and_goes",
     ),
-    # The audit of 2020, by number
+    # Findings of the 2020 audit, by number
     "1, 2, 4, 5: the TCP gateway": (_GATEWAY_LOOP_TEST, _SRV_TLS_TEST),
-    "3: a directory that was there before": (
+    "3: permissions of existing directories": (
         "bootstrap/test_directories.py::test_others_may_look_at_the_data",
     ),
-    "6, 7: numbers in the log": ("wal/test_damage.py::test_any_flipped_byte_is_noticed",),
+    "6, 7: invalid numbers in the WAL": ("wal/test_damage.py::test_any_flipped_byte_is_noticed",),
     "8: short passwords": (f"{THIS_FILE}::test_that_there_is_no_shortest_password_is_said",),
-    "9: the log says that somebody logged in who did not": (
+    "9: failed logins logged as successful": (
         f"{THIS_FILE}::test_the_log_tells_of_logins_as_they_were",
     ),
     "10: a metric that never changes": (
@@ -131,46 +131,46 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     "11: negative retention": ("config/test_load.py::test_settings_that_cannot_be",),
     "12: passwords in the log": (f"{_ATTACK_TESTS}cve_2021_28235_no_password_is_kept_or_logged",),
-    "13: a log that is read after it was made": ("wal/test_log.py::test_appending_after_reading",),
+    "13: reading a newly created WAL": ("wal/test_log.py::test_appending_after_reading",),
     "14: a cluster of -1 members": ("bootstrap/test_discovery_registry.py::test_bad_sizes",),
     "15: weak ciphers": (
         f"{_ACCEPTOR_TESTS}old_protocols",
         "tls/test_credentials.py::test_cipher_suites",
     ),
-    "16: nobody is told that all can read along": (
+    "16: no warning about unencrypted traffic": (
         f"{THIS_FILE}::test_whoever_can_be_read_along_with_is_warned",
     ),
-    "17: certificates that nobody looks at": (
+    "17: unverified certificates": (
         f"{THIS_FILE}::test_who_has_no_good_certificate_is_not_spoken_to",
     ),
-    # The fuzzing of 2022
-    "unknown sort targets and other numbers that are none": (
+    # Findings of the 2022 fuzzing audit
+    "unknown sort targets and other invalid enum values": (
         "api/test_validate.py::test_ranges_that_may_not",
         "api/test_any_request.py::test_no_request_ends_a_member_now_or_at_its_next_start",
     ),
-    "messages of members that make no sense": (
+    "invalid peer messages": (
         "server/test_message_filter.py::test_one_forged_message_changes_nothing",
         "server/test_entry_check.py::test_what_nobody_could_apply",
     ),
-    "metadata that is no text, and then a label": (f"{THIS_FILE}::test_a_version_that_is_no_text",),
+    "non-UTF-8 metadata in a metric label": (f"{THIS_FILE}::test_a_version_that_is_no_text",),
     "simple tokens without an index": (f"{_ATTACK_TESTS}a_token_that_no_member_knows_yet",),
-    # Users, line by line
-    "every method by everybody": (
+    # Auth checklist
+    "every method with every kind of caller": (
         _DIFFERENTIAL_TEST,
         "auth/test_walk.py::test_the_walk_knows_every_method",
     ),
-    "the same at every door": (
+    "consistent permissions at every entry point": (
         f"{_ATTACK_TESTS}the_same_answer_at_every_door",
         "auth/test_walk_http.py::test_the_gateway_serves_nobody_whom_grpc_does_not",
         "auth/test_clusters.py::test_all_members_hold_the_same_whoever_asked_whom",
     ),
-    "tokens that were good once": (
+    "revoked and expired tokens": (
         f"{_ATTACK_TESTS}tokens_end_with_what_they_stand_for",
         f"{_ATTACK_TESTS}tokens_end_when_users_are_not_checked_any_more",
         f"{_ATTACK_TESTS}a_restart_forgets_tokens_and_nothing_else",
         f"{_ATTACK_TESTS}an_unused_token_expires_and_a_used_one_does_not",
     ),
-    "JSON web tokens that are forged, old, or of the future": (
+    "JSON web tokens that are forged, stale, or from a future revision": (
         "auth/test_jwt.py::test_forged_tokens",
         "auth/test_like_etcd.py::test_signed_tokens_get_the_same_answers",
         f"{THIS_FILE}::test_no_signed_token_is_logged",
@@ -179,15 +179,15 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         f"{_ATTACK_TESTS}a_flood_of_logins_stalls_nobody",
         f"{_ATTACK_TESTS}a_long_password",
     ),
-    "finding out who there is": (f"{_ATTACK_TESTS}nobody_can_find_out_which_users_there_are",),
-    "a watch whose right is gone": (f"{_ATTACK_TESTS}a_watch_goes_on_without_its_right",),
-    # TLS, line by line
-    "certificates that are old, early, unknown, revoked or for something else": (
+    "user enumeration": (f"{_ATTACK_TESTS}nobody_can_find_out_which_users_there_are",),
+    "watches after permission is revoked": (f"{_ATTACK_TESTS}a_watch_goes_on_without_its_right",),
+    # TLS checklist
+    "certificates that are expired, not yet valid, untrusted, revoked or mismatched": (
         f"{_ACCEPTOR_TESTS}who_does_not_is_refused",
         f"{_ACCEPTOR_TESTS}the_revoked",
         f"{_ACCEPTOR_TESTS}a_certificate_of_another_address",
     ),
-    "plain text where there is TLS, and the other way round": (
+    "plaintext on a TLS port, and vice versa": (
         f"{_ACCEPTOR_TESTS}plain_text",
         "tls/test_member.py::test_http_beside_grpc",
     ),
@@ -200,11 +200,11 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     "sessions that outlive a certificate": (
         f"{_ACCEPTOR_TESTS}a_session_does_not_outlive_its_certificate",
     ),
-    "allowed names, with stars, dots and capitals": (
+    "allowed names, with wildcards, dots and uppercase letters": (
         f"{_ACCEPTOR_TESTS}allowed_names",
         "tls/test_credentials.py::test_whom_a_certificate_is_for",
     ),
-    "a log behind a link": (f"{THIS_FILE}::test_a_log_may_lie_behind_a_link",),
+    "symlinked WAL directory": (f"{THIS_FILE}::test_a_log_may_lie_behind_a_link",),
     "secrets on the command line": ("config/test_masking.py::test_command_lines",),
 }
 
@@ -236,7 +236,7 @@ def put_via_gateway(port: int, body: str, **headers: str) -> tuple[int, bytes]:
 
 @async_test
 async def test_host_whitelist_blocks_dns_rebinding(tmp_path: Path) -> None:
-    """Its name was made to stand for this machine, so that the browser has nothing against it."""
+    """The attacker's domain resolves to this machine, which bypasses the same-origin policy."""
     settings = {"host_whitelist": ("known.example",), "cors": ("http://known.example:80",)}
     async with run_member_with_config(make_member_config(tmp_path, **settings)) as (member, client):
         port = member.config.listen_client_urls[0].port
@@ -286,7 +286,7 @@ async def test_plaintext_listener_warns_unless_on_loopback(
 
 @async_test
 async def test_dialer_rejects_invalid_server_certificates(tmp_path: Path) -> None:
-    """By members among each other, nor by what else makes connections of its own."""
+    """The dialer is used for peer traffic and all other outgoing connections."""
     ca, other_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
     local_cert, wrong_host_cert = ca.issue("here"), ca.issue("there", hosts=("there.example",))
 
@@ -324,7 +324,7 @@ async def test_dialer_rejects_invalid_server_certificates(tmp_path: Path) -> Non
 
 @async_test
 async def test_non_utf8_client_version_does_not_break_metrics(tmp_path: Path) -> None:
-    """It would become a label of a metric."""
+    """The client API version is used as a metric label."""
     async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
         port = member.config.listen_client_urls[0].port
         headers = {"Grpc-Metadata-Client-Api-Version": '3.7\xff\xfe"\\'}
@@ -339,7 +339,7 @@ async def test_non_utf8_client_version_does_not_break_metrics(tmp_path: Path) ->
 
 @async_test
 async def test_jwts_are_never_logged(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """Neither a good one nor one that cannot be read."""
+    """Neither valid nor malformed tokens appear in the log."""
     write_atomically(str(tmp_path / "key"), b"a secret of at least thirty-two bytes")
     options = f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}"
     async with run_member_with_auth(tmp_path, auth_token=options, log_level="debug") as env:
@@ -359,7 +359,7 @@ async def test_jwts_are_never_logged(tmp_path: Path, capfd: pytest.CaptureFixtur
 
 @async_test
 async def test_tls_renegotiation_is_rejected(tmp_path: Path) -> None:
-    """A client could have us work for nothing."""
+    """Renegotiation would let a client waste the server's CPU time."""
     ca = CertificateAuthority(tmp_path / "tls")
     config = make_mtls_config(ca, client_cert_auth=False, trusted_ca_file="")
     port = config.listen_client_urls[0].port

@@ -1,4 +1,4 @@
-"""Users in a cluster of three, one of its members etcd's."""
+"""Auth in a cluster of two Kvorum members and one etcd member."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.harness.wait import wait_for
 def test_members_converge_after_requests_to_random_members(
     members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int
 ) -> None:
-    """Tokens of one member are good at the others, at once."""
+    """A token issued by one member is also valid on the others."""
     processes = [
         members(binary, name=name, flags=[*SERVER_FLAGS])
         for name, binary in (("a", kvorum), ("b", etcd37_binary), ("c", kvorum))
@@ -38,21 +38,23 @@ def test_members_converge_after_requests_to_random_members(
         > CASE_COUNT // 100
     )
     wait_for(
-        lambda: len({_get_kv_hash(server) for server in servers}) == 1, "all to hold the same keys"
+        lambda: len({_get_kv_hash(server) for server in servers}) == 1, "all KV hashes to match"
     )
     records = [server.dump_auth_buckets() for server in servers]
     assert records[0] == records[1] == records[2], seed
 
 
 def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestServer]) -> None:
-    """A new token of one member, which then all have to know. etcd's may need a moment: it does not
-    wait for the entry that brings the token, but for the one before it."""
+    """Log in on a random member and check that all members accept the token. etcd may need a retry,
+    because it only waits for the entry before the one that creates the token."""
     token = rng.choice(servers).log_in("open")
     status = AuthCase("open", STATUS.path, STATUS.request())
     for server in servers:
         server.tokens["open"] = token
         if server.member.name == "b":
-            wait_for(lambda server=server: server.send_request(status).ok, "etcd to know a token")  # type: ignore[misc]
+            wait_for(
+                lambda server=server: server.send_request(status).ok, "etcd to accept the token"
+            )  # type: ignore[misc]
         else:
             reply = server.send_request(status)
             assert reply.ok, (server.member.name, token, reply)

@@ -1,5 +1,5 @@
-"""What has gone wrong with users in etcd and its kind: each published advisory and audit finding,
-and each kind of bad input, tried on a member."""
+"""Tests a member against the auth vulnerabilities found in etcd and similar systems: published
+advisories, audit findings and bad input."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_ghsa_xg4h_open_ended_watch_requires_range_permission(tmp_path: Pa
             assert response.cancel_reason == (
                 "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
             )
-        assert (await create_watch(reader)).canceled  # the empty key stands for the first one
+        assert (await create_watch(reader)).canceled  # an empty key means the smallest key
         assert not (await create_watch(range_user, key=b"t", range_end=b"\0")).canceled
         assert (await create_watch(env.anonymous, key=b"k")).cancel_reason == (
             "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
@@ -159,8 +159,7 @@ async def test_cve_2026_33186_malformed_method_path_is_rejected(tmp_path: Path) 
 async def test_cve_2021_28235_passwords_are_not_stored_or_logged(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Nor does one come into the log (finding 12 of the audit of 2020), nor a token that a client
-    has sent."""
+    """Also covers passwords in the WAL (finding 12 of the 2020 audit) and tokens in log output."""
     password = "Correct-Horse-Battery"
     async with run_member_with_auth(tmp_path, log_level="debug") as env:
         await env.root.call(auth_rpc("UserAdd"), name="ann", password=password)
@@ -180,7 +179,7 @@ async def test_cve_2021_28235_passwords_are_not_stored_or_logged(
             assert password.encode() not in path.read_bytes(), path
 
 
-# Tokens that were good once
+# Token invalidation
 
 
 @async_test
@@ -189,9 +188,8 @@ async def test_user_changes_affect_existing_tokens_immediately(tmp_path: Path) -
         reader = await env.login("one")
         await reader.call(RANGE, key=b"k")
         await env.root.call(auth_rpc("UserRevokeRole"), name="one", role="one")
-        assert (
-            await reader.expect_error(RANGE, key=b"k") == PERMISSION_DENIED
-        )  # at once, with the same token
+        # Takes effect immediately.
+        assert await reader.expect_error(RANGE, key=b"k") == PERMISSION_DENIED
         await env.root.call(auth_rpc("UserGrantRole"), user="one", role="one")
         await reader.call(RANGE, key=b"k")
         await env.root.call(auth_rpc("UserChangePassword"), name="one", password="new")
@@ -201,9 +199,8 @@ async def test_user_changes_affect_existing_tokens_immediately(tmp_path: Path) -
         await env.root.call(auth_rpc("UserDelete"), name="one")
         assert await new_client.expect_error(RANGE, key=b"k") == INVALID_TOKEN
         await env.root.call(auth_rpc("UserAdd"), name="one", password=PASSWORD)
-        assert (
-            await new_client.expect_error(RANGE, key=b"k") == INVALID_TOKEN
-        )  # somebody else of that name
+        # A new user with the same name.
+        assert await new_client.expect_error(RANGE, key=b"k") == INVALID_TOKEN
 
 
 @async_test
@@ -212,7 +209,7 @@ async def test_disabling_auth_invalidates_tokens(tmp_path: Path) -> None:
         reader = await env.login("one")
         await env.root.call(auth_rpc("AuthDisable"))
         for client in (reader, env.anonymous, env.client_with_token("nonsense")):
-            await client.call(PUT, key=b"secret")  # whatever token it has
+            await client.call(PUT, key=b"secret")  # tokens are ignored while auth is disabled
         assert await env.anonymous.expect_error(
             auth_rpc("Authenticate"), name="one", password=PASSWORD
         ) == (to_grpc_status(errors.AuthNotEnabled))
@@ -252,7 +249,8 @@ async def test_token_expires_only_when_unused(tmp_path: Path) -> None:
 
 @async_test
 async def test_unknown_token_with_future_index_is_eventually_rejected(tmp_path: Path) -> None:
-    """It may come from an entry that is not applied here, so it is waited for; not for ever."""
+    """The token may come from an entry that is not yet applied, so the member waits for a limited
+    time."""
     async with run_member_with_auth(tmp_path) as env:
         index = env.member.server.consensus.applier.index
         early_client = env.client_with_token(f"AbcdefghijklmnoP.{index}")
@@ -269,7 +267,7 @@ async def test_unknown_token_with_future_index_is_eventually_rejected(tmp_path: 
 
 @async_test
 async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
-    """Another member has given it, and this one has yet to apply the login."""
+    """Simulate a token issued by another member, whose login this member has not yet applied."""
     async with run_member_with_auth(tmp_path) as env:
         server = env.member.server
         index = server.consensus.applier.index
@@ -289,8 +287,8 @@ async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
 async def test_login_does_not_reveal_which_users_exist(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the answer, which etcd has another one of for users without a password, or by its time,
-    which goes by the cost in the hash that the password is compared with."""
+    """Neither the error nor the timing depends on the user. Timing is checked through the bcrypt
+    cost of the compared hash. etcd returns a different error for users without a password."""
     compared: list[bytes] = []
 
     def record_comparison(password: str, hashed: bytes) -> bool:
@@ -313,8 +311,8 @@ async def test_login_does_not_reveal_which_users_exist(
 
 @async_test
 async def test_passwords_are_limited_to_72_bytes(tmp_path: Path) -> None:
-    """bcrypt takes 72 bytes. A longer one is refused where it is set, and not cut; where one is
-    given to log in, what is too much does not count: both as in etcd."""
+    """bcrypt uses at most 72 bytes. As in etcd, setting a longer password fails, and extra bytes
+    are ignored at login."""
     async with run_member_with_auth(tmp_path) as env:
         code, text = await env.root.expect_error(
             auth_rpc("UserAdd"), name="long", password="x" * 73
@@ -331,7 +329,8 @@ async def test_passwords_are_limited_to_72_bytes(tmp_path: Path) -> None:
 @async_test
 async def test_login_flood_does_not_stall_writes(tmp_path: Path) -> None:
     async with run_member_with_auth(tmp_path) as env:
-        env.member.server.authn.logins.hasher.cost = 12  # for this one, and not for all users
+        # Set late, so that only the next password is slow to hash.
+        env.member.server.authn.logins.hasher.cost = 12
         await env.root.call(auth_rpc("UserChangePassword"), name="roleless", password="dear")
         hashed = 0
 
@@ -345,7 +344,7 @@ async def test_login_flood_does_not_stall_writes(tmp_path: Path) -> None:
         flood = [asyncio.ensure_future(log_in()) for _ in range(200)]
         for _ in range(10):
             await env.root.call(PUT, key=b"k")
-        assert hashed < 10, "one takes a fifth of a second, a put a few thousandths"
+        assert hashed < 10, "puts (a few ms each) must not wait for hashes (200 ms each)"
         for task in flood:
             task.cancel()
         await asyncio.gather(*flood, return_exceptions=True)
@@ -353,22 +352,22 @@ async def test_login_flood_does_not_stall_writes(tmp_path: Path) -> None:
 
 @async_test
 async def test_unauthorized_request_does_not_trigger_password_hashing(tmp_path: Path) -> None:
-    """It costs a hundred milliseconds of a processor, which etcd spends for anybody."""
+    """Hashing costs about 100 ms of CPU time, which etcd spends even on unauthorized callers."""
     async with run_member_with_auth(tmp_path) as env:
         passwords = env.member.server.authn.logins.hasher
-        passwords.cost = 31  # an hour
+        passwords.cost = 31  # hashing at this cost would hang the test
         for client in (env.anonymous, await env.login("one")):
             for method in ("UserAdd", "UserChangePassword"):
                 code, _ = await client.expect_error(auth_rpc(method), name="roleless", password="x")
                 assert code in (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED)
 
 
-# Things that go on while users change
+# Streams and leases during auth changes
 
 
 @async_test
 async def test_watch_continues_after_user_is_deleted(tmp_path: Path) -> None:
-    """As in etcd: who may watch is asked once, when the watch is created."""
+    """As in etcd, permissions are only checked when the watch is created."""
     async with run_member_with_auth(tmp_path) as env:
         reader = await env.login("one")
         stream = await reader.open_stream(WATCH_PATH)
@@ -384,7 +383,7 @@ async def test_watch_continues_after_user_is_deleted(tmp_path: Path) -> None:
 
 @async_test
 async def test_enabling_auth_applies_to_open_streams(tmp_path: Path) -> None:
-    """Streams that stand are asked anew, too."""
+    """New requests on existing streams must be authenticated too."""
     async with run_member_with_config(make_member_config(tmp_path, **FAST_AUTH_SETTINGS)) as (
         member,
         client,
@@ -427,7 +426,7 @@ async def test_leases_expire_with_auth_enabled(tmp_path: Path) -> None:
 
 @async_test
 async def test_all_read_paths_enforce_same_permissions(tmp_path: Path) -> None:
-    """Plain, in a transaction, serializable or not, as a stream, as a watch."""
+    """Covers Range, Txn, RangeStream and Watch, with linearizable and serializable reads."""
     async with run_member_with_auth(tmp_path) as env:
         await env.add_user("reader", (READ, b"a", b"c"), (READ, b"c", b"d"), (WRITE, b"x", b"\0"))
         reader = await env.login("reader")
@@ -477,11 +476,12 @@ async def test_access_to_all_keys_does_not_grant_root(tmp_path: Path) -> None:
 
 @async_test
 async def test_empty_transaction_needs_no_token(tmp_path: Path) -> None:
-    """It touches nothing, and is answered as etcd does; but not to a wrong token."""
+    """As in etcd, an empty transaction succeeds without a token. An invalid token is rejected."""
     async with run_member_with_auth(tmp_path) as env:
         assert (await env.anonymous.call(TXN)).succeeded
         assert await env.client_with_token("?").expect_error(TXN) == INVALID_TOKEN
-        nested = [txn_op("txn")]  # this one goes through the log, which etcd lets everybody use
+        # A nested txn is written to the Raft log, which etcd allows anonymously.
+        nested = [txn_op("txn")]
         assert await env.anonymous.expect_error(TXN, success=nested) == to_grpc_status(
             errors.UserEmpty
         )
@@ -489,7 +489,7 @@ async def test_empty_transaction_needs_no_token(tmp_path: Path) -> None:
 
 @async_test
 async def test_limits_do_not_reveal_forbidden_keys(tmp_path: Path) -> None:
-    """Otherwise, the error would tell on which side of a bound a key is."""
+    """Otherwise, a limit error would reveal which side of a range bound a key is on."""
     async with run_member_with_auth(tmp_path) as env:
         await env.root.call(TXN, success=[txn_op("put", key=b"zz%d" % n) for n in range(100)])
         compares = {"compare": [{"key": b"zz", "range_end": b"z{"}] * 101}

@@ -1,8 +1,9 @@
-"""Every method, asked by everybody, of a real etcd and of the server under test: the same answers,
-and the same users, roles and keys afterwards.
+"""Sends the same requests from every kind of caller to etcd and Kvorum, and compares the responses
+and the resulting users, roles and keys.
 
-With Go the reference is etcd 3.7. The stock 3.5 does not know the rules that came since, many of
-them after advisories: only plain requests on keys, and most for users and roles, are compared.
+The main reference is etcd 3.7, which needs Go to build. etcd 3.5 lacks newer permission checks,
+many added after advisories, so it is only compared on simple KV requests and most user and role
+requests.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from tests.harness.rpc import HASH_KV, RpcResult
 CASE_COUNT: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
 JWT_SECRET: Final = b"a secret of at least thirty-two bytes"
 INVALID_TOKENS: Final = {"garbage": "garbage", "unknown": "AbcdefghijklmnoP.5"}
-"""Callers with tokens that are none. One without is called nobody."""
+"""Callers with invalid tokens. The caller named "nobody" sends no token."""
 
 ALL_CALLERS: Final = [
     *("root", "root", "one", "prefix", "open", "open", "roleless", "deleted", "nobody"),
@@ -53,19 +54,20 @@ NormalizedResponse = tuple[str, str, str]
 def is_intentional_difference(
     case: AuthCase, expected: NormalizedResponse, actual: NormalizedResponse
 ) -> bool:
-    """Whether this difference from etcd is on purpose."""
+    """Return whether this difference from etcd is intentional."""
     method = case.path.rpartition("/")[2]
-    if method == "Authenticate":  # that a user has no password is not told to everybody
+    if method == "Authenticate":  # Kvorum does not reveal that a user has no password
         return "no password user" in expected[1] and actual[1] == errors.AuthFailed.message
-    if method == "Txn" and case.caller == "nobody":  # it touches no key, but the log
+    # Kvorum keeps anonymous requests out of the Raft log.
+    if method == "Txn" and case.caller == "nobody":
         return (expected[0], actual[1]) == ("OK", errors.UserEmpty.message)
     if method == "RangeStream" and actual[1] == errors.AuthOldRevision.message:
-        return expected[0] == "OK"  # etcd says so, too, but after it has sent everything
+        return expected[0] == "OK"  # etcd returns the same error, but only after sending all data
     return False
 
 
 class DifferentialRunner:
-    """Puts cases to both servers, and stops at the first difference."""
+    """Sends each request to both servers and fails at the first difference."""
 
     def __init__(
         self, pair: tuple[AuthTestServer, AuthTestServer], seed: int, cases: AuthCaseGenerator
@@ -122,7 +124,8 @@ def test_simple_token_responses_match_etcd(
 def test_jwt_responses_match_etcd(
     members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int, tmp_path: Path
 ) -> None:
-    """Those of an old and of a future auth revision, without an end, and expired ones, too."""
+    """Includes tokens with stale or future auth revisions, tokens without expiry, and expired
+    tokens."""
     (tmp_path / "secret").write_bytes(JWT_SECRET)
     flag = f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'secret'}"
     now = int(time.time())

@@ -1,4 +1,4 @@
-"""Whose password is checked next. How long it takes is the test's to say."""
+"""Fair scheduling of password hashing. The tests control when each job finishes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ CPU_COUNT = os.cpu_count() or 1
 
 
 class GatedPasswordHasher:
-    """Passwords of clients; a hash is made when ``step`` lets it, and ``completed`` tells whose."""
+    """Runs fake hashing jobs that block until their gate is opened. ``completed`` lists the client
+    of each finished job."""
 
     def __init__(self) -> None:
         self.completed: list[str] = []
@@ -43,8 +44,8 @@ class GatedPasswordHasher:
         return run_job
 
     async def wait_until_started(self, count: int) -> None:
-        """Until so many have a thread."""
-        while len(self.gates) < count:  # noqa: ASYNC110 - threads tell of it, one by one
+        """Wait until ``count`` jobs have started on a thread."""
+        while len(self.gates) < count:  # noqa: ASYNC110 - worker threads add the gates
             await asyncio.sleep(0)
 
     def open_all_gates(self) -> None:
@@ -58,7 +59,8 @@ async def test_hashing_threads_are_shared_fairly_between_clients() -> None:
     flood = [hasher.submit_job("many") for _ in range(50)]
     await hasher.wait_until_started(CPU_COUNT)
     normal_job = hasher.submit_job("one")
-    # One at a time. Otherwise, many could finish while the honest one's thread waits for a core.
+    # Release one job at a time. Otherwise, many could finish while the normal job's thread is
+    # waiting for a CPU.
     while not normal_job.done() and len(hasher.completed) <= 3 * CPU_COUNT:
         started = len(hasher.gates)
         hasher.gates[started - CPU_COUNT].set()

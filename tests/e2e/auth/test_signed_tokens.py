@@ -1,4 +1,4 @@
-"""JSON web tokens and the files with their keys."""
+"""Loading and rotating JWT signing keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OLD_KEY, NEW_KEY = (b"%d secret of at least thirty-two bytes" % number for numbe
 
 
 class FileKeyJwtProvider(TokenProviderConfig):
-    """With keys in a file."""
+    """A JWT provider that reads its key from a file in the given directory."""
 
     def __init__(self, directory: Path, method: str = "HS256") -> None:
         self.file = directory / "key"
@@ -40,7 +40,7 @@ def test_keys_are_reloaded_when_file_changes(tmp_path: Path) -> None:
     provider.reload_keys_if_changed()
     assert tokens.find_principal(old_token, 3, provider.clock()) == Principal("ann", 3)
     write_atomically(str(provider.file), NEW_KEY)
-    assert tokens.find_principal(old_token, 3, provider.clock()) is not None  # nobody has looked
+    assert tokens.find_principal(old_token, 3, provider.clock()) is not None  # not reloaded yet
     provider.reload_keys_if_changed()
     assert tokens.find_principal(old_token, 3, provider.clock()) is None
     new_token = tokens.sign("ann", 3, provider.clock())
@@ -73,7 +73,7 @@ def test_missing_key_file_prevents_startup(tmp_path: Path) -> None:
 async def test_running_member_picks_up_rotated_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who logged in before has to do it again, and nobody else notices."""
+    """Old tokens become invalid, and new logins work."""
     monkeypatch.setattr(server_module, "KEY_RELOAD_INTERVAL_SECONDS", 0.01)
     file = tmp_path / "key"
     write_atomically(str(file), OLD_KEY)
@@ -82,7 +82,7 @@ async def test_running_member_picks_up_rotated_keys(
         env.root = await env.login("root")  # users have changed since the first login
         await env.root.call(PUT, key=b"k")
         write_atomically(str(file), NEW_KEY)
-        while await can_read(env.root):  # noqa: ASYNC110 - what was found is remembered a second
+        while await can_read(env.root):  # noqa: ASYNC110 - tokens are cached for a second
             await asyncio.sleep(0.01)
         assert await env.root.expect_error(RANGE, key=b"k") == to_grpc_status(
             errors.InvalidAuthToken

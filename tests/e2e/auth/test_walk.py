@@ -1,7 +1,7 @@
-"""Every method and every HTTP path, without a token, with a wrong one, and with one of a user who
-has nothing to do with what is asked for: nothing is read, written or learnt.
+"""Calls every method and HTTP path with no token, an invalid token, and an unauthorized user's
+token. No call may read, change or reveal any data.
 
-The list is that of the program, so that a new method cannot be forgotten.
+The list of methods comes from the server, so a new method cannot be missed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Watch/Watch": pb.WatchRequest(
         create_request=pb.WatchCreateRequest(**_ALL_KEYS, start_revision=1)
     ),
-    "Lease/LeaseGrant": None,  # any user may
+    "Lease/LeaseGrant": None,  # allowed for every user
     "Lease/LeaseRevoke": pb.LeaseRevokeRequest(ID=LEASE_ID),
     "Lease/LeaseKeepAlive": pb.LeaseKeepAliveRequest(ID=LEASE_ID),
     "Lease/LeaseTimeToLive": pb.LeaseTimeToLiveRequest(ID=LEASE_ID, keys=True),
@@ -103,8 +103,8 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Health/List": None,
     "Health/Watch": None,
 }
-"""What each method must not do for just anybody, by the end of its path; None for those whose
-answers any user may have. Those are in `UNPRIVILEGED_REQUESTS`."""
+"""A request that unauthorized callers must be denied, keyed by short method name. None marks the
+methods that every user may call, which are in `UNPRIVILEGED_REQUESTS`."""
 
 UNPRIVILEGED_REQUESTS: Final[dict[str, Any]] = {
     "Lease/LeaseGrant": pb.LeaseGrantRequest(TTL=60),
@@ -126,7 +126,7 @@ AUTH_ERROR_CODES: Final = {Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PER
 AUTH_ERROR_MESSAGES: Final = {
     error.message for error in (errors.UserEmpty, errors.InvalidAuthToken, errors.PermissionDenied)
 }
-"""What Lock and Election say with the code UNKNOWN, as in etcd."""
+"""As in etcd, Lock and Election return these messages with the code UNKNOWN."""
 
 
 def short_method_name(path: str) -> str:
@@ -141,7 +141,7 @@ def test_request_table_covers_every_method() -> None:
 
 
 async def call_method(client: MemberClient, path: str, request: Any) -> Any:
-    """The parsed answer, or RpcError. A watch that is refused counts as that, too."""
+    """Return the parsed response. Raise RpcError if the call fails or the watch is rejected."""
     rpc = METHODS[path]
     message = request.SerializeToString()
     if rpc.kind is StreamingKind.UNARY:
@@ -150,7 +150,7 @@ async def call_method(client: MemberClient, path: str, request: Any) -> Any:
     await stream.send(message)
     response = await read_stream_message(stream, rpc.response)
     stream.cancel()
-    if response is None:  # an observer that may not read hears nothing
+    if response is None:  # without read permission, Observe ends without a response
         raise RpcError(Code.PERMISSION_DENIED, "ended")
     if isinstance(response, pb.WatchResponse) and response.canceled:
         raise RpcError(Code.PERMISSION_DENIED, response.cancel_reason)
@@ -158,7 +158,7 @@ async def call_method(client: MemberClient, path: str, request: Any) -> Any:
 
 
 def capture_server_state(env: AuthEnabledMember) -> object:
-    """What must stay as it is."""
+    """Return the state that unauthorized requests must not change."""
     state = env.member.server.state
     buckets = ("key", "lease", "alarm", "auth", "authUsers", "authRoles", "members", "cluster")
     return {
@@ -205,7 +205,7 @@ async def test_every_method_rejects_unauthorized_callers(tmp_path: Path, caller:
             ), (name, caught.value)
             assert SECRET_KEY.decode() not in caught.value.message, name
         assert capture_server_state(env) == before
-        if is_anonymous:  # not even the log has heard of it
+        if is_anonymous:  # the requests must not even reach the Raft log
             assert env.member.server.consensus.applier.index == applied
 
 
@@ -224,7 +224,7 @@ async def test_unprivileged_methods_do_not_leak_keys(tmp_path: Path) -> None:
 
 @async_test
 async def test_http_paths_do_not_leak_data(tmp_path: Path) -> None:
-    """The paths of the client port need no token, as in etcd; they have nothing to hide."""
+    """As in etcd, HTTP paths on the client port need no token, so they must not expose any data."""
     async with run_member_with_auth(tmp_path) as env:
         await write_secret_key(env)
         server = env.member.server
@@ -233,7 +233,7 @@ async def test_http_paths_do_not_leak_data(tmp_path: Path) -> None:
         assert len(service._routes) > 10
         for path in service._routes:
             if "/pprof/" in path or path == "/debug/pprof":
-                continue  # only with a flag; it takes seconds
+                continue  # profiling is opt-in and takes seconds
             for method in ("GET", "POST"):
                 result = service.handle(make_http_request(method, path))
                 response = result if isinstance(result, HttpResponse) else await result
@@ -250,7 +250,7 @@ def make_http_request(method: str, path: str) -> HttpRequest:
 
 @async_test
 async def test_anonymous_flood_does_not_starve_users(tmp_path: Path) -> None:
-    """A thousand requests of nobody's at once leave nothing, and root is served meanwhile."""
+    """A thousand concurrent anonymous puts have no effect, and root is still served."""
     async with run_member_with_auth(tmp_path) as env:
         applied = env.member.server.consensus.applier.index
         put = pb.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString()

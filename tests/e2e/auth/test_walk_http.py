@@ -1,4 +1,4 @@
-"""The walk of `test_walk` through the JSON gateway, and over the paths of the peer port."""
+"""Repeats the checks of `test_all_endpoints` on the JSON gateway and the peer port."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tests.harness.embedded import async_test
 from tests.harness.users import AuthEnabledMember, run_member_with_auth
 
 SENSITIVE_NAMES: Final = (SECRET_KEY, b"roleless", b'prefix"')
-"""What no answer may have: names of keys, users and roles."""
+"""Key, user and role names that no response may contain."""
 
 
 def send_post(port: int, path: str, body: str, token: str) -> tuple[int, bytes]:
-    """The status, and what comes first of the answer."""
+    """Send a POST request. Return the status and the first chunk of the response body."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
     try:
         headers = {"Authorization": token} if token else {}
@@ -90,7 +90,8 @@ def list_peer_paths(env: AuthEnabledMember) -> list[str]:
 @pytest.mark.parametrize("caller", ["nobody", "garbage", "one"])
 @async_test
 async def test_peer_paths_do_not_leak_or_change_data(tmp_path: Path, caller: str) -> None:
-    """Unless one speaks as members do. Who must not is kept out by certificates, as in etcd."""
+    """Valid peer protocol requests are not covered. As in etcd, only peer certificates restrict
+    those."""
     async with run_member_with_auth(tmp_path) as env:
         await write_secret_key(env)
         port = env.member.config.listen_peer_urls[0].port

@@ -1,4 +1,4 @@
-"""Backups of clusters in trouble, to a real S3 server on a rough way."""
+"""Tests backups to a real S3 server while members crash and the connection to S3 fails."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def is_port_listening(port: int) -> bool:
 
 
 class S3Bucket(NamedTuple):
-    """An S3 server with a bucket."""
+    """A bucket on a local S3 server, reached through a fault-injecting proxy."""
 
     proxy: FlakyProxy
     url: str
@@ -79,12 +79,12 @@ def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Buc
             "AWS_REGION": "us-east-1",
         }.items():
             monkeypatch.setenv(name, value)
-        wait_for(lambda: is_port_listening(port), "the store")
+        wait_for(lambda: is_port_listening(port), "the S3 server")
         yield S3Bucket(proxy, "s3://bucket/prod")
 
 
 def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
-    """What the members say of the backups, those that answer."""
+    """Return the backup reports from the first member that responds."""
     for member in cluster.members:
         with grpc.insecure_channel(member.endpoint) as channel:
             call = channel.unary_unary("/insightpb.Insight/Backups")
@@ -97,20 +97,20 @@ def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
 
 
 def find_member_taking_backups(cluster: Cluster) -> Member:
-    """Whose turn it is."""
+    """Return the member that is currently taking backups, or the first member if none is."""
     names = [report.name for report in fetch_backup_reports(cluster) if report.taking]
     return next((member for member in cluster.members if member.name in names), cluster.members[0])
 
 
 def wait_until_backed_up(cluster: Cluster) -> None:
-    """Wait until all that was written so far is in the archive, a full backup among it."""
+    """Wait until the archive contains a full backup and all writes so far."""
     now_ms = time.time() * 1000
     wait_for(
         lambda: any(
             report.newest > now_ms and report.HasField("full")
             for report in fetch_backup_reports(cluster)
         ),
-        "the end in the archive",
+        "a backup of the latest write",
         timeout=180,
     )
 
@@ -152,12 +152,12 @@ def test_point_in_time_restore_after_member_and_s3_faults(
         sleep(2 * seconds)
         saved_revision = max(backup.last for backup in asyncio.run(archive.list_backups()))
         print(
-            f"revision {oracle.last_revision}; what is not saved is {oracle.get_lag_seconds(saved_revision):.1f} s old"
+            f"revision {oracle.last_revision}; the oldest unsaved write is {oracle.get_lag_seconds(saved_revision):.1f} s old"
         )
         oracle.stop()
         wait_until_backed_up(cluster)
     asyncio.run(assert_archive_matches_oracle(archive, oracle))
-    # The same with the tools, for a real etcd.
+    # Also restore the archive into a real etcd, using kvorumutl.
     etcd = members(etcd37.etcd, directory=tmp_path / "again")
     restore_and_start_etcd(etcd, s3_bucket.url, f"--at={format_time(time.time())}")
     with Client(etcd.endpoint) as client:
@@ -174,11 +174,12 @@ def test_point_in_time_restore_after_member_and_s3_faults(
 
 
 async def assert_archive_matches_oracle(archive: ArchiveFixture, oracle: HistoryOracle) -> None:
-    """Moments drawn by lot are what a client has seen."""
+    """Assert that the archive restores randomly chosen revisions to the state that the oracle
+    saw."""
     backups = await archive.list_backups()
     first = min(backup.last for backup in backups if backup.kind is BackupKind.FULL)
     revisions = sorted({revision for revision, *_ in oracle.changes if revision >= first})
-    assert len({backup.timeline for backup in backups}) == 1, "there was a gap"
+    assert len({backup.timeline for backup in backups}) == 1, "the archive has a gap"
     chosen = random.sample(revisions, min(SAMPLED_REVISION_COUNT, len(revisions)))
     for revision, state in oracle.get_states_at(set(chosen)).items():
         restored_revision, records, leases, roles = await archive.restore(str(revision))
@@ -206,7 +207,7 @@ def read_all_key_values(client: Client) -> KeyspaceState:
 
 
 def restore_and_start_etcd(etcd: Server, url: str, *flags: str) -> None:
-    """Make an archive's content that of a real etcd, and start it."""
+    """Restore an archive into the data directory of a real etcd, and start that etcd."""
     peer = f"http://127.0.0.1:{etcd.peer_port}"
     cluster_flags = (f"--name={etcd.name}", f"--initial-cluster={etcd.name}={peer}")
     member_flags = (f"--initial-advertise-peer-urls={peer}", f"--data-dir={etcd.data_dir}")
@@ -226,7 +227,7 @@ def restore_and_start_etcd(etcd: Server, url: str, *flags: str) -> None:
 
 @contextmanager
 def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator[None]:
-    """A program that goes on until it is ended."""
+    """Run a command in the background, and terminate it when the block exits."""
     with subprocess.Popen(command, env=os.environ | environ) as process:
         try:
             yield
@@ -237,7 +238,7 @@ def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator
 def test_etcd_is_backed_up_and_restored(
     s3_bucket: S3Bucket, tmp_path: Path, etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """`kvorumctl backup run`, and back into an etcd."""
+    """`kvorumctl backup run` backs up a real etcd, and the backup restores into another etcd."""
     etcd = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS).start()
     with Client(etcd.endpoint) as client:
         client.auth.add_role("reader")
@@ -260,7 +261,7 @@ def test_etcd_is_backed_up_and_restored(
         oracle.stop()
         wait_for(
             lambda: max(backup.last for backup in list_backups()) >= oracle.last_revision,
-            "the end",
+            "the last backup",
             timeout=120,
         )
     restored = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS)
@@ -274,7 +275,7 @@ def test_etcd_is_backed_up_and_restored(
 
 
 def test_encrypted_backups_require_private_key(s3_bucket: S3Bucket, tmp_path: Path) -> None:
-    """Members write what only the private key reads."""
+    """Backups encrypted with a public key can only be read with the private key."""
     import pyrage
 
     key = pyrage.x25519.Identity.generate()
@@ -312,7 +313,7 @@ def test_encrypted_backups_require_private_key(s3_bucket: S3Bucket, tmp_path: Pa
 def test_backups_run_without_the_dashboard(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
-    """Nothing may query the member here, because that would start its sidecar."""
+    """This test must not query the member, because a query would start its sidecar."""
     archive = tmp_path / "archive"
     archive.mkdir()
     members(kvorum, flags=["--ui=off", f"--backup-to={archive.as_uri()}"]).start()

@@ -1,4 +1,4 @@
-"""A client that writes all the time, and knows afterwards what there was at each revision."""
+"""A test oracle that writes continuously and records the expected state at each revision."""
 
 from __future__ import annotations
 
@@ -19,13 +19,11 @@ from tests.harness.seeds import make_rng
 from tests.harness.wait import wait_for
 
 FAILOVER_TOLERANCE_SECONDS: Final = 60
-"""Seconds. While another member takes over, leases that have ended may still be there, and users
-are known as they were before."""
+"""How stale a backup's leases and auth data may be while another member takes over the backups."""
 WRITE_INTERVAL_SECONDS: Final = 0.02
-"""Seconds between two writes. One is mostly under way while something fails, and the machine has
-time for more than them."""
+"""Short enough that most faults hit a write in flight, but long enough not to saturate the CPU."""
 MAX_LIVE_RESOURCES: Final = 6
-"""So many leases and roles are there at a time."""
+"""The number of leases, and of roles, that exist at the same time."""
 
 NameT = TypeVar("NameT")
 KeyspaceState = dict[bytes, tuple[bytes, int]]
@@ -33,8 +31,10 @@ KeyspaceState = dict[bytes, tuple[bytes, int]]
 
 
 class ResourceLifetime(NamedTuple):
-    """When there was a lease or a role, by the revisions that were known before and after each
-    request. Nobody knows the later one if there was no answer."""
+    """The revisions observed before and after a lease or role was created and deleted.
+
+    An ``after_*`` revision is infinite if the request got no response.
+    """
 
     before_create: int
     after_create: float
@@ -43,8 +43,10 @@ class ResourceLifetime(NamedTuple):
 
 
 class HistoryOracle:
-    """Writes at random, and is told of all that is written: what there was at each revision. A
-    lease and a role come and go with each ``churn_interval`` in seconds."""
+    """Makes random writes, and watches all keys to learn the state at each revision.
+
+    Also creates and deletes a lease and a role every ``churn_interval`` seconds.
+    """
 
     def __init__(self, endpoints: Sequence[str], churn_interval: float) -> None:
         self._client = Client(endpoints)
@@ -53,11 +55,12 @@ class HistoryOracle:
         self._rng = make_rng()
         self._churn_interval = churn_interval
         self.changes: list[tuple[int, bytes, tuple[bytes, int] | None]] = []
-        """Revision and key, with value and lease if it was not deleted."""
+        """The revision, key and (value, lease) of each change. The last item is None for a
+        deletion."""
         self._change_times: list[float] = []
         self.leases: dict[int, ResourceLifetime] = {}
         self.roles: dict[str, ResourceLifetime] = {}
-        # After a revision, as the first writes may come before the watch has begun.
+        # Watch from a fixed revision, because the first writes may precede the watch's creation.
         self._watch = self._client.watch(prefix="", after=self._client.revision())
         targets = (
             self._record_changes,
@@ -85,10 +88,10 @@ class HistoryOracle:
                 else:
                     self._client.put(key, self._rng.randbytes(200))
             except Error:
-                continue  # it may have been done: the watch tells
+                continue  # if the write was applied anyway, the watch reports it
 
     def _churn_leases(self) -> None:
-        """Each lease has a key."""
+        """Keep granting and revoking leases, each with one attached key."""
 
         def grant_lease_with_key(id: int) -> None:
             self._call_any_member(LEASE_GRANT, ID=id, TTL=3600)
@@ -107,7 +110,7 @@ class HistoryOracle:
         self._churn_resources(names, self.roles, auth.add_role, auth.delete_role)
 
     def _call_any_member(self, rpc: RpcMethod, **fields: Any) -> None:
-        """Ask the members in turn until one has done it."""
+        """Send a request to one member after another until it succeeds."""
         for _ in range(9):
             for client in self._rpc_clients:
                 reply = client.call_raw(
@@ -141,7 +144,7 @@ class HistoryOracle:
     def _run_with_revision_bounds(
         self, operation: Callable[[NameT], None], name: NameT
     ) -> tuple[int, float]:
-        """Do something, between these revisions."""
+        """Run an operation, and return the revisions observed before and after it."""
         before = self.changes[-1][0] if self.changes else 0
         try:
             operation(name)
@@ -150,7 +153,7 @@ class HistoryOracle:
             return before, inf
 
     def stop(self) -> None:
-        """Write no more, and hear of all that was written."""
+        """Stop writing, and wait until the watch has received all writes."""
         self._stopped.set()
         for thread in self._threads[1:]:
             thread.join()
@@ -164,7 +167,7 @@ class HistoryOracle:
         return self.changes[-1][0]
 
     def get_states_at(self, revisions: set[int]) -> dict[int, KeyspaceState]:
-        """Value and lease of each key at these revisions."""
+        """Return the value and lease of each key at each of the given revisions."""
         state: KeyspaceState = {}
         states = {}
         for revision, key, value in self.changes:
@@ -177,7 +180,7 @@ class HistoryOracle:
         return states
 
     def get_revision_window(self, revision: int) -> tuple[int, int]:
-        """The first and the last revision of the time around one."""
+        """Return the first and last revisions within `FAILOVER_TOLERANCE_SECONDS` of a revision."""
         changed_at = self._change_times[bisect_left(self.changes, (revision,))]
         first, last = (
             bisect_left(self._change_times, changed_at + delta)
@@ -186,7 +189,7 @@ class HistoryOracle:
         return self.changes[first][0], self.changes[min(last, len(self.changes) - 1)][0]
 
     def get_lag_seconds(self, revision: int) -> float:
-        """For how many seconds there have been changes after a revision."""
+        """Return the age of the oldest change after a revision, or 0 if there is none."""
         index = bisect_left(self.changes, (revision + 1,))
         return time.time() - self._change_times[index] if index < len(self._change_times) else 0.0
 
@@ -194,7 +197,7 @@ class HistoryOracle:
 def find_certainly_existing(
     lifetimes: Mapping[NameT, ResourceLifetime], first: int, last: int
 ) -> set[NameT]:
-    """What was there all the time from one revision to another."""
+    """Return the leases or roles that certainly existed throughout a range of revisions."""
     return {
         name
         for name, lifetime in lifetimes.items()
@@ -205,7 +208,7 @@ def find_certainly_existing(
 def find_possibly_existing(
     lifetimes: Mapping[NameT, ResourceLifetime], first: int, last: int
 ) -> set[NameT]:
-    """What may have been there at some time between them."""
+    """Return the leases or roles that may have existed at some point in a range of revisions."""
     return {
         name
         for name, lifetime in lifetimes.items()

@@ -1,4 +1,5 @@
-"""Clients that read and write a few keys at whichever member answers, and write everything down."""
+"""Clients that read and write a few keys through any available member and record every
+operation."""
 
 from __future__ import annotations
 
@@ -21,18 +22,18 @@ from tests.harness.channels import GrpcChannel
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
 RETRY_DELAY_SECONDS: Final = 0.05
-"""Seconds until a client that was refused looks for another member."""
+"""How long a client waits after an error before it tries another member."""
 
 
 class OperationHistory:
-    """What all clients asked, and what they were told."""
+    """The requests and responses of all clients."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.revision = 1
-        """The newest that anybody was told of."""
+        """The highest revision in any response."""
         self.acknowledged = 0
-        """How many writes were."""
+        """The number of acknowledged writes."""
         self.failures: dict[str, int] = {}
         self._changed = asyncio.Event()
 
@@ -50,7 +51,7 @@ class OperationHistory:
         self.failures[text] = self.failures.get(text, 0) + 1
 
     async def wait_for_writes(self, count: int, seconds: float) -> bool:
-        """Whether so many more writes are acknowledged within some time."""
+        """Wait for ``count`` more acknowledged writes. Return False on timeout."""
         goal = self.acknowledged + count
         try:
             async with asyncio.timeout(seconds):
@@ -63,7 +64,8 @@ class OperationHistory:
 
 
 class MemberChannelPool:
-    """One client's channels to the members, of which it uses one until it has a reason not to."""
+    """A client's channels to the members. Switches members after errors, and occasionally at
+    random."""
 
     def __init__(self, members: Sequence[ChaosMember], rng: Random) -> None:
         self.members = members
@@ -81,11 +83,11 @@ class MemberChannelPool:
 
     @property
     def current_member(self) -> ChaosMember:
-        """Where the last channel leads."""
+        """The member that currently receives this client's requests."""
         return self._current_member
 
     def switch_member(self) -> None:
-        """Go to another member."""
+        """Switch to another member, preferably a running one."""
         others = [
             member
             for member in self.members
@@ -99,7 +101,7 @@ class MemberChannelPool:
 
 
 class WorkloadClient:
-    """Sends one request after the other until it is stopped."""
+    """Sends random requests, one at a time, until it is stopped."""
 
     def __init__(
         self,
@@ -153,7 +155,7 @@ class WorkloadClient:
 
 
 class CompactionClient:
-    """Compacts now and then, some revisions behind what was last heard of."""
+    """Compacts at random intervals, up to 100 revisions behind the latest observed revision."""
 
     def __init__(
         self,
@@ -194,7 +196,7 @@ class CompactionClient:
 
 
 def _was_not_applied(error: RpcError) -> bool:
-    """Whether the error says for certain that a write had no effect, and never will."""
+    """Return whether the error guarantees that the write was not applied and never will be."""
     if error.message in NO_EFFECT_ERRORS:
         return True
     return error.message.startswith("cannot connect to ") or "Connection refused" in error.message

@@ -1,4 +1,4 @@
-"""A cluster under chaos: its members, its network, and what can be seen of it from outside."""
+"""A cluster for chaos tests: its members, its network, and queries for its state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ POLL_INTERVAL_SECONDS = 0.02
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSettings:
-    """What all members are told, each in the words of its release."""
+    """Snapshot settings for all members. Each member gets the flags that its release supports."""
 
     snapshot_count: int = 200
     catchup_entries: int = 50
@@ -37,18 +37,18 @@ def build_member_flags(binary: Path, settings: SnapshotSettings) -> list[str]:
             if has_catchup_entries_flag(binary)
             else []
         ),
-        # Otherwise members may not come and go until all have been together for 5 s.
+        # Otherwise, membership changes fail until all members have been connected for 5 seconds.
         "--strict-reconfig-check=false",
     ]
 
 
 def has_catchup_entries_flag(binary: Path) -> bool:
-    """Etcd 3.5.1 cannot be told to keep fewer than 5,000 entries."""
+    """Return whether log retention is configurable. etcd 3.5.1 always keeps 5,000 entries."""
     return get_etcd_major_minor(binary) >= (3, 6)
 
 
 class ChaosCluster:
-    """Members by name, in the order of their numbers."""
+    """A cluster of member processes, keyed by name and ordered by member number."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class ChaosCluster:
             member.initial_cluster = initial_cluster
 
     def create_member(self, name: str, binary: Path) -> ChaosMember:
-        """A member that is not started yet."""
+        """Create a member without starting it."""
         number = len(self.members)
         netns_host = self.network.hosts[number] if self.network else None
         member = ChaosMember(
@@ -109,10 +109,10 @@ class ChaosCluster:
         if self.network is not None:
             self.network.close()
 
-    # What is seen of it
+    # Observing the cluster
 
     async def fetch_raft_statuses(self) -> dict[str, tuple[int, int, int]]:
-        """Of each member that answers: its id, whom it takes for the leader, and its term."""
+        """Return the member ID, leader ID and term reported by each member that responds."""
         members = self.all_members
         replies = await asyncio.gather(*(member.try_call(STATUS) for member in members))
         statuses = {}
@@ -123,7 +123,7 @@ class ChaosCluster:
         return statuses
 
     async def find_leader(self) -> ChaosMember | None:
-        """The one that most members follow, with itself."""
+        """Return the leader that a majority follows, counting the leader itself, or None."""
         statuses = await self.fetch_raft_statuses()
         by_id = {member_id: name for name, (member_id, _, _) in statuses.items()}
         for member_id, leader, term in statuses.values():
@@ -137,7 +137,7 @@ class ChaosCluster:
         return None
 
     async def wait_until_started(self, seconds: float) -> None:
-        """Wait until all members that were started have come so far that they speak with peers."""
+        """Wait until all members are serving peer traffic."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         while not all(member.is_serving_peers() for member in self.all_members):
@@ -148,7 +148,7 @@ class ChaosCluster:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def wait_for_leader(self, seconds: float) -> float:
-        """Wait until a majority follows a leader; how long that took."""
+        """Wait until a majority follows a leader, and return the elapsed seconds."""
         loop = asyncio.get_running_loop()
         start = loop.time()
         while await self.find_leader() is None:
@@ -164,14 +164,14 @@ class ChaosCluster:
         for member in self.all_members:
             if member.process is not None and not member.running and member.exit_code not in (-9,):
                 raise AssertionError(
-                    f"{member.name} ended with {member.exit_code}:\n{member.log_tail(40)}"
+                    f"{member.name} exited with {member.exit_code}:\n{member.log_tail(40)}"
                 )
 
     async def describe_members(self) -> str:
         statuses = await self.fetch_raft_statuses()
         lines = []
         for member in self.all_members:
-            state = "runs" if member.serving else "paused" if member.paused else "is down"
+            state = "is running" if member.serving else "is paused" if member.paused else "is down"
             if member.name in statuses:
                 member_id, leader, term = statuses[member.name]
                 state = f"{member_id:x} follows {leader:x} in term {term}"
@@ -182,20 +182,20 @@ class ChaosCluster:
         return "\n".join(f"== {m.name}\n{m.log_tail(lines)}" for m in self.all_members)
 
     async def fetch_revision(self) -> int:
-        """By a linearizable read."""
+        """Return the current revision, using a linearizable read."""
         for _ in range(200):
             for member in self.serving_members:
                 reply = await member.try_call(RANGE, timeout=2.0, key=b"k")
                 if reply is not None:
                     return int(reply.header.revision)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        raise AssertionError(f"nobody answers: {await self.describe_members()}")
+        raise AssertionError(f"no member responded: {await self.describe_members()}")
 
     async def fetch_kv_hashes(self, revision: int, seconds: float) -> dict[str, tuple[int, int]]:
-        """HashKV of every member at a revision, with the revision compacted, once all have it.
+        """Wait until all members reach a revision, and return their hashes and compact revisions.
 
-        They can be compared only if all were asked after the same compaction, and one may be under
-        way. If it is not everywhere in time, they are returned as they are.
+        Hashes are only comparable at equal compact revisions, so this also waits for any compaction
+        in progress. If that wait times out, the latest hashes are returned anyway.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds

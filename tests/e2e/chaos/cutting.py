@@ -1,4 +1,4 @@
-"""A leader that no longer has what somebody who was away needs, and has to send a snapshot."""
+"""Makes a leader compact its Raft log, so that it must send a snapshot to a lagging member."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.e2e.chaos.members import ChaosMember
 from tests.harness.rpc import STATUS
 
 NOOP_DELETE_REQUEST = pb.DeleteRangeRequest(key=b"nothing").SerializeToString()
-"""An entry that changes nothing: of these a history need not know."""
+"""Adds a log entry without changing any key, so the history does not need to record it."""
 
 
 async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSettings) -> None:
-    """Have the leader forget all that it has logged by now."""
+    """Send no-op writes until the leader has compacted away all of its current log entries."""
     status = await leader.try_call(STATUS, timeout=5.0)
     assert status is not None
     async with leader.open_channel() as channel, asyncio.timeout(60.0):
@@ -29,10 +29,10 @@ async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSetti
 
 
 def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) -> int:
-    """The index up to which its log surely is cut.
+    """Return an index up to which the member's Raft log has certainly been compacted.
 
-    Etcd 3.5 cuts in the background, in any order with the snapshots that come after, and tells so.
-    Later etcds and ours cut before they take a snapshot of a later entry.
+    etcd 3.5 compacts in the background, possibly after later snapshots, and logs the index. Newer
+    etcd releases and Kvorum compact before they take the next snapshot.
     """
     if has_catchup_entries_flag(member.binary):
         return get_last_snapshot_indexes(member)[-2] - settings.catchup_entries
@@ -41,7 +41,9 @@ def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) ->
 
 
 def get_last_snapshot_indexes(member: ChaosMember) -> list[int]:
-    """The indexes of its two newest, of which files are named after term and index once they are
-    whole; 0 for those that are not there."""
+    """Return the indexes of the member's two newest snapshots, with 0 for a missing snapshot.
+
+    The name of a complete snapshot file contains its term and index.
+    """
     paths = member.snap_dir().glob("0*-*.snap")
     return [0, 0, *sorted(int(path.stem[17:], 16) for path in paths)][-2:]

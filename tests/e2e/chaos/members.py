@@ -1,4 +1,4 @@
-"""Members of a cluster as the test sees them: processes, and what they say of themselves."""
+"""A member process that chaos tests can query, pause, kill and set failpoints on."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MAX_LIFECYCLE_EVENTS = 1000
 
 
 class ChaosMember(MemberProcess):
-    """A member on a network of namespaces, or without one on the loopback address."""
+    """A member that runs in a network namespace or, without one, on the loopback address."""
 
     def __init__(
         self,
@@ -63,12 +63,12 @@ class ChaosMember(MemberProcess):
         return make_netns_command(self.netns_host.namespace, args) if self.netns_host else args
 
     def enable_failpoint_endpoint(self, port: int) -> None:
-        """Have it listen for them; before it starts."""
+        """Enable the HTTP endpoint for failpoints. Call this before starting the member."""
         self.failpoint_port = port
         self.env["GOFAIL_HTTP"] = f"{self.host}:{port}"
 
     def set_failpoint(self, name: str, term: str) -> bool:
-        """Whether the member took it."""
+        """Set a failpoint, and return whether the member accepted it."""
         connection = http.client.HTTPConnection(self.host, self.failpoint_port, timeout=2.0)
         try:
             connection.request("PUT", f"/{name}", term)
@@ -78,10 +78,10 @@ class ChaosMember(MemberProcess):
         finally:
             connection.close()
         if accepted:
-            self._record_lifecycle_event(f"is told {name}={term}")
+            self._record_lifecycle_event(f"gets failpoint {name}={term}")
         return accepted
 
-    # Life
+    # Lifecycle
 
     def _record_lifecycle_event(self, event: str) -> None:
         self.lifecycle.append((time.monotonic(), event))
@@ -95,7 +95,7 @@ class ChaosMember(MemberProcess):
         super().resume()
 
     def crash(self) -> int:
-        """SIGKILL, also of one that is paused."""
+        """Kill the member with SIGKILL, even if it is paused."""
         self.paused = False
         self._record_lifecycle_event("is killed")
         return self.kill()
@@ -110,7 +110,7 @@ class ChaosMember(MemberProcess):
         super().spawn(extra_env)
 
     def is_serving_peers(self) -> bool:
-        """Whether it has come so far since it was started."""
+        """Return whether the member has begun serving peer traffic since its last start."""
         with self.log_path.open("rb") as log:
             log.seek(self._log_start)
             return b"serving peer traffic" in log.read()
@@ -119,7 +119,7 @@ class ChaosMember(MemberProcess):
         return self.log_path.stat().st_size if self.log_path.exists() else 0
 
     def start_watch_attribution(self) -> WatchAttribution:
-        """What is known of it from now on, while it serves a watch."""
+        """Return a record that tracks what happens to this member while it serves a watch."""
         return WatchAttribution(
             self.name,
             get_etcd_full_version(self.binary),
@@ -130,10 +130,10 @@ class ChaosMember(MemberProcess):
             log_start=self._get_log_size(),
         )
 
-    # Asking
+    # Requests
 
     def open_channel(self) -> GrpcChannel:
-        """A connection of a client's own."""
+        """Open a new channel for the exclusive use of one client."""
         channel = GrpcChannel(self.host, self.client_port)
         channel.max_backoff = 0.3
         return channel
@@ -141,7 +141,7 @@ class ChaosMember(MemberProcess):
     async def try_call(
         self, rpc: RpcMethod, *, timeout: float = RPC_TIMEOUT_SECONDS, **fields: Any
     ) -> Any | None:  # noqa: ASYNC109
-        """The parsed reply, or None if there was none in time."""
+        """Make a call, and return the response, or None if the call fails or times out."""
         if not self.serving:
             return None
         if self._channel is None:

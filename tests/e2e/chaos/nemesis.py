@@ -1,4 +1,5 @@
-"""What befalls a cluster: each disturbance comes, stays for a while, and is made good."""
+"""Process and network faults for chaos tests. Each fault is injected, left for a while, and
+healed."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ FaultFunction = Callable[["Nemesis"], Awaitable[None]]
 
 
 class Nemesis:
-    """Disturbs a cluster and makes it good again, as chance has it."""
+    """Injects random faults into a cluster and heals them, like Jepsen's nemesis."""
 
     def __init__(
         self,
@@ -52,7 +53,7 @@ class Nemesis:
         self.faults = faults
         self.can_kill = can_kill
         self.event_log: list[str] = []
-        """What was done, in words."""
+        """Timestamped descriptions of the actions so far, for failure reports."""
         self._duration_range = duration_range
         self._remaining_faults: list[str] = []
 
@@ -66,7 +67,7 @@ class Nemesis:
         self.event_log.append(f"{now:.2f} {text}")
 
     async def run_next_fault(self) -> str:
-        """Do one thing, and take it back; its name. Every kind comes before one comes again."""
+        """Inject and heal one fault, and return its name. All faults run before any repeats."""
         if not self._remaining_faults:
             self._remaining_faults = sorted(self.faults)
             self.rng.shuffle(self._remaining_faults)
@@ -74,14 +75,15 @@ class Nemesis:
         self.log_event(name)
         await self.faults[name](self)
         await self.heal_cluster()
-        self.log_event("made good")
+        self.log_event("healed")
         return name
 
     async def wait_fault_duration(self, factor: float = 1.0) -> None:
         await asyncio.sleep(self.rng.uniform(*self._duration_range) * factor)
 
     async def heal_cluster(self) -> None:
-        """The network is whole, and all members run and speak with each other."""
+        """Heal the network, resume or restart all members, and wait until they serve peer
+        traffic."""
         if self.cluster.network is not None:
             self.cluster.network.heal()
         for member in self.cluster.all_members:
@@ -118,7 +120,7 @@ class Nemesis:
             member.stop()
 
 
-# Processes
+# Process faults
 
 
 async def kill_leader(nemesis: Nemesis) -> None:
@@ -132,7 +134,7 @@ async def kill_follower(nemesis: Nemesis) -> None:
 
 
 async def kill_all_but_one(nemesis: Nemesis) -> None:
-    """All but one."""
+    """Kill all members except a random survivor."""
     survivor = nemesis.rng.choice(nemesis.cluster.all_members)
     for member in nemesis.cluster.all_members:
         if member is not survivor:
@@ -146,7 +148,7 @@ async def kill_all(nemesis: Nemesis) -> None:
 
 
 async def kill_follower_repeatedly(nemesis: Nemesis) -> None:
-    """One that has no peace to catch up."""
+    """Kill and restart a follower three times, without giving it time to catch up."""
     (victim, *_) = await nemesis.get_shuffled_followers()
     for _ in range(3):
         nemesis.kill_or_stop(victim)
@@ -156,7 +158,7 @@ async def kill_follower_repeatedly(nemesis: Nemesis) -> None:
 
 async def pause_leader(nemesis: Nemesis) -> None:
     leader = await nemesis.wait_for_leader()
-    nemesis.log_event(f"{leader.name} stands still")
+    nemesis.log_event(f"{leader.name} is paused")
     leader.pause()
     await nemesis.wait_fault_duration()
 
@@ -168,7 +170,7 @@ async def pause_follower(nemesis: Nemesis) -> None:
 
 
 async def pause_members_briefly(nemesis: Nemesis) -> None:
-    """Everybody stands still for moments, as on a machine that is overcommitted."""
+    """Briefly pause random members, as an overcommitted machine would."""
     for _ in range(6):
         victim = nemesis.rng.choice(nemesis.cluster.all_members)
         victim.pause()
@@ -177,35 +179,35 @@ async def pause_members_briefly(nemesis: Nemesis) -> None:
 
 
 async def panic_at_failpoint(nemesis: Nemesis) -> None:
-    """Somebody dies at a failpoint, if it comes by there."""
+    """Make a random member panic if it reaches a random failpoint."""
     victim = nemesis.rng.choice(nemesis.cluster.all_members)
     failpoint = nemesis.rng.choice(PANIC_FAILPOINTS)
     if await asyncio.to_thread(victim.set_failpoint, failpoint, "panic"):
-        nemesis.log_event(f"{victim.name} is to panic at {failpoint}")
+        nemesis.log_event(f"{victim.name} will panic at {failpoint}")
         await nemesis.wait_fault_duration(0.5)
         # A member that does not respond may be exiting, and must then be started again.
         while victim.running:
             if await asyncio.to_thread(victim.set_failpoint, failpoint, "off"):
                 return
             await asyncio.sleep(0.05)
-        nemesis.log_event(f"{victim.name} has")
+        nemesis.log_event(f"{victim.name} panicked")
 
 
 async def move_leader(nemesis: Nemesis) -> None:
-    """The leader hands over."""
+    """Transfer leadership to a random follower."""
     leader = await nemesis.wait_for_leader()
     (transferee, *_) = await nemesis.get_shuffled_followers()
     await leader.try_call(
         MOVE_LEADER, timeout=3.0, targetID=nemesis.cluster.member_ids.get(transferee.name, 0)
     )
-    nemesis.log_event(f"from {leader.name} to {transferee.name}")
+    nemesis.log_event(f"moved leadership from {leader.name} to {transferee.name}")
     await nemesis.wait_fault_duration(0.2)
 
 
 async def replace_follower(nemesis: Nemesis) -> None:
-    """It loses its disk, and comes back as another member in its place."""
+    """Remove a follower, delete its data, and add it back as a new member."""
     (victim, *_) = await nemesis.get_shuffled_followers()
-    nemesis.log_event(f"{victim.name} is removed, and joins again")
+    nemesis.log_event(f"{victim.name} is removed and rejoins")
     await replace_member(nemesis.cluster, victim, victim.binary)
 
 
@@ -214,12 +216,12 @@ async def defragment_random_member(nemesis: Nemesis) -> None:
     await victim.try_call(DEFRAGMENT, timeout=10.0)
 
 
-# The network
+# Network faults
 
 
 async def isolate_leader(nemesis: Nemesis) -> None:
     leader = await nemesis.wait_for_leader()
-    nemesis.log_event(f"{leader.name} is cut off")
+    nemesis.log_event(f"{leader.name} is isolated")
     nemesis.network.set_faults(
         cut=make_bidirectional_links(leader.number, *nemesis.get_peer_numbers(leader))
     )
@@ -241,7 +243,7 @@ async def isolate_all(nemesis: Nemesis) -> None:
 
 
 async def drop_traffic_from_leader(nemesis: Nemesis) -> None:
-    """It hears the others, they do not hear it."""
+    """Drop the packets that the leader sends to its peers, but not those that it receives."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut={(leader.number, other) for other in nemesis.get_peer_numbers(leader)}
@@ -250,7 +252,7 @@ async def drop_traffic_from_leader(nemesis: Nemesis) -> None:
 
 
 async def drop_traffic_to_leader(nemesis: Nemesis) -> None:
-    """They hear it, it does not hear them."""
+    """Drop the packets that peers send to the leader, but not those that it sends."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut={(other, leader.number) for other in nemesis.get_peer_numbers(leader)}
@@ -267,7 +269,7 @@ async def drop_traffic_to_follower(nemesis: Nemesis) -> None:
 
 
 async def create_bridge_partition(nemesis: Nemesis) -> None:
-    """One that both others hear, who do not hear each other."""
+    """Partition the cluster so that all members can only reach one bridge member."""
     first, *rest = nemesis.get_member_numbers()
     middle = nemesis.rng.choice([first, *rest])
     sides = [number for number in [first, *rest] if number != middle]
@@ -276,7 +278,7 @@ async def create_bridge_partition(nemesis: Nemesis) -> None:
 
 
 async def create_ring_partition(nemesis: Nemesis) -> None:
-    """Each hears only the next."""
+    """Arrange the members in a ring, and drop the packets from each member to the next."""
     numbers = nemesis.get_member_numbers()
     count = len(numbers)
     nemesis.network.set_faults(cut={(numbers[n], numbers[(n + 1) % count]) for n in range(count)})
@@ -284,7 +286,7 @@ async def create_ring_partition(nemesis: Nemesis) -> None:
 
 
 async def flap_network(nemesis: Nemesis) -> None:
-    """Cut and whole in quick turns."""
+    """Isolate and reconnect random members in quick succession."""
     for _ in range(6):
         victim = nemesis.rng.choice(nemesis.cluster.all_members)
         nemesis.network.set_faults(
@@ -307,7 +309,7 @@ async def drop_random_packets(nemesis: Nemesis) -> None:
 
 
 async def isolate_leader_and_kill_follower(nemesis: Nemesis) -> None:
-    """The leader is cut off, and one of those who elect another dies."""
+    """Isolate the leader, then kill one of the members that elect its replacement."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut=make_bidirectional_links(leader.number, *nemesis.get_peer_numbers(leader))

@@ -1,4 +1,4 @@
-"""Members change their kind: one takes over another's folder, or another's place."""
+"""Switches members between etcd and Kvorum, either in place or by removing and re-adding them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MAX_ATTEMPTS = 30
 
 
 async def restart_with_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
-    """Another program goes on with the member's folder."""
+    """Restart a member with another binary on the same data directory."""
     await asyncio.to_thread(member.stop)
     set_member_binary(cluster, member, binary)
     member.spawn()
@@ -23,7 +23,7 @@ async def restart_with_binary(cluster: ChaosCluster, member: ChaosMember, binary
 
 
 async def replace_member(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
-    """The member is removed, and another program takes its place, with nothing on disk."""
+    """Remove a member, and add a new one at its address that runs ``binary`` with no data."""
     other = next(peer for peer in cluster.serving_members if peer is not member)
     await call_until_success(other, MEMBER_REMOVE, ID=cluster.member_ids[member.name])
     await asyncio.to_thread(member.wait_exit)
@@ -41,19 +41,19 @@ def set_member_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) 
 
 
 async def call_until_success(member: ChaosMember, rpc: RpcMethod, **fields: Any) -> Any:
-    """The reply; leaders change, and members have to be together for a while first."""
+    """Retry a call until it succeeds. Calls can fail during elections or right after a start."""
     for _ in range(_MAX_ATTEMPTS):
         reply = await member.try_call(rpc, timeout=5.0, **fields)
         if reply is not None:
             return reply
         await asyncio.sleep(0.3)
-    raise AssertionError(f"{rpc.path} was refused {_MAX_ATTEMPTS} times at {member.name}")
+    raise AssertionError(f"{rpc.path} failed {_MAX_ATTEMPTS} times on {member.name}")
 
 
 async def wait_until_caught_up(
     cluster: ChaosCluster, member: ChaosMember, seconds: float = 30.0
 ) -> None:
-    """Wait until a member that has started has what the others have."""
+    """Wait until a newly started member has a leader and has reached the cluster's revision."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     revision = await cluster.fetch_revision()
@@ -70,10 +70,8 @@ async def wait_until_caught_up(
 
 
 async def transfer_leadership(cluster: ChaosCluster, transferee: ChaosMember) -> None:
-    """Have a member lead."""
-    await wait_until_caught_up(
-        cluster, transferee
-    )  # the others may have elected a leader before it has started
+    """Make ``transferee`` the leader."""
+    await wait_until_caught_up(cluster, transferee)  # the transferee may still be starting
     for _ in range(_MAX_ATTEMPTS):
         await cluster.wait_for_leader(20.0)
         leader = await cluster.find_leader()
@@ -83,4 +81,6 @@ async def transfer_leadership(cluster: ChaosCluster, transferee: ChaosMember) ->
             await leader.try_call(
                 MOVE_LEADER, timeout=5.0, targetID=cluster.member_ids[transferee.name]
             )
-    raise AssertionError(f"{transferee.name} will not lead: {await cluster.describe_members()}")
+    raise AssertionError(
+        f"{transferee.name} did not become leader: {await cluster.describe_members()}"
+    )

@@ -1,4 +1,4 @@
-"""Load, disturbances and judgement, round after round on one cluster."""
+"""Runs rounds of workload, fault injection and consistency checks on one cluster."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.harness.rpc import RANGE
 
 KEY_COUNT = 12
 COMPACTION_INTERVAL_SECONDS = 1.5
-"""Seconds between two, in the mean."""
+"""The mean interval between compactions."""
 MAX_LEADER_RECOVERY_SECONDS = 2 * ELECTION_TIMEOUT_SECONDS
-"""Seconds within which a cluster that was made whole has a leader again, but for split votes."""
+"""How soon a healed cluster must have a leader, unless there is a split vote."""
 
 
 @dataclass
 class RoundReport:
-    """What one round gave."""
+    """The violations and statistics of one round."""
 
     violations: list[str] = field(default_factory=list)
     acknowledged: int = 0
@@ -37,7 +37,7 @@ class RoundReport:
     events: int = 0
     watches: int = 0
     resent_watches: list[str] = field(default_factory=list)
-    """Watches that were sent something twice by members that are known for it."""
+    """Watches that received duplicate events because of a known bug in old etcd releases."""
     recovery_times: list[tuple[str, float]] = field(default_factory=list)
     failures: dict[str, int] = field(default_factory=dict)
 
@@ -46,13 +46,13 @@ class RoundReport:
         return (
             f"{self.operations} operations, {self.acknowledged} writes acknowledged,"
             f" {self.unknown} unknown, {self.events} events in {self.watches} watches,"
-            f" {len(self.recovery_times)} disturbances, slowest return of a leader {slowest[1]:.2f} s"
-            f" ({slowest[0]}), {len(self.resent_watches)} watches excused {self.resent_watches}"
+            f" {len(self.recovery_times)} faults, slowest leader recovery {slowest[1]:.2f} s"
+            f" ({slowest[0]}), {len(self.resent_watches)} watches with tolerated duplicates {self.resent_watches}"
         )
 
 
 class ChaosRunner:
-    """Rounds on one cluster: each begins with all quiet, and with what the last one left."""
+    """Runs rounds on one cluster. Each round starts idle, with the data of the previous round."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class ChaosRunner:
         compacts: bool = True,
         max_recovery_seconds: float = MAX_LEADER_RECOVERY_SECONDS,
     ) -> None:
-        """``max_recovery_seconds``: the seconds that it may take until there is a leader again."""
+        """``max_recovery_seconds`` is how long a healed cluster may take to elect a leader."""
         self.cluster = cluster
         self.rng = Random(seed)
         self._client_count = clients
@@ -72,12 +72,13 @@ class ChaosRunner:
         self._compacts = compacts
         self._max_recovery_seconds = max_recovery_seconds
         self._unresolved_ops: list[Operation] = []
-        """Requests of earlier rounds of which nobody knows whether they took effect."""
+        """Requests from earlier rounds whose outcome is unknown."""
         self._rounds = 0
 
     @asynccontextmanager
     async def run_workload(self, report: RoundReport) -> AsyncIterator[OperationHistory]:
-        """Clients and watchers at work; at the end all members hold the same and all is judged."""
+        """Run clients and watchers during the block, then compare the members and check the
+        history."""
         initial = await self.fetch_kv_state()
         self._rounds += 1
         history = OperationHistory()
@@ -114,10 +115,10 @@ class ChaosRunner:
         report.violations += await asyncio.to_thread(
             find_history_violations, history, watchers, initial, revision, compacted=self._compacts
         )
-        if report.violations:  # what was judged is kept beside the members' logs
+        if report.violations:  # save the history next to the members' logs for debugging
             watches = [watch for watcher in watchers for watch in watcher.watches]
             dump = pickle.dumps((history.operations, watches, initial))
-            (self.cluster.directory / "judged.pickle").write_bytes(dump)
+            (self.cluster.directory / "history.pickle").write_bytes(dump)
         self._unresolved_ops = [op for op in history.operations if op.result is None]
         report.operations = len(history.operations)
         report.acknowledged = history.acknowledged
@@ -133,7 +134,7 @@ class ChaosRunner:
         ]
 
     async def _record_final_reads(self, history: OperationHistory) -> None:
-        """What every member has in the end belongs to the history."""
+        """Read all keys from each member, and add these reads to the history."""
         loop = asyncio.get_running_loop()
         for member in self.cluster.all_members:
             for serializable in (False, True):
@@ -142,7 +143,7 @@ class ChaosRunner:
                 reply = await member.try_call(
                     RANGE, timeout=10.0, key=b"\0", range_end=b"\0", serializable=serializable
                 )
-                assert reply is not None, f"{member.name} does not answer"
+                assert reply is not None, f"{member.name} did not respond"
                 result = words.decode_response(request, reply.SerializeToString())
                 history.add(Operation(member.name, request, start, loop.time(), result))
 
@@ -179,7 +180,7 @@ class ChaosRunner:
         )
 
     async def fetch_kv_state(self) -> KeyspaceState:
-        """What the key space holds; while nobody writes."""
+        """Return the revision and all keys. No client may be writing during this call."""
         await self.cluster.wait_for_leader(30.0)
         for _ in range(100):
             for member in self.cluster.serving_members:
@@ -187,10 +188,10 @@ class ChaosRunner:
                 if reply is not None:
                     pairs = {kv.key: words.convert_key_value(kv) for kv in reply.kvs}
                     return KeyspaceState(reply.header.revision, pairs)
-        raise AssertionError(f"nobody answers: {await self.cluster.describe_members()}")
+        raise AssertionError(f"no member responded: {await self.cluster.describe_members()}")
 
     async def run_round_with_faults(self, nemesis: Nemesis, seconds: float) -> RoundReport:
-        """A round: load, one disturbance after the other for that long, and the judgement."""
+        """Run the workload while injecting one fault after another, then check the results."""
         loop = asyncio.get_running_loop()
         report = RoundReport()
         deadline = loop.time() + seconds
@@ -214,14 +215,16 @@ class ChaosRunner:
         )
 
     async def _run_fault_and_time_recovery(self, nemesis: Nemesis, report: RoundReport) -> None:
-        """One disturbance, and how long after it was made good there is a leader again."""
+        """Inject and heal one fault, and record how long the cluster takes to have a leader
+        again."""
         name = await nemesis.run_next_fault()
         elapsed = await self.cluster.wait_for_leader(30.0)
         report.recovery_times.append((name, elapsed))
-        nemesis.log_event(f"there is a leader after {elapsed:.2f} s")
+        nemesis.log_event(f"leader available after {elapsed:.2f} s")
 
     def _check_recovery_times(self, report: RoundReport) -> None:
-        """A vote may be split, and the next comes an election time-out later: once a round."""
+        """Report slow recoveries. Allow one split vote per round, which adds an election
+        timeout."""
         slow = [
             recovery
             for recovery in report.recovery_times
@@ -230,4 +233,4 @@ class ChaosRunner:
         if len(slow) == 1 and slow[0][1] <= self._max_recovery_seconds + ELECTION_TIMEOUT_SECONDS:
             return
         for name, elapsed in slow:
-            report.violations.append(f"no leader for {elapsed:.2f} s after {name!r} was made good")
+            report.violations.append(f"no leader for {elapsed:.2f} s after {name!r} was healed")

@@ -1,4 +1,4 @@
-"""Which member served a watch, what befell it meanwhile, and what is known to be wrong with it."""
+"""Records which member served each watch, to explain failures and tolerate known etcd bugs."""
 
 from __future__ import annotations
 
@@ -14,31 +14,33 @@ from kvorum.testing.watch_guarantees import Response, Watch
 
 EtcdVersion = tuple[int, int, int]
 LifecycleLog = deque[tuple[float, str]]
-"""What was done to a member, and when, by the clock of the run."""
+"""The actions taken on a member, with monotonic timestamps."""
 
 DUPLICATE_EVENTS_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
-"""Up to etcd 3.5.7 a member on which a snapshot is installed sends the watches that were up to date
-all over again what they had been sent since they began or last caught up: only those that lag
-behind remember how far they have come. Mended in 3.5.8 ("etcd might send duplicated events to watch
-clients", "Watch response traveling back in time when reconnecting member downloads snapshot from
-the leader"). Its own kind seldom sends such a member a snapshot, as they keep 5,000 entries for
-those who are late; ours do, and etcd 3.6, when they are told to keep fewer. The proof is
-``tests/interop/test_old_watches.py``."""
+"""Up to etcd 3.5.7, a member that installs a snapshot resends to its synced watchers all events
+since they were created or last caught up, because only unsynced watchers track their progress.
+3.5.8 fixed this ("etcd might send duplicated events to watch clients", "Watch response traveling
+back in time when reconnecting member downloads snapshot from the leader").
+
+etcd 3.5 leaders rarely trigger the bug, because they keep 5,000 entries for slow followers. Kvorum
+and etcd 3.6 leaders do if configured to keep fewer. ``tests/interop/test_old_watches.py``
+reproduces the bug.
+"""
 
 PROGRESS_ORDER_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
-"""Before, the notice that a client asks for goes to it past the events that wait to be sent, and
-says that they have come (etcd-io/etcd#15220). The proof is ``tests/interop/test_old_watches.py``,
-too."""
+"""In earlier releases, a requested progress notification can overtake queued events, wrongly
+implying that they were delivered (etcd-io/etcd#15220). ``tests/interop/test_old_watches.py``
+reproduces the bug."""
 
 MAX_REPORTED_EVENTS: Final = 6
-"""How much of a member's life a verdict tells."""
+"""The number of recent lifecycle events that a failure report shows for a member."""
 
 
 @dataclass(slots=True)
 class WatchAttribution:
-    """A member at work on one watch, from ``started_at`` until ``ended_at``.
+    """The member that served a watch from ``started_at`` until ``ended_at``.
 
-    ``log_start`` and ``log_end`` are the sizes that the member's log then had.
+    ``log_start`` and ``log_end`` are the sizes of the member's log file at those times.
     """
 
     member: str
@@ -55,19 +57,21 @@ class WatchAttribution:
         self.ended_at, self.log_end = time.monotonic(), self.log_path.stat().st_size
 
     def count_installed_snapshots(self) -> int:
-        """How many snapshots were installed on it meanwhile, by its own word."""
+        """Return how many snapshots the member installed during the watch, according to its log."""
         with self.log_path.open("rb") as log:
             log.seek(self.log_start)
             size = -1 if self.log_end is None else self.log_end - self.log_start
             return log.read(size).count(b'"applying snapshot"')
 
     def count_allowed_resends(self) -> int:
-        """How often its release is known to go back in the watch: see `DUPLICATE_EVENTS_FIXED_IN`."""
+        """Return how many times the member may have resent events. See
+        `DUPLICATE_EVENTS_FIXED_IN`."""
         has_bug = not self.is_kvorum and self.release < DUPLICATE_EVENTS_FIXED_IN
         return self.count_installed_snapshots() if has_bug else 0
 
     def has_ordered_progress_notifications(self) -> bool:
-        """Whether a notice that was asked for can be believed: see `PROGRESS_ORDER_FIXED_IN`."""
+        """Return whether requested progress notifications are reliable. See
+        `PROGRESS_ORDER_FIXED_IN`."""
         return self.is_kvorum or self.release >= PROGRESS_ORDER_FIXED_IN
 
     def __str__(self) -> str:
@@ -79,16 +83,16 @@ class WatchAttribution:
         ][-MAX_REPORTED_EVENTS:]
         return (
             f"{self.member} ({server}) from {self.started_at:.2f} to {self.ended_at:.2f};"
-            f" snapshots installed on it meanwhile: {self.count_installed_snapshots()};"
-            f" its last: {', '.join(recent) or 'nothing'}"
+            f" snapshots installed during the watch: {self.count_installed_snapshots()};"
+            f" recent events: {', '.join(recent) or 'none'}"
         )
 
 
 def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
-    """The watch as if its member had not gone back so many times.
+    """Return the watch without the duplicate events from up to ``max_resends`` resends.
 
-    Going back is to send again, in the same order and one after the other, what had come from some
-    event on. Whatever comes again more often, in another order, or changed, stays.
+    A resend repeats consecutive earlier events in their original order. Duplicates that exceed the
+    limit, are reordered or have changed are kept, so that the checker reports them.
     """
     if not max_resends:
         return watch
@@ -101,12 +105,12 @@ def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
         if events or not response.events:
             responses.append(replace(response, events=events))
         elif responses and responses[-1].fragment and not response.fragment:
-            responses[-1] = replace(responses[-1], fragment=False)  # the last fragment is gone
+            responses[-1] = replace(responses[-1], fragment=False)  # now the last fragment
     return replace(watch, responses=responses)
 
 
 class _ResentEventDetector:
-    """Tells events that come again from others, as they come."""
+    """Recognizes resent events in a stream of watch events."""
 
     def __init__(self, max_resends: int) -> None:
         self._remaining_resends = max_resends

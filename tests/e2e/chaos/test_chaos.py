@@ -1,4 +1,4 @@
-"""Three members, and everything that can happen to them, under the eyes of the checkers."""
+"""Injects faults into a three-member cluster and checks every response."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""A member that the others can dial and that cannot dial them: behind a one-way firewall, or with a
-certificate that they refuse. The others' streams carry messages both ways, so it serves."""
+"""Tests a member that accepts peer connections but cannot open any.
+
+This happens behind a one-way firewall, or if peers reject its certificate. The streams that the
+peers open carry messages in both directions, so the member can still serve requests.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,19 @@ from tests.harness.network import NamespaceNetwork
 from tests.harness.rpc import MOVE_LEADER, PUT, RANGE, STATUS
 
 PROBE_FAILURE_MESSAGE = b"prober detected unhealthy status"
-"""In the log of a member some seconds after its first attempts to dial another have failed."""
+"""A member logs this a few seconds after it first fails to dial a peer."""
 TIMEOUT_SECONDS = 60.0
 
 
 @pytest.fixture(params=["kvorum", "new_etcd"])
 def server_binary(request: pytest.FixtureRequest) -> Path:
-    """Ours, and etcd's, which has to do the same."""
+    """Kvorum or etcd. Both must pass the test."""
     binary: Path = request.getfixturevalue(request.param)
     return binary
 
 
 async def assert_serves_write_and_read(member: ChaosMember, key: bytes) -> None:
-    """A write and a linearizable read through a member."""
+    """Assert that a write and a linearizable read through the member eventually succeed."""
     async with asyncio.timeout(TIMEOUT_SECONDS):
         while await member.try_call(PUT, timeout=5.0, key=key, value=b"v") is None:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -48,7 +51,7 @@ async def test_member_that_cannot_dial_peers_serves_requests(
     try:
         await cluster.start()
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            while PROBE_FAILURE_MESSAGE not in firewalled.log_path.read_bytes():  # noqa: ASYNC110 - a file's
+            while PROBE_FAILURE_MESSAGE not in firewalled.log_path.read_bytes():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         await assert_serves_write_and_read(firewalled, b"follows")
         status = await firewalled.try_call(STATUS, timeout=5.0)

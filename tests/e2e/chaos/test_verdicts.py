@@ -1,4 +1,4 @@
-"""What the checkers of a chaos run are told is what they judge: each kind of wrong is found."""
+"""Tests that the checks of a chaos run detect each kind of violation."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make_key_value(number: int) -> KeyValue:
 
 
 def make_history(count: int) -> OperationHistory:
-    """So many puts of one key, at the revisions from 2 on, and a read after each."""
+    """Return a history of ``count`` puts to one key, from revision 2, each followed by a read."""
     history = OperationHistory()
     for number in range(1, count + 1):
         revision, start = number + 1, float(2 * number)
@@ -78,13 +78,13 @@ async def assert_violations_are_detected() -> None:
 
     lost = make_history(5)
     lost.operations[8:] = [
-        Operation("a", Put(b"k", b"new"), 10.0, 10.5, PutResult(5))  # the fourth was acknowledged
+        Operation("a", Put(b"k", b"new"), 10.0, 10.5, PutResult(5))  # reuses the 4th put's revision
     ]
     assert "two writes have revision 5" in report_violations(lost, [1, 2, 3, 4])
 
     assert "never arrived" in report_violations(make_history(5), [1, 2, 4, 5])
     assert "arrived twice" in report_violations(make_history(5), [1, 2, 2, 3, 4, 5])
-    assert "stands at 4, and missed" in report_violations(make_history(5), [1, 2, 3])
+    assert "stopped at revision 4 and missed" in report_violations(make_history(5), [1, 2, 3])
 
 
 def test_each_kind_of_violation_is_detected() -> None:
@@ -94,18 +94,21 @@ def test_each_kind_of_violation_is_detected() -> None:
 def make_watch_attribution(
     log: Path, release: EtcdVersion, *, is_kvorum: bool = False, snapshots: int = 1
 ) -> WatchAttribution:
-    """By a member on which so many snapshots were installed meanwhile, and one before and after."""
+    """Return a record of a member that installed ``snapshots`` snapshots during a watch.
+
+    The member's log also shows one snapshot before the watch and one after it.
+    """
     line = b'{"level":"info","msg":"applying snapshot"}\n'
     log.write_bytes(line * (snapshots + 2))
     size = len(line)
-    lifecycle = deque([(1.0, "starts"), (2.5, "stands still"), (9.0, "goes on")])
+    lifecycle = deque([(1.0, "starts"), (2.5, "is paused"), (9.0, "is resumed")])
     return WatchAttribution(
         "b", release, is_kvorum, log, lifecycle, 2.0, size, 3.0, size * (snapshots + 1)
     )
 
 
 def check_attributed_watch(attribution: WatchAttribution, numbers: list[int]) -> str:
-    """What is wrong with a watch served by it."""
+    """Return the violations of a watch that received the given puts from the given member."""
 
     async def run_checks() -> str:
         watcher = make_watcher(numbers)
@@ -126,9 +129,9 @@ def test_report_names_serving_member_and_its_recent_events(tmp_path: Path) -> No
     )
     assert "arrived twice" in report
     assert "watch w #0 was served by b (Kvorum) from 2.00 to 3.00;" in report
-    assert "snapshots installed on it meanwhile: 1;" in report
-    assert "its last: 1.00 starts, 2.50 stands still" in report
-    assert "goes on" not in report
+    assert "snapshots installed during the watch: 1;" in report
+    assert "recent events: 1.00 starts, 2.50 is paused" in report
+    assert "is resumed" not in report
 
 
 @pytest.mark.parametrize(
@@ -154,7 +157,7 @@ def test_old_etcd_may_resend_events_once_per_snapshot(tmp_path: Path, numbers: l
 
 
 def test_requested_progress_notification_from_old_etcd_is_ignored(tmp_path: Path) -> None:
-    """It comes before events that it says have come."""
+    """Old etcd releases can send a progress notification before the events that it covers."""
     for release, is_kvorum, is_trusted in [
         ((3, 5, 1), False, False),
         ((3, 5, 8), False, True),

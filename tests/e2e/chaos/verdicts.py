@@ -1,4 +1,4 @@
-"""What is looked at when everything has healed and all is quiet."""
+"""Checks linearizability and watch guarantees once the cluster is healed and idle."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.e2e.chaos.serving import remove_resent_events
 from tests.e2e.chaos.watchers import ResumingWatcher
 
 KEY_BOUNDS: Final = (b"k", b"k~")
-"""All that clients write is between these."""
+"""All keys that clients write lie between these bounds."""
 
 
 def find_history_violations(
@@ -35,8 +35,11 @@ def find_history_violations(
     *,
     compacted: bool,
 ) -> list[str]:
-    """What is wrong with what clients and watchers were told, up to a revision that all watchers
-    have had the time to reach. ``compacted``: some of the history was."""
+    """Return the violations in the responses that clients and watchers received.
+
+    All watchers must have had time to reach ``revision``. Set ``compacted`` if the run included
+    compactions.
+    """
     watches = [
         remove_tolerated_duplicates(watcher, watch)
         for watcher in watchers
@@ -47,13 +50,13 @@ def find_history_violations(
     try:
         result = check(history.operations, initial=initial, events=events, applied=applied)
     except SearchLimitExceededError as error:
-        return [f"the history could not be judged: {error}"]
+        return [f"the history could not be checked: {error}"]
     if not result.ok:
         return [result.explanation]
     violations = [
         violation
         for violation in check_watches(watches, result.events)
-        # The pair before may be compacted by the time that a watch is sent the one after.
+        # An event's prev_kv may have been compacted by the time the event is sent.
         if not (
             compacted
             and violation.guarantee == "faithful"
@@ -72,7 +75,7 @@ def find_history_violations(
             if watcher.current_watch.matches_event(event)
         ]
         if missing:
-            messages.append(f"{watcher.name} stands at {reached}, and missed {missing[0]}")
+            messages.append(f"{watcher.name} stopped at revision {reached} and missed {missing[0]}")
             failed_watches.add(watcher.current_watch.name)
         messages += [
             f"watch {name} was served by {attribution}"
@@ -83,9 +86,11 @@ def find_history_violations(
 
 
 def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
-    """All events of the revisions that a watch of all keys was told of. After many rounds there are
-    hundreds of requests of which nobody knows what became of them, and one may well explain an
-    event together with another that never happened."""
+    """Return the events of each revision that a watch on all keys received in full.
+
+    After many rounds, hundreds of requests have an unknown outcome. Without complete revisions, the
+    checker could attribute an event to a request whose other writes never happened.
+    """
     return group_events_by_revision(
         [
             replace(watch, responses=drop_trailing_fragments(watch.responses))
@@ -96,7 +101,7 @@ def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
 
 
 def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event, ...]]:
-    """What happened according to the watches: each event once, ordered by revision and key."""
+    """Merge the events of all watches, without duplicates, ordered by revision and key."""
     unique = {(event.kv.mod, event.kv.key): event for watch in watches for event in watch.events()}
     ordered = sorted(unique.items())
     return {
@@ -106,7 +111,8 @@ def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event,
 
 
 def remove_tolerated_duplicates(watcher: ResumingWatcher, watch: Watch) -> Watch:
-    """Without what its member is known to send twice."""
+    """Return the watch without the duplicate events caused by a known bug in its member's
+    release."""
     attribution = watcher.attributions.get(watch.name)
     return (
         remove_resent_events(watch, attribution.count_allowed_resends()) if attribution else watch

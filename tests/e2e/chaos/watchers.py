@@ -1,4 +1,4 @@
-"""Clients that watch, lose their member, and go on at another one where they were."""
+"""A watch client that resumes on another member whenever its stream fails."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ from tests.e2e.chaos.members import ChaosMember
 from tests.e2e.chaos.serving import WatchAttribution
 
 IDLE_TIMEOUT_SECONDS: Final = 3.0
-"""Seconds without a word after which a watcher asks for progress, and then goes elsewhere."""
+"""A watcher leaves a stream that is silent this long. It requests progress halfway through."""
 
 BROADCAST_WATCH_ID: Final = -1
-"""The watch id of a progress notice for all watches of a stream."""
+"""The watch ID of a progress notification that applies to all watches on a stream."""
 
 
 class ResumingWatcher:
-    """One range, watched in a chain of watches; ``watches`` has them all, and ``attributions`` by
-    their names who served them."""
+    """Watches one range with a series of watches, each resuming where the previous one ended.
+
+    ``watches`` lists them all, and ``attributions`` maps their names to the members that served
+    them.
+    """
 
     def __init__(
         self,
@@ -69,7 +72,7 @@ class ResumingWatcher:
             await self._pool.close()
 
     async def _run_watch(self, watch: Watch) -> None:
-        """Until the stream ends, or stays silent for too long."""
+        """Run one watch until its stream ends or stays silent for too long."""
         try:
             channel = self._pool.get_channel()
             self.attributions[watch.name] = self._pool.current_member.start_watch_attribution()
@@ -98,10 +101,10 @@ class ResumingWatcher:
                 return
             progress_requested = False
             if self._rng.random() < 0.002:
-                return  # leaves, and comes back
+                return  # occasionally disconnect to test resuming
 
     def _handle_response(self, watch: Watch, message: bytes) -> bool:
-        """Write a response down; whether it is the last."""
+        """Record a response, and return whether it cancels the watch."""
         response = pb.WatchResponse.FromString(message)
         if (
             response.watch_id == BROADCAST_WATCH_ID
@@ -120,11 +123,11 @@ class ResumingWatcher:
         self.watches.append(watch)
 
     def get_reached_revision(self) -> int:
-        """The revision up to which it has been told everything."""
+        """Return the revision up to which this watcher has received all events."""
         return max(watch.get_last_revision() for watch in self.watches)
 
     async def wait_for_revision(self, revision: int, seconds: float) -> bool:
-        """Whether it is told of a revision within some time."""
+        """Wait until this watcher reaches a revision. Return False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 while self.get_reached_revision() < revision:

@@ -1,4 +1,4 @@
-"""Real members with some keys, and ways to damage and observe them."""
+"""Helpers that populate real members, corrupt their databases and observe the results."""
 
 from __future__ import annotations
 
@@ -47,19 +47,17 @@ def start_populated_cluster(members: list[MemberProcess], *flags: str) -> list[M
     with GrpcClient(members[0].endpoint) as client:
         put_test_keys(client)
     for member in members[1:]:
-        call_with_retry(
-            member, RANGE, "UNAVAILABLE", key=make_key(0)
-        )  # linearizable, so that all is applied
+        call_with_retry(member, RANGE, "UNAVAILABLE", key=make_key(0))  # waits for the puts
     return members
 
 
 def flush_key_index(member: MemberProcess) -> None:
-    """Commit the database and write the index, so that a start reads none of the records."""
+    """Commit the database and flush the key index, so that the next startup reads no records."""
     call_member(member, COMPACT, revision=2, physical=True)
 
 
 def flip_bit_in_database(member: MemberProcess, pattern: bytes) -> int:
-    """Flip a bit in every copy of some bytes in a member's database. Return their number."""
+    """Flip a bit in each occurrence of ``pattern`` in a member's database. Return the count."""
     with member.database_path().open("r+b") as file:
         offsets = [
             match.start() + len(pattern) // 2
@@ -84,7 +82,7 @@ def overwrite_database_bytes(member: MemberProcess, offset: int, data: bytes) ->
 
 
 def start_member_with_lost_record(member: MemberProcess, number: int) -> MemberProcess:
-    """Start a member with a damaged record for which there is no source."""
+    """Start a single member with a corrupt record that it cannot recover from anywhere."""
     start_populated_cluster([member])
     flush_key_index(member)
     member.stop()
@@ -132,13 +130,13 @@ def get_doctor_findings(members: list[MemberProcess]) -> list[tuple[str, str]]:
 
 
 def wait_for_fatal_error(member: MemberProcess) -> str:
-    """Wait until a member exits, and return its explanation."""
+    """Wait until a member exits with code 1, and return the error message that it logged last."""
     assert member.wait_exit(timeout=60) == 1
     return str(member.log_entries()[-1]["error"])
 
 
 def run_suggested_command(message: str) -> str:
-    """Run the first command in a member's explanation, and return its output."""
+    """Run the first command in a member's error message, and return the command's output."""
     command = re.findall("`([^`]+)`", message)[0]
     environment = os.environ | {"PATH": f"{KVORUM_BINARY.parent}{os.pathsep}{os.defpath}"}
     return subprocess.check_output(command, shell=True, env=environment, text=True)

@@ -1,4 +1,4 @@
-"""The cluster that most tests of repairs start with."""
+"""The cluster fixture used by most repair tests."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ from tests.harness.member import MemberFactory, MemberProcess
 
 @pytest.fixture
 def three_members(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
-    """Three members with `clusters.KEY_COUNT` keys."""
+    """A running three-member cluster with `KEY_COUNT` keys."""
     return start_populated_cluster([members(kvorum, name=f"m{number}") for number in range(3)])

@@ -1,4 +1,4 @@
-"""Three real members, one of which holds something else: who notices, and what happens then."""
+"""Tests etcd's initial, periodic and compaction hash checks on a cluster with a diverged member."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CORRUPT_MESSAGE = errors.Corrupt.message
 
 
 def corrupt_stored_value(cluster: ThreeMemberCluster, name: str, key: bytes = b"k5") -> None:
-    """Change a value in the file of a member that is stopped, as a bad disk would."""
+    """Change a value in a stopped member's database, as a bad disk would."""
     path = Path(cluster.configs[name].snap_dir) / DB_FILE_NAME
     backend = Backend(path)
     for rev, record in backend.range("key", b"", None):
@@ -65,14 +65,14 @@ async def assert_rejected_as_corrupt(call: Awaitable[Any]) -> None:
         await call
 
 
-# Before the start
+# Initial corruption check
 
 INITIAL_CHECK_GATES = parse_feature_gates("InitialCorruptCheck=true")
 
 
 @async_test
 async def test_initial_check_stops_diverged_member(tmp_path: Path) -> None:
-    """It touches nothing, and without the check it starts as ever."""
+    """The failed startup raises no alarm, and the member starts normally without the check."""
     async with run_populated_cluster(tmp_path) as cluster:
         await cluster.stop("b")
         corrupt_stored_value(cluster, "b")
@@ -87,8 +87,7 @@ async def test_initial_check_stops_diverged_member(tmp_path: Path) -> None:
 
 @async_test
 async def test_initial_check_passes_for_consistent_members(tmp_path: Path) -> None:
-    """One after the other, or all at once; behind the others, or after a compaction that they have
-    made and it has not."""
+    """Members may restart separately or together, lag behind, or have missed a compaction."""
     async with run_populated_cluster(tmp_path) as cluster:
         for name in "abc":
             cluster.update_config(name, feature_gates=INITIAL_CHECK_GATES)
@@ -104,7 +103,7 @@ async def test_initial_check_passes_for_consistent_members(tmp_path: Path) -> No
         await cluster.clients["b"].put(b"k")
 
 
-# Now and then
+# Periodic corruption check
 
 
 @async_test
@@ -118,13 +117,13 @@ async def test_periodic_check_reports_corrupt_follower(tmp_path: Path) -> None:
         assert await wait_for_corrupt_alarm(client) == {cluster.member_id(name)}
         for member_client in cluster.clients.values():
             await assert_rejected_as_corrupt(member_client.call(PUT, key=b"k", value=b"v"))
-        for member in cluster.members.values():  # such as one that is asked for its health
+        for member in cluster.members.values():  # each needs the alarm for health checks
             assert list(member.server.state.alarms.get())
 
 
 @async_test
 async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
-    """It is the only one that differs from the majority."""
+    """The leader raises the alarm for itself if only its own data differs."""
     async with run_populated_cluster(tmp_path) as cluster:
         name = cluster.follower_name()
         await cluster.stop(name)
@@ -140,7 +139,7 @@ async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
 
 @async_test
 async def test_periodic_check_reports_minority_even_if_majority_is_corrupt(tmp_path: Path) -> None:
-    """Two of three have the same damage: it is the third that differs, whoever leads."""
+    """Two members have the same corruption, so the third is reported, whichever is the leader."""
     async with run_populated_cluster(tmp_path) as cluster:
         await cluster.stop(*"abc")
         for name in "ab":
@@ -151,7 +150,7 @@ async def test_periodic_check_reports_minority_even_if_majority_is_corrupt(tmp_p
         assert await wait_for_corrupt_alarm(cluster.clients["c"]) == {cluster.member_id("c")}
 
 
-# By the hashes of compactions
+# Compaction hash check
 
 COMPACT_CHECK_SETTINGS = {
     "feature_gates": parse_feature_gates("CompactHashCheck=true"),
@@ -168,7 +167,7 @@ async def write_and_compact(cluster: ThreeMemberCluster) -> None:
 @pytest.mark.parametrize("role", ["follower", "leader"])
 @async_test
 async def test_compact_hash_check_reports_minority(tmp_path: Path, role: str) -> None:
-    """Whether it leads or not."""
+    """The diverged member is reported whether it is a follower or the leader."""
     async with run_populated_cluster(tmp_path, **COMPACT_CHECK_SETTINGS) as cluster:
         name = cluster.follower_name()
         await cluster.stop(name)
@@ -187,7 +186,7 @@ async def test_compact_hash_check_reports_minority(tmp_path: Path, role: str) ->
 
 @async_test
 async def test_compact_hash_check_passes_for_consistent_members(tmp_path: Path) -> None:
-    """And one that a member has missed, which is made up for."""
+    """If a member is down during a compaction, the check completes after the member returns."""
     async with run_populated_cluster(tmp_path, **COMPACT_CHECK_SETTINGS) as cluster:
         await write_and_compact(cluster)
         server = cluster.members[cluster.leader_name()].server

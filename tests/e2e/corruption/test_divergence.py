@@ -1,4 +1,4 @@
-"""Members whose data differs although all checksums are valid."""
+"""Tests the detection and repair of members whose data differs although all checksums are valid."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ OUTVOTED_MESSAGE = "differs from that of the majority"
 
 
 def edit_database_and_restart(member: MemberProcess, edit: Callable[[Backend], None]) -> None:
-    """Edit a member's database while it is stopped."""
+    """Stop a member, edit its database, and start the member again."""
     member.stop()
     with closing(Backend(member.database_path())) as backend:
         edit(backend)
@@ -136,7 +136,8 @@ def test_entries_applied_during_catch_up_are_compared(three_members: list[Member
 
 
 def test_leader_with_disputed_data_sends_no_snapshot(members: MemberFactory, kvorum: Path) -> None:
-    """The receiver would take its side, and the member with the right data would be replaced."""
+    """A snapshot would give the wrong data a majority, and the intact database would be
+    replaced."""
     cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
     flags = "--snapshot-count=20", "--snapshot-catchup-entries=5"
     diverged, intact, lagging = start_populated_cluster(cluster, *flags)
@@ -203,7 +204,7 @@ def test_unresolved_divergence_persists_after_restart(members: MemberFactory, kv
 def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """Each of them inherits a member list that lacks other client URLs."""
+    """Each member inherits a member list in which different client URLs are missing."""
     cluster = start_populated_cluster(
         [members(etcd35.etcd, name=f"m{number}") for number in range(3)]
     )
@@ -218,7 +219,7 @@ def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
 
     wait_for(are_member_lists_complete, "the client URLs of all members")
     cluster[1].stop()
-    cluster[1].start()  # which compares it with the others
+    cluster[1].start()  # at startup, a member compares its data with its peers
     assert not any(OUTVOTED_MESSAGE in member.log_text() for member in cluster)
 
 
@@ -227,10 +228,12 @@ def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
 def test_rollback_of_majority_is_detected(
     three_members: list[MemberProcess], later_writes: int, repeats_term: bool
 ) -> None:
-    """A rollback cannot be detected while the only member with the writes is down. If it has also
-    lost an election, the next leader gets the same term as the one that had the writes."""
+    """A rollback cannot be detected while the only member with the lost writes is down.
+
+    If the rollback also erases an election, the next leader reuses the term of the lost writes.
+    """
     rolled_back, up_to_date, lagging = sort_leader_first(three_members)
-    lagging.stop()  # first, so that it misses any election that the copy causes
+    lagging.stop()  # stop it first, so that it misses any election caused by the pause
     with pause_members(rolled_back):
         copy_sparse_directory(rolled_back.data_dir, rolled_back.directory / "older")
     if repeats_term:
@@ -251,7 +254,8 @@ def test_rollback_of_majority_is_detected(
         lambda: DataDirManifest(lagging.data_dir / "member").data.forked_from,
         "a record of the fork",
     )
-    # The leader has other entries than the witness has acknowledged, which looks like a lost log.
+    # The leader's entries differ from those that `up_to_date` acknowledged, which looks like a lost
+    # log.
     up_to_date.stop()
     up_to_date.clear_log()
     up_to_date.spawn()
@@ -278,9 +282,9 @@ def test_copy_of_diverged_database_does_not_outvote_intact_member(
 
 @pytest.fixture(scope="module")
 def scrubbing_cluster(module_members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
-    """Three members that scrub often, and have rows in their tables.
+    """Three members that scrub frequently and have rows in their tables.
 
-    They use a third of a core until this module ends, so their test comes last.
+    They use a third of a CPU core until the module finishes, so the test that uses them comes last.
     """
     cluster = [module_members(kvorum, name=f"m{number}") for number in range(3)]
     start_populated_cluster(cluster, "--self-check-interval=3s")

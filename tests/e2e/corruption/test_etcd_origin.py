@@ -1,4 +1,5 @@
-"""Repairs of members that have come from etcd, or are on their way back to it."""
+"""Tests repairs of members that were migrated from etcd, or are being downgraded to return to
+it."""
 
 from __future__ import annotations
 
@@ -39,7 +40,8 @@ from tests.harness.wait import wait_for
 
 
 def restore_only_database_into_etcd(source: MemberProcess, member: MemberProcess) -> None:
-    """Give etcd only a database. Unlike that of a restore, its new log then looks complete."""
+    """Give etcd a restored database with a new WAL, which, unlike a restored WAL, looks
+    complete."""
     backup = str(source.directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
@@ -72,7 +74,7 @@ def test_etcd_database_is_not_converted_twice(
 def test_rebuild_missing_etcd_data_is_rolled_back(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """Nothing in etcd's directory says that it was restored."""
+    """Nothing in etcd's data directory shows that its database came from a backup."""
     [source], member = start_populated_cluster([members(kvorum)]), members(etcd35.etcd)
     restore_only_database_into_etcd(source, member)
     member.start().stop()
@@ -95,7 +97,7 @@ def create_key_if_missing(member: MemberProcess, content: bytes) -> None:
 def test_rebuild_with_correct_revision_but_wrong_values_is_rolled_back(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries, is_overwritten: bool
 ) -> None:
-    """Without the backup's key, a transaction that had no effect takes its place."""
+    """The replay lacks the key from the backup, so a transaction that had failed now creates it."""
     source, member = members(kvorum).start(), members(etcd35.etcd)
     create_key_if_missing(source, b"original")
     restore_only_database_into_etcd(source, member)
@@ -141,8 +143,7 @@ def test_member_is_replaced_during_downgrade(three_members: list[MemberProcess])
 def test_wal_ending_before_migration_is_not_replayed(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """The rebuild would only be found wrong, and undone, after new writes have reached that
-    index."""
+    """A wrong rebuild would only be detected after new writes had reached the migration's index."""
     member = members(etcd35.etcd).start()
     older = member.wal_files()[0].read_bytes()
     with GrpcClient(member.endpoint) as client:

@@ -1,4 +1,5 @@
-"""A damaged page header hides rows without failing a checksum. No copy may silently omit them."""
+"""A corrupt page header hides rows without failing a checksum. Snapshots, backups and reads must
+not silently omit these rows."""
 
 from __future__ import annotations
 
@@ -75,7 +76,7 @@ def test_range_fails_with_a_retryable_code(
     member = three_members[2]
     flush_key_index(member)
     member.stop()
-    member.start()  # with an empty record cache
+    member.start()  # restart to empty the record cache
     for offset, page in find_pages_containing(member, make_value(20)).items():
         [end] = struct.unpack_from("=H", page, 12)
         overwrite_database_bytes(member, offset + 12, struct.pack("=H", end - 2))
@@ -84,6 +85,6 @@ def test_range_fails_with_a_retryable_code(
     except RpcFailedError as error:
         outcome: str | int = error.reply.code
     else:
-        outcome = len(response.kvs)  # a scrub was faster, and the database has been replaced
+        outcome = len(response.kvs)  # a scrub has already replaced the database
     assert outcome in ("UNAVAILABLE", KEY_COUNT)
     assert_same_data(three_members)

@@ -1,4 +1,4 @@
-"""A few runs of the matrix. ``make damage-matrix`` does all of them."""
+"""Runs a few cases of the corruption matrix. ``make damage-matrix`` runs all of them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Data that the disk has changed or lost. Other members have it, and a single one says what is
-missing."""
+"""Tests that members repair corrupt or lost data from peers, and that a single member reports data
+it cannot recover."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ from tests.harness.wal_damage import WalSegmentEditor
 
 def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProcess]) -> None:
     victim = three_members[2]
-    # What follows the index is read at the start, and the rest when a client needs it.
+    # Records newer than the key index are read at startup, and older ones on demand.
     victim.stop()
     assert flip_bit_in_database(victim, make_value(7))
     assert flip_bit_in_database(victim, make_value(30))
-    # The key of a revision, so that its record cannot be found.
+    # Corrupt a revision key, so that its record cannot be found.
     assert flip_bit_in_database(victim, (20).to_bytes(8, "big") + b"_" + bytes(8))
     victim.start()
     with GrpcClient(victim.endpoint) as client:
@@ -66,14 +66,14 @@ def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProce
 
 def test_watch_receives_repaired_records(three_members: list[MemberProcess]) -> None:
     victim = three_members[2]
-    call_member(victim, PUT, key=b"last")  # a start reads the last record
+    call_member(victim, PUT, key=b"last")  # the last record is always read at startup
     flush_key_index(victim)
     victim.stop()
     for number in range(1, KEY_COUNT, 2):
         assert flip_bit_in_database(victim, make_value(number))
     victim.start()
     with KvorumClient(victim.endpoint) as db:
-        db.put("new", "")  # in memory, while the rest is on disk
+        db.put("new", "")  # stays in memory, while the other keys are on disk
         with db.watch(prefix="k", after=2) as changes:
             entries = [changes.wait(10).entry for _ in range(1, KEY_COUNT)]
     assert [entry.value for entry in entries if entry] == [
@@ -94,7 +94,7 @@ def truncate_to_half(path: Path) -> None:
 
 
 def flip_bit_in_each_page(path: Path) -> None:
-    """Flip a bit in each page, also in LMDB's own data."""
+    """Flip a bit in each page after the meta pages, including LMDB's internal pages."""
     data = bytearray(path.read_bytes())
     for page in range(8192, len(data), 4096):
         data[page + random.randrange(4096)] ^= 1 << random.randrange(8)
@@ -110,7 +110,7 @@ def test_lost_database_is_fetched_from_peer(
     victim = three_members[2]
     victim.stop()
     with GrpcClient(three_members[0].endpoint) as client:
-        client.call(PUT, key=b"later", value=b"")  # so that the log is behind, too
+        client.call(PUT, key=b"later", value=b"")  # so that the victim's log is also behind
     corrupt(victim.database_path())
     victim.start()
     assert_same_data(three_members)
@@ -143,12 +143,12 @@ def test_repair_does_not_use_lagging_member(
     with GrpcClient(other.endpoint) as client:
         put_test_keys(client)
     with GrpcClient(victim.endpoint) as client:
-        client.call(RANGE, key=b"k")  # linearizable, so that all is applied
+        client.call(RANGE, key=b"k")  # a linearizable read waits for all writes
     victim.stop()
     other.stop()
     corrupt(victim.database_path())
     lagging.spawn()
-    wait_for(lambda: is_port_listening(lagging.peer_port), "the late member")
+    wait_for(lambda: is_port_listening(lagging.peer_port), "the lagging member")
     victim.start()
     other.start()
     assert_same_data(cluster)
@@ -169,13 +169,13 @@ def delete_wal(member: MemberProcess) -> None:
 
 
 def truncate_wal(member: MemberProcess) -> None:
-    """Whole entries are missing at its end, as if they had never been written."""
+    """Remove entries from the end of the WAL, as if they had never been written."""
     log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
     log.truncate(log.get_entry_frames()[40].start)
 
 
 def change_wal_record_type(member: MemberProcess) -> None:
-    """The checksum does not cover the type of a record: the last entry becomes a hard state."""
+    """Turn the last entry into a hard state. The checksum does not cover the record type."""
     log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
     offset = log.get_entry_frames()[-1].start + 9
     with log.path.open("r+b") as file:
@@ -185,13 +185,13 @@ def change_wal_record_type(member: MemberProcess) -> None:
 
 
 def truncate_wal_and_delete_database(member: MemberProcess) -> None:
-    """Without the database, only the other members know that something is missing."""
+    """Truncate the WAL and delete the database, so that only peers can detect the loss."""
     truncate_wal(member)
     member.database_path().unlink()
 
 
 def empty_wal_and_delete_database(member: MemberProcess) -> None:
-    """This looks like a first start that was interrupted."""
+    """Remove all entries and the database, which looks like an interrupted first startup."""
     log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
     log.truncate(log.get_entry_frames()[0].start)
     member.database_path().unlink()
@@ -216,7 +216,7 @@ def test_fetched_database_covers_lost_wal_entries(
 def test_member_with_lost_wal_rejoins(
     three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
-    """Under another id, because nobody knows what it has forgotten."""
+    """The member gets a new ID, because it may have forgotten votes and acknowledged entries."""
     victim = three_members[2]
     with GrpcClient(three_members[0].endpoint) as client:
         old_ids = {member.ID for member in client.call(MEMBER_LIST).members}
@@ -250,7 +250,7 @@ def test_single_member_reports_lost_record_and_serves_other_keys(
     member = start_member_with_lost_record(members(kvorum), 7)
     with GrpcClient(member.endpoint) as client:
         assert fails_with_data_loss(client, RANGE, key=b"k007")
-        # The rest is served, and the change itself does not need the former value.
+        # Other keys are still served, and a put is applied even if its prev_kv is lost.
         assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == KEY_COUNT - 8
         with pytest.raises(RpcFailedError, match=CorruptResponseValue.message):
             client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
@@ -289,7 +289,8 @@ def test_read_transaction_closes_when_database_receiver_disconnects(
 
 
 def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -> None:
-    """Nor read anything without knowing the cluster, as a web page could try."""
+    """Repair endpoints also reject requests without the cluster ID, such as those from a web
+    page."""
     with GrpcClient(three_members[1].endpoint) as client:
         member_id = client.call(MEMBER_LIST).header.member_id
     body = json.dumps({"id": member_id, "peer_urls": [three_members[1].peer_url]})
@@ -319,7 +320,7 @@ def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -
 def test_record_with_corrupt_revision_is_repaired(
     three_members: list[MemberProcess], length: int, revision: int
 ) -> None:
-    """Looking up the record, or asking other members for it, would never end."""
+    """The record can never be found by its revision, so the entire database must be replaced."""
     victim = three_members[2]
     victim.stop()
     DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)

@@ -1,4 +1,4 @@
-"""Files from before a restore have the same IDs as the restored ones, but another history."""
+"""Files from before a restore have the same IDs as the restored files, but a different history."""
 
 from __future__ import annotations
 
@@ -32,8 +32,11 @@ from tests.harness.wal_damage import copy_sparse_directory
 def back_up_and_restore_cluster(
     cluster: list[MemberProcess], abandoned_writes: int, *, skip: MemberProcess | None = None
 ) -> None:
-    """Restore the members with their usual flags. Their former directories become ``former``.
-    The member ``skip`` is suspended instead."""
+    """Take a snapshot, make more writes, and restore the members with their usual flags.
+
+    Each old data directory is renamed to ``former``. The member ``skip`` is paused instead of
+    restored.
+    """
     backup = str(cluster[0].directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={cluster[0].endpoint}", "snapshot", "save", backup]
     assert run_cli_tool(save, {}).code == 0
@@ -84,7 +87,7 @@ def test_member_with_pre_restore_data_dir_is_rejected(three_members: list[Member
 def test_single_pre_restore_file_is_rejected(
     members: MemberFactory, kvorum: Path, file: str, later_writes: int
 ) -> None:
-    """In both cases, the log is longer than the database, as after a crash."""
+    """In both cases, the WAL is ahead of the database, as it would be after a crash."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     member.start()
@@ -100,7 +103,7 @@ def test_single_pre_restore_file_is_rejected(
 
 
 def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvorum: Path) -> None:
-    """This is also what a restore without the member's --wal-dir leads to."""
+    """This also happens if the operator restores without passing the member's --wal-dir."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     [log] = member.wal_files()
@@ -113,7 +116,7 @@ def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvo
 def test_pre_restore_wal_is_not_used_with_fetched_database(
     three_members: list[MemberProcess], can_rebuild: bool
 ) -> None:
-    """The former log is longer and has a higher term, so it would win an election."""
+    """The old log is longer and has a higher term, so its member would win an election."""
     advance_raft_term(three_members)
     back_up_and_restore_cluster(three_members, 10)
     start_members(three_members)
@@ -148,7 +151,7 @@ def test_pre_restore_manifest_does_not_allow_rebuild(members: MemberFactory, kvo
 def test_pre_restore_database_is_not_mistaken_for_truncated_wal(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    """The advice for that would undo the restore, and claim to lose only the last 100 ms."""
+    """The advice for a truncated WAL would undo the restore while claiming to lose only 100 ms."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     call_member(member.start(), PUT, key=b"later")
@@ -187,7 +190,7 @@ def test_member_unreachable_during_restore_is_rejected(three_members: list[Membe
 def test_member_started_without_data_is_not_repair_source(
     three_members: list[MemberProcess],
 ) -> None:
-    """Its log begins with the same entries as that of a restore."""
+    """The log of an empty member begins with the same entries as the log of a restored member."""
     victim, empty, _ = three_members
     back_up_and_restore_cluster(three_members, 0)
     start_members(three_members)

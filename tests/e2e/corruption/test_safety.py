@@ -1,4 +1,5 @@
-"""Combinations of damage and other events in which a repair once lost data or members."""
+"""Regression tests for combinations of corruption and other events in which a repair lost data or
+members."""
 
 from __future__ import annotations
 
@@ -102,7 +103,7 @@ def read_live_index_row(index: Path, name: bytes) -> bytes:
 
 
 def replace_bytes_in_file(path: Path, old: bytes, new: bytes) -> int:
-    """Overwrite each copy of ``old`` in a file that is in use. Return their number."""
+    """Overwrite each occurrence of ``old`` in a file that is in use. Return the count."""
     assert len(old) == len(new)
     with path.open("r+b") as file:
         matches = list(re.finditer(re.escape(old), file.read()))
@@ -112,7 +113,7 @@ def replace_bytes_in_file(path: Path, old: bytes, new: bytes) -> int:
 
 
 def start_and_grow_cluster(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
-    """Return three members, of which the first started alone."""
+    """Start a single member, add two more, and return all three."""
     cluster = start_populated_cluster(
         [members(kvorum, name="first")], "--strict-reconfig-check=false"
     )
@@ -122,7 +123,7 @@ def start_and_grow_cluster(members: MemberFactory, kvorum: Path) -> list[MemberP
     return cluster
 
 
-# Entries
+# Applying entries
 
 
 def test_apply_waits_for_record_after_failed_repair(three_members: list[MemberProcess]) -> None:
@@ -142,9 +143,7 @@ def test_single_member_applies_txn_on_corrupt_record_like_wal_replay(
     [member] = start_populated_cluster([members(kvorum)])
     flush_key_index(member)
     assert flip_bit_in_database(member, make_value(2))
-    with pytest.raises(
-        RpcFailedError, match="UNAVAILABLE"
-    ):  # the outcome is unknown, not a refusal
+    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):  # outcome unknown, not rejected
         call_member(member, TXN, **make_cas_txn(2, b"new"))
     assert_same_data([member])
     assert call_member(member, RANGE, key=make_key(2)).kvs[0].value == b"new"
@@ -175,7 +174,7 @@ def test_two_members_repair_each_other(three_members: list[MemberProcess]) -> No
 def test_starting_member_fetches_records_from_corrupt_peer(
     three_members: list[MemberProcess],
 ) -> None:
-    """Neither has a whole database that is intact, and each has the record that the other lacks."""
+    """Both databases are corrupt, but each member has the record that the other lacks."""
     running, starting, down = three_members
     assert_same_data(three_members)
     for member in (starting, down):
@@ -244,7 +243,7 @@ def test_member_suggests_replacement_if_only_etcd_peers_have_record(
     assert "member remove" in wait_for_fatal_error(victim)
 
 
-# The sources of a database
+# Sources for a replacement database
 
 
 def test_restored_member_does_not_rebuild_database_from_wal(
@@ -322,7 +321,7 @@ def test_missing_table_does_not_disable_authentication(three_members: list[Membe
     call_member(victim, USER_GRANT, user="root", role="root")
     call_member(victim, AUTH_ENABLE)
     victim.stop()
-    assert flip_bit_in_database(victim, b"\x04\x00auth")  # the length of the name, and the name
+    assert flip_bit_in_database(victim, b"\x04\x00auth")  # the length-prefixed table name
     with pytest.raises(RpcFailedError, match="user name is empty"):
         call_member(victim.start(), RANGE, key=make_key(0))
 
@@ -414,7 +413,7 @@ def test_migration_to_etcd_rejects_database_marked_corrupt(
 # Directories
 
 
-@pytest.mark.parametrize("leftover_flags", [[], ["--force-new-cluster"]], ids=["plain", "forced"])
+@pytest.mark.parametrize("leftover_flags", [[], ["--force-new-cluster"]], ids=["normal", "forced"])
 def test_rolled_back_leader_does_not_lose_committed_entries(
     members: MemberFactory, kvorum: Path, leftover_flags: list[str]
 ) -> None:
@@ -443,7 +442,7 @@ def test_rolled_back_leader_does_not_lose_committed_entries(
 
 @pytest.mark.parametrize("steps", range(3))
 def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: int) -> None:
-    """The steps are moving the database away, and filling the new one."""
+    """A rebuild first moves the original database away, then fills a new one."""
     database, manifest = tmp_path / "kvorum.mdb", DataDirManifest(tmp_path)
     database.write_text("original")
     manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=StorageFault.SUSPECT)
@@ -452,7 +451,7 @@ def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: i
         database.write_text("partial" if steps == 2 else "")
     undo_unfinished_rebuild(database, tmp_path / "wal", manifest)
     if steps == 1:
-        assert manifest.data.is_rebuilding  # the start is about to fill it
+        assert manifest.data.is_rebuilding  # startup is about to fill the new database
     else:
         assert (database.read_text(), manifest.data.fault) == ("original", StorageFault.SUSPECT)
 
@@ -464,7 +463,10 @@ def test_rebuild_finishes_without_peers(three_members: list[MemberProcess]) -> N
     victim.database_path().unlink()
     victim.spawn()
     wait_for(lambda: "rebuilding the damaged database" in victim.log_text(), "the rebuild")
-    wait_for(lambda: not DataDirManifest(victim.data_dir / "member").data.is_rebuilding, "its end")
+    wait_for(
+        lambda: not DataDirManifest(victim.data_dir / "member").data.is_rebuilding,
+        "the end of the rebuild",
+    )
 
 
 @pytest.mark.parametrize("has_manifest", [True, False])
@@ -601,7 +603,7 @@ def test_single_member_with_truncated_wal_suggests_recovery(
 def test_separate_wal_dir_is_not_renamed(
     members: MemberFactory, kvorum: Path, tmp_path: Path, size: int
 ) -> None:
-    """It is usually a mount point."""
+    """A separate WAL directory is usually a mount point, which cannot be renamed."""
     cluster = [members(kvorum, name=f"m{number}") for number in range(size)]
     victim, wal = cluster[0], tmp_path / "wal"
     victim.flags.append(f"--wal-dir={wal}")
@@ -656,7 +658,7 @@ def test_salvage_rejects_the_records_of_another_cluster(
 def test_rejoining_voter_and_learner_keep_their_roles(
     three_members: list[MemberProcess], members: MemberFactory, kvorum: Path
 ) -> None:
-    """The learner also takes the only place for learners, which the voter therefore cannot use."""
+    """The learner occupies the only learner slot, so the voter cannot rejoin as a learner."""
     learner = join_cluster(members(kvorum, name="learner"), three_members, is_learner=True)
     before = get_learner_flags(three_members[0])
     for victim in (learner, three_members[2]):
@@ -717,7 +719,7 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    assert_same_data([first.start()])  # the advice for a member that should be a new cluster
+    assert_same_data([first.start()])  # stopping its peers lets it start alone, as advised
 
 
 def test_member_rolled_back_to_sole_voter_does_not_elect_itself(

@@ -1,4 +1,4 @@
-"""A member whose log was rolled back must notice, also if the usual evidence is missing."""
+"""A member must detect that its WAL was rolled back, even if the usual evidence is missing."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ DATABASE_CORRUPTIONS: dict[str, Callable[[MemberProcess, bytes], object]] = {
     "no meta pages": lambda member, _: overwrite_database_bytes(member, 0, bytes(2 * PAGE_BYTES)),
     "no applied index": lambda member, _: zero_pages_containing(member, CONSISTENT_INDEX_KEY),
 }
-"""What can happen to a database, given an older copy of it."""
+"""Functions that corrupt a member's database. Each also receives an older copy of the database."""
 
 
 def roll_back_wal(member: MemberProcess) -> bytes:
-    """Make a member's log forget the key ``late``. Return the database from before that write."""
+    """Write the key ``late`` and roll the WAL back. Return the database from before that write."""
     start_populated_cluster([member])
     member.stop()
     [log] = member.wal_files()
@@ -74,7 +74,7 @@ def test_wal_rollback_is_reported_despite_corrupt_database(
 ) -> None:
     member = members(kvorum)
     DATABASE_CORRUPTIONS[corruption](member, roll_back_wal(member))
-    for _ in range(2):  # a refused start must not destroy the evidence
+    for _ in range(2):  # a failed startup must not destroy the evidence
         member.spawn()
         message = wait_for_fatal_error(member)
         assert "The writes after the end of the log are lost" in message
@@ -130,7 +130,7 @@ def test_corrupt_applied_index_file_is_ignored(tmp_path: Path) -> None:
 def test_rollback_is_detected_through_peer_with_changed_url(
     three_members: list[MemberProcess],
 ) -> None:
-    """Its own member list has the former URL of the only member that knows of the lost writes."""
+    """The rolled-back member has an outdated URL for the only peer that has the lost writes."""
     rolled_back, up_to_date, lagging = sort_leader_first(three_members)
     lagging.stop()
     with pause_members(rolled_back):
@@ -138,7 +138,7 @@ def test_rollback_is_detected_through_peer_with_changed_url(
     id, up_to_date.peer_port = call_member(up_to_date, STATUS).header.member_id, free_port()
     call_member(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[up_to_date.peer_url])
     up_to_date.stop()
-    # As a follower that does not campaign, it only reveals its URL when it opens a stream.
+    # Keep this member from campaigning, so that it only reveals its URL by opening a stream.
     up_to_date.flags.append("--election-timeout=50000")
     up_to_date.start()
     call_member(sort_leader_first([rolled_back, up_to_date])[0], MOVE_LEADER, targetID=id)

@@ -1,7 +1,8 @@
-"""Does the store's log agree with what the clients did? One function for each promise.
+"""Checks the store's event log against the clients' history, with one function per guarantee.
 
-All of this is pure: histories in, violations out as text. ``test_checks.py`` plants a fault of
-each sort into a made-up history, to show that it is found.
+The functions do no I/O: they take histories and return violations as text.
+``test_history_checks.py`` injects each kind of fault into a synthetic history to show that it is
+detected.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _LEASE_GRACE_SECONDS = 2  # a new leader adds an election timeout to every lease
 
 @dataclass(slots=True)
 class StoreModel:
-    """The store as its log describes it, replayed from the start.
+    """The state of the store, rebuilt by replaying its event log.
 
     Keeps every version of every key: ``versions[key]`` is in revision order, with None where the
     key was deleted.
@@ -48,7 +49,7 @@ class StoreModel:
         return {key: state for key, state in newest if state is not None}
 
     def get_lease_keys(self, lease: int, revision: int) -> set[bytes]:
-        """Keys that hang on ``lease`` at ``revision``."""
+        """Return the keys attached to ``lease`` at ``revision``."""
         keys = set()
         for key in self.versions:
             state = self.get_at_revision(key, revision)
@@ -58,11 +59,12 @@ class StoreModel:
 
 
 def replay_events(model: StoreModel, events: Sequence[StoreEvent]) -> list[str]:
-    """Apply the events that follow the model's revision: no hole, right counters in each pair."""
+    """Apply new events to the model. Report revision gaps, and wrong versions or create
+    revisions."""
     violations = []
     for event in events:
         if event.revision not in (model.revision, model.revision + 1):
-            violations.append(f"hole: revision {event.revision} follows {model.revision}")
+            violations.append(f"gap: revision {event.revision} follows {model.revision}")
         model.revision = max(model.revision, event.revision)
         violations += _replay_event(model, event)
     return violations
@@ -75,7 +77,7 @@ def _replay_event(model: StoreModel, event: StoreEvent) -> list[str]:
         return [f"{event.key!r} changes twice in revision {event.revision}"]
     if event.value is None:
         history.append((event.revision, None))
-        return [] if before is not None else [f"{event} deletes what is not there"]
+        return [] if before is not None else [f"{event} deletes a key that does not exist"]
     created, version = (event.revision, 1)
     if before is not None:
         created, version = before.create_revision, before.version + 1
@@ -83,15 +85,17 @@ def _replay_event(model: StoreModel, event: StoreEvent) -> list[str]:
     history.append((event.revision, state))
     if (event.create_revision, event.version) == (created, version):
         return []
-    return [f"{event}: created {created}, version {version} expected"]
+    return [f"{event}: expected create revision {created}, version {version}"]
 
 
 def check_writes(
     model: StoreModel, ops: Sequence[WriteOp], events: Sequence[StoreEvent]
 ) -> list[str]:
-    """Every acknowledged write is there whole, every other one whole or not at all, no stranger.
+    """Check that acknowledged writes are present, all writes are atomic, and every event has a
+    writer.
 
-    ``model`` has replayed ``events``. Sets ``revision`` of unanswered operations that happened.
+    ``model`` must have replayed ``events``. Sets ``revision`` on writes that were applied but got
+    no response.
     """
     by_revision: dict[int, list[StoreEvent]] = defaultdict(list)
     for event in events:
@@ -101,7 +105,7 @@ def check_writes(
     for op in sorted(ops, key=lambda op: op.outcome is not RequestOutcome.ACKED):
         violations += _match_write_to_revision(model, op, by_revision, owners)
     unexplained = sorted(by_revision.keys() - owners.keys())
-    return violations + [f"nobody wrote {by_revision[revision]}" for revision in unexplained]
+    return violations + [f"no client wrote {by_revision[revision]}" for revision in unexplained]
 
 
 def _match_write_to_revision(
@@ -110,7 +114,7 @@ def _match_write_to_revision(
     by_revision: dict[int, list[StoreEvent]],
     owners: dict[int, WriteOp],
 ) -> list[str]:
-    """Find the revision that ``op`` made, and compare all of it."""
+    """Find the revision that ``op`` created, and check that revision's events against ``op``."""
     revision = op.revision
     if op.outcome is not RequestOutcome.ACKED or op.revokes:
         revision = _find_write_revision(model, op, by_revision, owners)
@@ -119,14 +123,14 @@ def _match_write_to_revision(
         and op.revokes
         and model.get_lease_keys(op.revokes, op.revision)
     ):
-        return [f"lost: {op}"]  # its answer names the store's revision, be it its own or not
+        return [f"lost: {op}"]  # the lease's keys must be gone at the response's revision
     if revision == 0:
         op.revision = 0
         return []
     if op.outcome is RequestOutcome.REJECTED:
-        return [f"{op} was refused, and yet is revision {revision}"]
+        return [f"{op} was rejected but applied at revision {revision}"]
     if revision in owners:
-        return [f"{op} and {owners[revision]} are both revision {revision}"]
+        return [f"{op} and {owners[revision]} both have revision {revision}"]
     if revision not in by_revision:
         return [f"lost: {op}"]
     owners[revision] = op
@@ -140,7 +144,8 @@ def _find_write_revision(
     by_revision: dict[int, list[StoreEvent]],
     owners: dict[int, WriteOp],
 ) -> int:
-    """The revision of an operation that nobody confirmed: by its values, which are unique."""
+    """Find a write's revision by its unique values or its deleted keys. Return 0 if there is
+    none."""
     values = set(op.puts.values())
     for revision, events in by_revision.items():
         if values and any(event.value in values for event in events):
@@ -155,7 +160,7 @@ def _find_write_revision(
 
 
 def _get_deleted_keys(model: StoreModel, op: WriteOp, revision: int) -> set[bytes]:
-    """The keys that ``op`` deletes if it is ``revision``: those that are there just before."""
+    """Return the existing keys that ``op`` would delete if it were applied at ``revision``."""
     if op.revokes:
         return model.get_lease_keys(op.revokes, revision - 1)
     return {key for key in op.deletes if model.get_at_revision(key, revision - 1) is not None}
@@ -169,14 +174,14 @@ def _compare_write_to_events(
     expected.update(dict.fromkeys(_get_deleted_keys(model, op, events[0].revision)))
     leases = {event.lease for event in events if event.value is not None}
     if actual != expected:
-        return [f"half: {op} became {actual} instead of {expected}"]
+        return [f"not atomic: {op} became {actual} instead of {expected}"]
     if leases - {op.lease}:
-        return [f"{op} hangs on leases {leases}"]
+        return [f"{op} is attached to leases {leases}"]
     return []
 
 
 def check_real_time_order(ops: Iterable[WriteOp]) -> list[str]:
-    """What ended before another began has the lower revision."""
+    """Check that a write that finished before another one started has the lower revision."""
     applied = [op for op in ops if op.revision]
     by_return_time = sorted(applied, key=lambda op: op.returned)
     violations = []
@@ -193,7 +198,8 @@ def check_real_time_order(ops: Iterable[WriteOp]) -> list[str]:
 
 
 def check_reads(model: StoreModel, reads: Iterable[ReadOp], ops: Iterable[WriteOp]) -> list[str]:
-    """A read shows the store at its revision, which holds all that had been acknowledged."""
+    """Check that each read matches the store at its revision and sees all earlier acknowledged
+    writes."""
     acked = sorted(
         (op for op in ops if op.revision and op.outcome is RequestOutcome.ACKED),
         key=lambda op: op.returned,
@@ -214,7 +220,7 @@ def check_reads(model: StoreModel, reads: Iterable[ReadOp], ops: Iterable[WriteO
 
 
 def check_watch_events(watch: WatchHistory, events: Sequence[StoreEvent]) -> list[str]:
-    """A resumed watch has seen every event of its range once, in order."""
+    """Check that a resumed watch received every event in its range exactly once, in order."""
     expected = [event for event in events if watch.covers_key(event.key)]
     if watch.events == expected:
         return []
@@ -225,7 +231,7 @@ def check_watch_events(watch: WatchHistory, events: Sequence[StoreEvent]) -> lis
 
 
 def check_final_state(model: StoreModel, live: dict[bytes, KeyState], revision: int) -> list[str]:
-    """What can be read now is what the log leads to."""
+    """Check that the store's current keys and revision match the replayed event log."""
     violations = []
     if revision != model.revision:
         violations.append(f"the store is at {revision}, its log ends at {model.revision}")
@@ -238,7 +244,7 @@ def check_final_state(model: StoreModel, live: dict[bytes, KeyState], revision: 
 
 @dataclass(slots=True)
 class LeaseStatus:
-    """What the server says of one lease: its granted time, the time left, its keys."""
+    """A lease's granted TTL, remaining TTL and keys, as reported by the server."""
 
     granted_ttl: int
     remaining_ttl: int
@@ -251,10 +257,10 @@ def check_leases(
     revokes: Iterable[WriteOp],
     leases: dict[int, LeaseStatus],
 ) -> list[str]:
-    """Granted leases live, with their keys and their time; revoked ones are gone.
+    """Check that granted leases exist with the right keys and TTL, and that revoked leases do not.
 
-    ``grants`` and ``revokes`` are those of this epoch; older leases are in the model. What was
-    left open is taken from the server from now on.
+    ``grants`` and ``revokes`` cover this epoch only; older leases are in the model. If a request's
+    outcome is unknown, the model adopts the server's state.
     """
     violations = []
     expected = dict(model.leases)
@@ -278,7 +284,7 @@ def _check_lease(model: StoreModel, lease: int, ttl: int, status: LeaseStatus) -
     violations = []
     if status.granted_ttl != ttl or not 0 < status.remaining_ttl <= ttl + _LEASE_GRACE_SECONDS:
         violations.append(
-            f"lease {lease}: {status.remaining_ttl} s of {status.granted_ttl} left, granted were {ttl}"
+            f"lease {lease}: {status.remaining_ttl} s of {status.granted_ttl} left, expected TTL {ttl}"
         )
     if status.keys != keys:
         violations.append(f"lease {lease} has keys {sorted(status.keys)} instead of {sorted(keys)}")
@@ -288,7 +294,7 @@ def _check_lease(model: StoreModel, lease: int, ttl: int, status: LeaseStatus) -
 def check_history_unchanged(
     previous: dict[int, list[StoreEvent]], events: Iterable[StoreEvent], compacted: int
 ) -> list[str]:
-    """History that was read before is the same now, as far as it is not compacted."""
+    """Check that previously read events are unchanged, unless they have been compacted."""
     current: dict[int, list[StoreEvent]] = defaultdict(list)
     for event in events:
         current[event.revision].append(event)

@@ -1,5 +1,5 @@
-"""Flips bits in all files of a member while clients write and read, and starts it again whenever it
-has ended, as a supervisor does."""
+"""Flips bits in a member's files under load, and restarts the member whenever it exits, as a
+supervisor would."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from tests.harness.wait import wait_for
 
 KEY_COUNT = 200
 FLIP_RANGE_BYTES = 4 << 20
-"""Bytes at the start of a file that are flipped: most of a log's segment is unused."""
+"""Bits are only flipped near the start of a file, because most of a WAL segment is unused."""
 MAX_START_ATTEMPTS = 8
-"""A start may find another damaged file each time."""
+"""Each startup may fail on a different corrupt file."""
 
 
 class WorkloadThread(threading.Thread):
-    """Writes different values, and remembers what may be read."""
+    """Writes unique values, and checks that reads only return values that were written."""
 
     def __init__(self, members: Sequence[MemberProcess], rng: random.Random) -> None:
         super().__init__(daemon=True)
         self.written: dict[bytes, list[bytes]] = defaultdict(list)
         self.acknowledged: dict[bytes, int] = {}
-        """For each key, the place of its last acknowledged value in ``written``."""
+        """For each key, the index of its last acknowledged value in ``written``."""
         self.violations: list[str] = []
         self.read_count = 0
         self._members = members
@@ -52,7 +52,7 @@ class WorkloadThread(threading.Thread):
                 self._rng.choice(clients).call(PUT, key=key, value=value, timeout=5)
                 self.acknowledged[key] = index
             except RpcFailedError:
-                pass  # it may have been written nevertheless
+                pass  # the write may still have been applied
             self._read_and_verify(self._rng.choice(clients))
         for client in clients:
             client.close()
@@ -72,7 +72,7 @@ class WorkloadThread(threading.Thread):
         self.join()
 
     def assert_no_lost_writes(self, member: MemberProcess) -> None:
-        """What was acknowledged must still be there, or something later."""
+        """Assert that each key has its last acknowledged value or a later one."""
         with GrpcClient(member.endpoint) as client:
             for key, index in self.acknowledged.items():
                 [kv] = client.call(RANGE, key=key).kvs
@@ -100,18 +100,18 @@ def _flip_bit_in_file(path: Path, rng: random.Random) -> None:
         with path.open("r+b") as file:
             size = file.seek(0, os.SEEK_END)
             if not size:
-                return  # the member has just created it again
+                return  # the member has just recreated the file
             offset = rng.randrange(min(FLIP_RANGE_BYTES, size))
             file.seek(offset)
             byte = file.read(1)
             file.seek(offset)
             file.write(bytes([byte[0] ^ 1 << rng.randrange(8)]))
     except FileNotFoundError:
-        pass  # the member has just replaced it
+        pass  # the member has just replaced the file
 
 
 def restart_until_running(member: MemberProcess) -> None:
-    """Start a member until it runs."""
+    """Start a member that is not running, and retry if it exits during startup."""
     for attempt in range(MAX_START_ATTEMPTS):
         if member.running:
             return
@@ -131,7 +131,7 @@ def wait_for_equal_hashes(members: Sequence[MemberProcess], timeout: float = 60.
             restart_until_running(member)
             try:
                 with GrpcClient(member.endpoint) as client:
-                    client.call(RANGE, key=b"k", timeout=10)  # linearizable, so that all is applied
+                    client.call(RANGE, key=b"k", timeout=10)  # waits for all writes to be applied
                     response = client.call(HASH_KV, timeout=30)
                     hashes.add((response.header.revision, response.hash))
             except RpcFailedError:
@@ -142,7 +142,8 @@ def wait_for_equal_hashes(members: Sequence[MemberProcess], timeout: float = 60.
 
 
 def _try_check_writes(workload: WorkloadThread, member: MemberProcess) -> bool:
-    """Return false if a restart interrupts the check: a scrub or a read may still find damage."""
+    """Check for lost writes. Return False if the member restarts because it found more
+    corruption."""
     restart_until_running(member)
     try:
         workload.assert_no_lost_writes(member)
@@ -156,7 +157,7 @@ def _try_check_writes(workload: WorkloadThread, member: MemberProcess) -> bool:
 def try_transfer_leadership(
     members: Sequence[MemberProcess], member: MemberProcess
 ) -> MemberProcess:
-    """Make a member the leader, if it can be."""
+    """Try to make ``member`` the leader, and return it."""
     statuses: dict[str, Any] = {}
     for peer in members:
         with suppress(RpcFailedError), GrpcClient(peer.endpoint) as client:
@@ -183,7 +184,7 @@ def run_bit_flip_rounds(
     seed: int,
     file_glob: str = "*",
 ) -> WorkloadThread:
-    """Flip bits in each round, in the files ``file_glob`` of the member that ``choose_victim`` returns."""
+    """In each round, pick a member with ``choose_victim`` and flip bits in its matching files."""
     rng = random.Random(seed)
     workload = WorkloadThread(members, random.Random(seed + 1))
     workload.start()
@@ -192,7 +193,7 @@ def run_bit_flip_rounds(
         if rng.random() < 0.5:
             member.kill()
         flip_random_bits(member, flips_per_round, rng, file_glob)
-        time.sleep(0.3)  # clients read from the damaged files
+        time.sleep(0.3)  # let clients read from the corrupt files
         restart_until_running(member)
         assert not workload.violations, workload.violations[:3]
     workload.stop()

@@ -1,4 +1,5 @@
-"""One server, many deaths: run a load, end the server, start it again, hold it to its word."""
+"""Repeatedly crashes a server under load, restarts it, and checks that no acknowledged write is
+lost."""
 
 from __future__ import annotations
 
@@ -32,15 +33,15 @@ from tests.harness.rpc import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClien
 WATCH_TIMEOUT_SECONDS = 60.0
 ACK_TIMEOUT_SECONDS = 20.0
 MAX_ACKS_BEFORE_KILL = 250
-"""Writes before a kill. There are some snapshots among them: the tests have flags for that."""
+"""The tests lower ``--snapshot-count`` so that some snapshots are taken during these writes."""
 
 CrashFunction = Callable[[WorkloadEpoch], None]
 
 
 class CrashRunner:
-    """A member with a load that knows what it was promised.
+    """Crashes a member under load, and checks its data against the clients' history.
 
-    ``client_states`` may be given to choose the clients; see ``workload.make_client_states``.
+    Pass ``client_states`` to choose the clients. See `make_client_states`.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class CrashRunner:
         self.acked = 0
 
     def run_crash_cycle(self, crash: CrashFunction) -> None:
-        """One epoch under load, its end by ``crash``, a restart, and all checks."""
+        """Run the workload until ``crash`` kills the member, then restart it and run all checks."""
         if not self.member.running:
             self.member.start()
         recorder = HistoryRecorder()
@@ -74,7 +75,7 @@ class CrashRunner:
         self.verify_history(recorder)
 
     def verify_history(self, recorder: HistoryRecorder) -> None:
-        """Hold the running, idle member against everything recorded; AssertionError if wrong."""
+        """Check the running, idle member against the recorded history. Raises AssertionError."""
         with GrpcClient(self.member.endpoint) as client:
             violations = self._check_compact_revision(client, recorder)
             violations += self._run_history_checks(client, recorder)
@@ -86,14 +87,16 @@ class CrashRunner:
             )
 
     def _check_compact_revision(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
-        """Find the compact revision: at least what was acknowledged, at most what was asked."""
+        """Record the compact revision, which must be the last one acknowledged or requested."""
         acked = max(self.compacted, recorder.compacted)
         self.compact_requested = max(self.compact_requested, recorder.compact_requested)
         actual = max(client.call(HASH_KV).compact_revision, 0)
         self.compacted = actual
         if actual in (acked, self.compact_requested):
             return []
-        return [f"compact revision {actual}; acknowledged {acked}, asked {self.compact_requested}"]
+        return [
+            f"compact revision {actual}; acknowledged {acked}, requested {self.compact_requested}"
+        ]
 
     def _run_history_checks(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
         response = client.call(RANGE, key=b"\0", range_end=b"\0")
@@ -115,7 +118,7 @@ class CrashRunner:
         return violations
 
     def read_event_log(self, revision: int) -> list[StoreEvent]:
-        """Every event that is not compacted, up to ``revision``."""
+        """Return all uncompacted events up to ``revision``."""
         history = WatchHistory("log", b"\0", b"\xff" * 4, self.compacted + 1)
         if revision <= max(1, self.compacted):
             return []
@@ -125,7 +128,7 @@ class CrashRunner:
         return history.events
 
     def _check_watches(self, new_events: list[StoreEvent], revision: int) -> list[str]:
-        """Resume each watch, and let it catch up."""
+        """Resume each watch, wait until it catches up, and check its events."""
         violations = []
         for history in self.watches:
             expected_count = sum(history.covers_key(event.key) for event in new_events)
@@ -146,7 +149,8 @@ class CrashRunner:
             self.previous_events[event.revision].append(event)
 
     def _check_hash(self, client: GrpcClient) -> list[str]:
-        """The hash of old history does not change, unless it was compacted."""
+        """Check that the hash at an earlier revision is unchanged, unless there was a
+        compaction."""
         violations = []
         if self.last_hash is not None and self.last_hash[1] == self.compacted:
             old, _, revision = self.last_hash
@@ -159,9 +163,9 @@ class CrashRunner:
         return violations
 
     def kill_at_random_time(self, epoch: WorkloadEpoch) -> None:
-        """SIGKILL after a random number of acknowledged writes, and a random moment more.
+        """Send SIGKILL after a random number of acknowledged writes plus a short random delay.
 
-        Without the moment the kill would always come just after an answer, hence after an fsync.
+        Without the delay, the kill would always directly follow a response, and thus an fsync.
         """
         count = self.rng.randint(1, MAX_ACKS_BEFORE_KILL)
         assert epoch.recorder.wait_for_acks(count, ACK_TIMEOUT_SECONDS), self.member.log_tail()
@@ -169,7 +173,8 @@ class CrashRunner:
         self.member.kill()
 
     def kill_while_starting(self) -> None:
-        """Start the server and kill it at some moment before or after it serves."""
+        """Kill the server at a random time during or just after startup, then restart and check
+        it."""
         self.member.stop()
         self.member.spawn()
         assert self.member.process is not None

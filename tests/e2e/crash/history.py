@@ -1,4 +1,4 @@
-"""What clients did, what they were told, and what the store's own event log says happened."""
+"""Records of client requests, their outcomes, and the events in the store's log."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 
 class RequestOutcome(Enum):
-    """What the client knows of its request."""
+    """The outcome of a request, as seen by the client."""
 
     ACKED = "acknowledged"
-    REJECTED = "refused"  # a definite no: it must not have happened
-    UNKNOWN = "unknown"  # no answer, or one that leaves it open
+    REJECTED = "rejected"  # must not have been applied
+    UNKNOWN = "unknown"  # no response, or an ambiguous error
 
 
 class StoreEvent(NamedTuple):
@@ -30,7 +30,7 @@ class StoreEvent(NamedTuple):
 
 
 class KeyState(NamedTuple):
-    """A live key as the store shows it."""
+    """The value and metadata of an existing key."""
 
     value: bytes
     create_revision: int
@@ -41,11 +41,11 @@ class KeyState(NamedTuple):
 
 @dataclass(slots=True)
 class WriteOp:
-    """One write of one client, which sends the next only when this one has ended.
+    """One atomic write. Each client has at most one write in flight.
 
-    ``puts`` hold values that no other operation in the whole run writes, ``deletes`` single keys;
-    only this client writes any of them. All of it is one transaction. ``invoked`` and ``returned``
-    are ticks of one clock that all clients share.
+    The values in ``puts`` are unique across the run, and ``deletes`` lists individual keys. No
+    other client writes these keys. ``invoked`` and ``returned`` are timestamps from a logical clock
+    shared by all clients.
     """
 
     client: str
@@ -53,10 +53,10 @@ class WriteOp:
     deletes: tuple[bytes, ...]
     invoked: int
     lease: int = 0
-    revokes: int = 0  # the lease that this operation ends
+    revokes: int = 0  # the ID of the lease that this operation revokes
     returned: int = 0
     outcome: RequestOutcome = RequestOutcome.UNKNOWN
-    revision: int = 0  # told by the server; 0 if nothing was changed
+    revision: int = 0  # from the response; 0 if nothing changed
 
     def __str__(self) -> str:
         description = f"{dict(self.puts)} delete {list(self.deletes)}"
@@ -78,7 +78,7 @@ class ReadOp:
 
 @dataclass(slots=True)
 class LeaseGrantOp:
-    """One lease that a client asked for."""
+    """A client's request to grant a lease."""
 
     lease: int
     ttl: int
@@ -87,9 +87,10 @@ class LeaseGrantOp:
 
 @dataclass(slots=True)
 class WatchHistory:
-    """A watch over [``start``, ``finish``) that its client resumes after every break.
+    """A watch on [``start``, ``finish``) that is resumed after every disconnect.
 
-    ``events`` are all that came, over all its streams; the next one is due from ``next_revision``.
+    ``events`` holds the events from all of its streams. The next stream starts at
+    ``next_revision``.
     """
 
     name: str
@@ -103,14 +104,14 @@ class WatchHistory:
 
 
 class HistoryRecorder:
-    """The operations of one epoch (from a start of the server to its death), thread-safe."""
+    """Records the operations of one epoch, from a server's start to its crash. Thread-safe."""
 
     def __init__(self) -> None:
         self.clock = itertools.count(1)
         self.ops: list[WriteOp] = []
         self.reads: list[ReadOp] = []
         self.grants: list[LeaseGrantOp] = []
-        self.compacted = 0  # the highest revision an acknowledged compaction named
+        self.compacted = 0  # the revision of the last acknowledged compaction
         self.compact_requested = 0
         self._progress = threading.Condition()
         self._acked = 0
@@ -125,7 +126,7 @@ class HistoryRecorder:
             self._progress.notify_all()
 
     def finish(self) -> None:
-        """Nobody need wait for more."""
+        """Mark the epoch as finished, and wake all threads that are waiting for acknowledgments."""
         with self._progress:
             self._finished = True
             self._progress.notify_all()

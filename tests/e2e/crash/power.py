@@ -1,8 +1,8 @@
-"""Turns a killed server's folder into what a power cut would have left of it.
+"""Simulates a power loss by reverting unsynced writes in a killed server's data directory.
 
-A SIGKILL keeps all that was written, since the kernel still has it. After a power cut only what
-was fsynced is sure to be there; of the rest any part may be, or not. ``power_shim.c`` keeps the
-journal that this needs.
+SIGKILL loses no writes, because they remain in the page cache. After a power loss, only fsynced
+data is guaranteed to survive, and any other write may be lost. ``power_shim.c`` records the journal
+of writes and fsyncs that this module reads.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ _KIND_WRITE, _KIND_SYNC = 1, 2
 
 @dataclass(frozen=True, slots=True)
 class JournaledWrite:
-    """One write: where, how long, and what was there before (shorter at the file's end)."""
+    """A file write and the data that it overwrote, which is shorter if the write extended the
+    file."""
 
     sequence: int
     offset: int
@@ -29,7 +30,7 @@ class JournaledWrite:
 
 
 def read_unsynced_writes(journal: Path) -> dict[int, list[JournaledWrite]]:
-    """By inode, the writes that no fsync has covered, in order."""
+    """Return the writes not covered by an fsync, in order and grouped by inode."""
     content = journal.read_bytes()
     writes: dict[int, list[JournaledWrite]] = defaultdict(list)
     position = 0
@@ -41,17 +42,18 @@ def read_unsynced_writes(journal: Path) -> dict[int, list[JournaledWrite]]:
         if kind == _KIND_SYNC:
             writes[inode] = [write for write in writes[inode] if write.sequence > sequence]
             continue
-        assert kind == _KIND_WRITE, f"journal broken at {position}"
+        assert kind == _KIND_WRITE, f"corrupt journal at offset {position}"
         old_data = content[position : position + old_length]
         if len(old_data) < old_length:
-            break  # killed while it was recorded: the write itself was not begun
+            break  # the server was killed while journaling, before the actual write
         writes[inode].append(JournaledWrite(sequence, offset, length, old_data))
         position += old_length
     return writes
 
 
 def simulate_power_loss(journal: Path, directory: Path, rng: random.Random) -> int:
-    """Undo unsynced writes below ``directory``: all of them, or a random part. How many."""
+    """Revert all or a random subset of the unsynced writes under ``directory``. Return the
+    count."""
     probability = rng.choice([1.0, 1.0, 0.5, 0.2])
     unsynced = read_unsynced_writes(journal)
     reverted = 0
@@ -65,7 +67,7 @@ def simulate_power_loss(journal: Path, directory: Path, rng: random.Random) -> i
 
 
 def _revert_write(path: Path, write: JournaledWrite) -> None:
-    """Put the old bytes back; what lay beyond the old end becomes zeros."""
+    """Restore the overwritten bytes, and zero any bytes beyond the file's previous end."""
     size = path.stat().st_size
     data = write.old_data.ljust(min(write.length, max(0, size - write.offset)), b"\0")
     with path.open("r+b") as file:

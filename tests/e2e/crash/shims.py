@@ -1,4 +1,4 @@
-"""Libraries that are loaded into a server to come between it and the kernel."""
+"""Builds LD_PRELOAD libraries that intercept a server's system calls."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from tests.harness.member import MemberProcess
 from tests.harness.need import skip_unless
 
 WAL_SYNC_MODES: Final = {
-    "by the kernel": {},
-    "no room for it": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EAGAIN)},
-    "refused": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EINVAL)},
-    "not there": {"REFUSE_SHIM_CALL": "io_setup", "REFUSE_SHIM_ERRNO": str(errno.ENOSYS)},
+    "aio": {},
+    "aio-queue-full": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EAGAIN)},
+    "aio-rejected": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EINVAL)},
+    "aio-missing": {"REFUSE_SHIM_CALL": "io_setup", "REFUSE_SHIM_ERRNO": str(errno.ENOSYS)},
 }
-"""How the log may come to be synced: beside the loop, or by a thread for one of three reasons."""
+"""The environment for each way of syncing the WAL: kernel AIO, or a thread after one of three AIO
+errors."""
 
 
 def build_shims(directory: Path, *names: str) -> str:
-    """Compile shims into ``directory``; what LD_PRELOAD has to be."""
+    """Compile shims into ``directory``, and return the value for LD_PRELOAD."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     skip_unless(compiler is not None, "no C compiler for the shim")
     libraries = []
@@ -35,6 +36,6 @@ def build_shims(directory: Path, *names: str) -> str:
 
 
 def assert_wal_sync_mode(member: MemberProcess, sync_mode: str) -> None:
-    """The log, on info level, says which way was taken."""
+    """Assert that the member logged the expected WAL sync mode. Requires log level info."""
     uses_thread = "syncing the write-ahead log in a separate thread" in member.log_text()
-    assert uses_thread == (sync_mode in ("refused", "not there")), member.log_text()
+    assert uses_thread == (sync_mode in ("aio-rejected", "aio-missing")), member.log_text()

@@ -1,6 +1,6 @@
-"""A process that dies at any moment leaves a database that opens, at a commit's boundary.
+"""Tests that a crash at any point leaves a valid database at a commit boundary.
 
-Each crash happens in a child process, which reports over a pipe what it was told is on disk.
+Each crash happens in a child process, which reports its completed commits over a pipe.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PATCH_EXIT_CODE = 7
 
 
 class ChildProcessWriter:
-    """The child's side: what it has been told is safe goes to the parent at once."""
+    """Writes to a backend in the child process, and reports each completed commit to the parent."""
 
     def __init__(self, path: Path, pipe: int) -> None:
         self.path = path / "kvorum.mdb"
@@ -48,7 +48,8 @@ class ChildProcessWriter:
 def run_child_until_crash(
     path: Path, script: Callable[[ChildProcessWriter], Awaitable[None]], exit_code: int
 ) -> int:
-    """Run `script` in a child that must die; the last index it was told is on disk."""
+    """Run ``script`` in a child process that must crash. Return the last index reported as
+    committed."""
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -58,7 +59,7 @@ def run_child_until_crash(
             os.dup2(devnull, 2)
             asyncio.run(script(ChildProcessWriter(path, write_fd)))  # type: ignore[arg-type]
         finally:
-            os._exit(99)  # it should not have got here
+            os._exit(99)  # the script should have crashed
     os.close(write_fd)
     with os.fdopen(read_fd) as reports:
         reported = [int(line) for line in reports]
@@ -68,7 +69,10 @@ def run_child_until_crash(
 
 
 def check_recovered_database(path: Path, reported: int, *, allow_later: bool = False) -> int:
-    """Records and index are of the same commit, which is the last one told or a later one."""
+    """Check that the records and the index come from the same commit, and return the index.
+
+    That must be the last reported commit or, with ``allow_later``, possibly a later one.
+    """
     backend = Backend(path / "kvorum.mdb")
     index = int(backend.get("meta", b"index") or b"0")
     assert index >= reported if allow_later else index == reported
@@ -140,7 +144,7 @@ def test_database_survives_crash_at_each_defrag_step(tmp_path: Path, step: str) 
 
 
 def patch_defrag_to_exit(step: str) -> None:
-    """Only ever done in a child."""
+    """Make the process exit at a step of defragmentation. Only call this in a child process."""
     if step == "copied":
         os.fsync = exit_now  # type: ignore[assignment]
     elif step == "opened":
@@ -161,7 +165,7 @@ def patch_defrag_to_exit(step: str) -> None:
 
 
 def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> None:
-    """SIGKILL comes when some number of commits was reported, at whatever the child does then."""
+    """The child is killed at an arbitrary point shortly after a given number of commits."""
     for commits in range(1, 8):
         directory = tmp_path / str(commits)
         directory.mkdir()
@@ -186,7 +190,7 @@ def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> 
 async def test_defrag_fsyncs_copy_before_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a power cut needs, and a killed process would not show."""
+    """This order only matters after a power loss, so killing a process cannot test it."""
     order: list[str] = []
     fsync, rename, sync = os.fsync, Path.rename, database_module.fsync_directory
 

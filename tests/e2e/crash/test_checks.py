@@ -1,4 +1,4 @@
-"""The checkers find what they are for: one planted fault of each sort in a sound history."""
+"""Tests the crash checks by injecting each kind of fault into a valid history."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.interpreted_only
 
 @dataclass
 class SyntheticHistory:
-    """A small sound history: what clients did, and the log that a good server made of it."""
+    """A small history of client operations, with the server's resulting event log and state."""
 
     events: list[StoreEvent]
     ops: list[WriteOp]
@@ -56,7 +56,7 @@ def make_acked_write(client: str, ticks: tuple[int, int], revision: int, **puts:
 
 
 def make_valid_history() -> SyntheticHistory:
-    """Puts, a transaction with a deletion, a leased put, an unanswered put, a revoke."""
+    """Return a history with puts, a transaction, a leased put, unacknowledged puts and a revoke."""
     events = [
         StoreEvent(2, b"a", b"a1", 2, 1),
         StoreEvent(3, b"b", b"b1", 3, 1),
@@ -234,7 +234,7 @@ def test_injected_fault_is_detected(fault: Callable[[SyntheticHistory], None]) -
 
 
 def test_server_that_loses_writes_is_detected(members: MemberFactory, kvorum: Path) -> None:
-    """A real run, with an older copy of its folder put back after the kill."""
+    """A real server's data directory is replaced with an older copy after the kill."""
     member = members(kvorum, flags=["--log-level=warn"])
     runner = CrashRunner(member, 1)
     runner.run_crash_cycle(runner.kill_at_random_time)

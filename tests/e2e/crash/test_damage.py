@@ -1,7 +1,8 @@
-"""Damaged log files: the server repairs what a crash tears, and refuses what a bad disk garbles.
+"""Tests that the server repairs torn WAL writes, but refuses to start with other WAL corruption.
 
-The same damage is done to a real etcd's log, which has the same format: both must serve, or both
-refuse. Whoever serves must show a beginning of the true history and keep new writes.
+The same corruption is applied to a real etcd's WAL, which has the same format. Either both servers
+start or both refuse to. A server that starts must serve a prefix of the original history and
+persist new writes.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ DEFAULT_CORRUPTIONS = {
 }
 WRITE_COUNT = 150
 
-# Nothing is committed to the database while the server runs, so that all is in the log alone.
+# `WAL_ONLY_FLAGS` prevents database commits, so that the writes exist only in the WAL.
 MEMBER_FLAGS = ["--log-level=warn", *FAST_ELECTION_FLAGS]
 WAL_ONLY_FLAGS = [*MEMBER_FLAGS, "--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
 
 
 @dataclass(slots=True)
 class DataDirTemplate:
-    """A killed server's folder, and the history in it."""
+    """A killed server's directory, which tests copy, and the events that it contains."""
 
     binary: Path
     directory: Path
@@ -57,7 +58,7 @@ class DataDirTemplate:
 
 @dataclass(slots=True)
 class StartupResult:
-    """What became of a server that was started on a damaged folder."""
+    """The result of starting a server with a corrupt WAL."""
 
     state: str  # serves, refuses or hangs
     log: str
@@ -78,7 +79,7 @@ def make_data_dir_template(
 
 
 def write_mixed_requests(client: GrpcClient, count: int) -> int:
-    """Puts, deletions and transactions of different sizes, one after the other."""
+    """Send puts, deletions and transactions of various sizes. Return the last revision."""
     for number in range(count):
         key = b"key%02d" % (number % 30)
         if number % 10 == 7:
@@ -103,7 +104,7 @@ def read_event_log(endpoint: str, revision: int) -> list[StoreEvent]:
 
 
 class DataDirTemplateCache:
-    """One killed folder per server and kind, made when first needed."""
+    """Lazily creates one template for each binary and set of flags."""
 
     def __init__(self, members: MemberFactory) -> None:
         self._members = members
@@ -125,7 +126,7 @@ def data_dir_templates(module_members: MemberFactory) -> DataDirTemplateCache:
 def make_member_with_corrupt_wal(
     members: MemberFactory, template: DataDirTemplate, corruption: WalCorruption, seed: int
 ) -> MemberProcess:
-    """A member on a damaged copy of the master's folder."""
+    """Return a member whose data directory is a copy of the template with a corrupt WAL."""
     member = members(template.binary, flags=MEMBER_FLAGS)
     copy_sparse_directory(template.directory / "data", member.data_dir)
     corruption.apply(WalSegmentEditor(member.wal_files()[-1], random.Random(seed)))
@@ -139,32 +140,35 @@ def start_and_check_member(member: MemberProcess, template: DataDirTemplate) -> 
         return StartupResult("refuses", member.log_text(), member.exit_code)
     except WaitTimeoutError:
         member.kill()
-        return StartupResult("hangs", member.log_text(), violation="it neither serves nor ends")
+        return StartupResult(
+            "hangs", member.log_text(), violation="the server neither started nor exited"
+        )
     return check_served_history(member, template)
 
 
 def check_served_history(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
-    """Is what is served a beginning of the true history, and does the store go on from there?"""
+    """Check that the member serves a prefix of the original history and persists new writes."""
     with GrpcClient(member.endpoint) as client:
         revision = client.call(RANGE, key=b"x").header.revision
     events = read_event_log(member.endpoint, revision)
     result = StartupResult("serves", member.log_text(), event_count=len(events))
     if events != template.events[: len(events)]:
-        result.violation = "it serves another history than the true one"
+        result.violation = "the server has a different history"
         return result
     result.violation = check_new_writes_survive_restart(member, events)
     return result
 
 
 def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEvent]) -> str:
-    """Write, restart, and look for the writes."""
+    """Write keys, restart the member, and check the writes. Return an error message, or "" on
+    success."""
     with GrpcClient(member.endpoint) as client:
         for number in range(8):
             reply = client.call_raw(
                 PUT.path, pb.PutRequest(key=b"on%d" % number).SerializeToString(), timeout=5.0
             )
             if not reply.ok:
-                return f"it takes no writes: {reply.code} {reply.details}"
+                return f"the server rejected a write: {reply.code} {reply.details}"
         if member.binary.name == "etcd":
             # Before 3.5.5, a single member may acknowledge its last entry before it is in the log
             # (etcd#14370). Let that be an entry that changes nothing.
@@ -173,7 +177,7 @@ def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEv
     try:
         member.start()
     except MemberExitedError as error:
-        return f"it does not start a second time: {error}"
+        return f"the server failed to restart: {error}"
     with GrpcClient(member.endpoint) as client:
         revision = client.call(RANGE, key=b"x").header.revision
     after = read_event_log(member.endpoint, revision)
@@ -184,7 +188,7 @@ def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEv
 
 def skip_if_long_only(corruption: WalCorruption, config: pytest.Config) -> None:
     if corruption.name not in DEFAULT_CORRUPTIONS and not config.getoption("long"):
-        pytest.skip("one of many: --long")
+        pytest.skip("only runs with --long")
 
 
 @pytest.mark.parametrize(
@@ -210,7 +214,7 @@ def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
         )
     etcd_result, kvorum_result = results
     print(
-        f"reference: {describe_startup_result(etcd_result)}\ntested: {describe_startup_result(kvorum_result)}"
+        f"etcd: {describe_startup_result(etcd_result)}\nKvorum: {describe_startup_result(kvorum_result)}"
     )
     assert kvorum_result.violation == ""
     assert kvorum_result.state in get_allowed_startup_states(etcd_result, corruption)
@@ -218,9 +222,9 @@ def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
 
 
 def get_allowed_startup_states(etcd_result: StartupResult, corruption: WalCorruption) -> set[str]:
-    """The reference's own fate; but where it hangs, refusing is right."""
+    """Return the states allowed for Kvorum: the same as etcd's, but refusing where etcd hangs."""
     if corruption.name == "junk length word":
-        return {"serves", "refuses"}  # since 3.6 a length beyond the file is a torn end
+        return {"serves", "refuses"}  # etcd 3.6+ treats a length past EOF as a torn write
     return {"refuses"} if etcd_result.state == "hangs" else {etcd_result.state}
 
 
@@ -229,7 +233,7 @@ def check_startup_result(
 ) -> None:
     if result.state == "serves":
         if corruption.preserves_data:
-            assert result.event_count == len(template.events), "acknowledged writes are gone"
+            assert result.event_count == len(template.events), "acknowledged writes were lost"
         return
     assert result.exit_code not in (0, None)
     assert '"level":"fatal"' in result.log or '"level":"panic"' in result.log, result.log
@@ -254,7 +258,8 @@ def test_wal_older_than_database_is_never_trusted(
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
-    """The database has committed what the log has lost: whoever serves must not skip new writes."""
+    """The database has entries that the WAL has lost. If the server starts, it must not skip new
+    writes."""
     skip_if_long_only(corruption, pytestconfig)
     template = data_dir_templates.get(kvorum, wal_only=False)
     result = start_and_check_member(
@@ -268,7 +273,7 @@ def test_wal_older_than_database_is_never_trusted(
 def test_history_check_detects_wrong_history(
     members: MemberFactory, data_dir_templates: DataDirTemplateCache, etcd35: EtcdBinaries
 ) -> None:
-    """A real server on a sound folder, held against a history that is not its own."""
+    """An intact server fails the check if the expected history is altered."""
     template = data_dir_templates.get(etcd35.etcd, wal_only=True)
     wrong_events = list(template.events)
     wrong_events[20] = wrong_events[20]._replace(value=b"never written")
@@ -277,7 +282,7 @@ def test_history_check_detects_wrong_history(
     result = start_and_check_member(
         make_member_with_corrupt_wal(members, template, noop, 1), wrong_template
     )
-    assert "another history" in result.violation
+    assert "different history" in result.violation
     assert (
         start_and_check_member(
             make_member_with_corrupt_wal(members, template, noop, 1), template

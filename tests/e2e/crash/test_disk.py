@@ -1,4 +1,5 @@
-"""Disks that are full, broken, read-only, taken or garbled: a clear end, and nothing lost."""
+"""Tests that full, failing, read-only, locked or corrupt storage causes a clear error and no data
+loss."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ _EIO_MESSAGE = "Input/output error"
 
 
 class AckTrackingWriter:
-    """Writes until the server is gone, and remembers what was acknowledged."""
+    """Writes until the server fails, and records the acknowledged writes."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -33,7 +34,10 @@ class AckTrackingWriter:
     def put_keys(
         self, count: int, size: int = 100, inject_fault: Callable[[], None] = lambda: None
     ) -> int:
-        """Up to ``count`` puts; ``inject_fault`` is run after the first ten. How many were answered."""
+        """Send up to ``count`` puts, and return how many were acknowledged.
+
+        Calls ``inject_fault`` after the first ten.
+        """
         ack_count = 0
         with GrpcClient(self.endpoint) as client:
             for number in range(count):
@@ -49,14 +53,14 @@ class AckTrackingWriter:
         return ack_count
 
     def put_keys_concurrently(self, inject_fault: Callable[[], None]) -> None:
-        """Until the server is gone, by four clients at a time."""
+        """Write from four concurrent clients until the server fails."""
         with ThreadPoolExecutor(3) as pool:
             for size in (102, 104, 106):
                 pool.submit(self.put_keys, 20_000, size)
             self.put_keys(20_000, inject_fault=inject_fault)
 
     def assert_no_lost_writes(self) -> None:
-        """Everything acknowledged can be read; nothing was changed."""
+        """Assert that every acknowledged write can be read back unchanged."""
         with GrpcClient(self.endpoint) as client:
             response = client.call(RANGE, key=b"ledger/", range_end=b"ledger0", timeout=60.0)
         values = {kv.key: kv.value for kv in response.kvs}
@@ -65,7 +69,8 @@ class AckTrackingWriter:
 
 
 def assert_exits_with_fatal_error(member: MemberProcess, *phrases: str) -> None:
-    """A non-zero exit, and a fatal line that names the trouble, without a stack of Python's."""
+    """Assert that the member exits with an error that contains one of ``phrases``, and no
+    traceback."""
     code = member.wait_exit(timeout=EXIT_TIMEOUT_SECONDS)
     log = member.log_text()
     assert code not in (0, None), log
@@ -77,7 +82,7 @@ def assert_exits_with_fatal_error(member: MemberProcess, *phrases: str) -> None:
 
 @pytest.fixture
 def tmpfs_factory(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
-    """Mounts small file systems in memory; unmounts them again."""
+    """A function that mounts a tmpfs. All mounts are removed after the test."""
     mounted: list[Path] = []
 
     def mount_tmpfs(options: str) -> Path:
@@ -85,7 +90,7 @@ def tmpfs_factory(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
         mount_point.mkdir()
         command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(mount_point)]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
-        skip_unless(result.returncode == 0, f"no right to mount: {result.stderr.strip()}")
+        skip_unless(result.returncode == 0, f"no permission to mount: {result.stderr.strip()}")
         mounted.append(mount_point)
         return mount_point
 
@@ -95,7 +100,8 @@ def tmpfs_factory(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
 
 
 def remount_file_system(mount_point: Path, options: str) -> None:
-    """The file system is busy until the sidecar of a killed member has exited, too."""
+    """Remount with retries, because the file system is busy until a killed member's sidecar
+    exits."""
     command = ["mount", "-o", f"remount,{options}", str(mount_point)]
     wait_for(lambda: subprocess.call(command) == 0, f"remount of {mount_point}", interval=0.1)
 
@@ -124,7 +130,7 @@ def test_full_disk_stops_server_without_data_loss(
 def test_read_only_disk_prevents_startup_without_data_loss(
     member: MemberProcess, tmpfs_factory: Callable[[str], Path]
 ) -> None:
-    """Writable files stay writable on such a mount, so this looks at the next start."""
+    """Open files would stay writable on a read-only mount, so this tests the next startup."""
     disk = tmpfs_factory("size=400m")
     member.data_dir = disk / "data"
     member.start()
@@ -144,7 +150,7 @@ def test_read_only_disk_prevents_startup_without_data_loss(
 def test_second_server_on_same_data_dir_exits(
     member: MemberProcess, members: MemberFactory, kvorum: Path
 ) -> None:
-    """etcd waits for ever, with a warning; ending with a message is better."""
+    """etcd logs a warning and waits forever, whereas Kvorum exits with an error."""
     member.start()
     writer = AckTrackingWriter(member.endpoint)
     assert writer.put_keys(20) == 20
@@ -154,7 +160,7 @@ def test_second_server_on_same_data_dir_exits(
     if is_kvorum_binary(kvorum):
         assert_exits_with_fatal_error(second, "in use", "locked", "another process", "lock")
     else:
-        wait_for(lambda: "flock" in second.log_text(), "a warning of the lock", timeout=30.0)
+        wait_for(lambda: "flock" in second.log_text(), "a warning about the lock", timeout=30.0)
         second.kill()
     assert writer.put_keys(20) == 20
     member.kill()
@@ -185,7 +191,7 @@ def replace_with_text(path: Path) -> None:
 def test_corrupt_database_is_never_served(
     member: MemberProcess, corrupt: Callable[[Path], None]
 ) -> None:
-    """Refused with a message; or, where the log alone holds everything, rebuilt from it."""
+    """The server exits with an error, or rebuilds the database if the WAL is complete."""
     member.start()
     writer = AckTrackingWriter(member.endpoint)
     assert writer.put_keys(300) == 300
@@ -203,7 +209,7 @@ def test_corrupt_database_is_never_served(
 
 @pytest.fixture(scope="module")
 def shim_libraries(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The libraries that make fsync fail, and that refuse asynchronous I/O."""
+    """The LD_PRELOAD libraries that make fsync and asynchronous I/O fail."""
     return build_shims(tmp_path_factory.mktemp("shim"), "refuse_shim", "fsync_shim")
 
 
@@ -217,7 +223,7 @@ def make_shim_env(shim_libraries: str, trigger: Path, match: str) -> dict[str, s
 
 @pytest.mark.parametrize(
     ("match", "sync_mode"),
-    [*((".wal", sync_mode) for sync_mode in WAL_SYNC_MODES), ("/member/snap/", "not there")],
+    [*((".wal", sync_mode) for sync_mode in WAL_SYNC_MODES), ("/member/snap/", "aio-missing")],
 )
 def test_failed_fsync_stops_server_without_data_loss(
     members: MemberFactory,
@@ -227,14 +233,15 @@ def test_failed_fsync_stops_server_without_data_loss(
     match: str,
     sync_mode: str,
 ) -> None:
-    """After a failed fsync nobody knows what is on the disk: not one more acknowledgement."""
+    """After a failed fsync, the state of the disk is unknown, so no more writes may be
+    acknowledged."""
     # Go programs call the kernel without the C library, so the shim cannot reach them.
     require_prerequisite(
         is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
     )
     trigger = tmp_path / "now"
     member = members(kvorum)
-    async_only_env = {"FSYNC_SHIM_ASYNC_ONLY": "1"} if sync_mode == "by the kernel" else {}
+    async_only_env = {"FSYNC_SHIM_ASYNC_ONLY": "1"} if sync_mode == "aio" else {}
     member.spawn(
         make_shim_env(shim_libraries, trigger, match) | WAL_SYNC_MODES[sync_mode] | async_only_env
     )

@@ -1,4 +1,5 @@
-"""A panic at each named point of the server, under load; then nothing may be lost or halved."""
+"""Panics the server at each failpoint under load, and checks that no write is lost or partially
+applied."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from tests.harness.rpc import LEASE_TTL, GrpcClient
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60"]
 FAILPOINT_TIMEOUT_SECONDS = 60.0
 
-# What has to go on so that the point is reached.
+# Failpoints, grouped by the activity that reaches them.
 WORKLOAD_FAILPOINTS = [
     "raftBeforeSave",
     "raftAfterSave",
@@ -62,8 +63,8 @@ COMPACTION_FAILPOINTS = [
 DEFRAG_FAILPOINTS = ["defragBeforeCopy", "defragBeforeRename"]
 STARTUP_FAILPOINTS = ["beforeApplyOneConfChange", "beforePublishing"]
 
-# Not reached by a single member: the points of followers, of snapshots received from others, of
-# leases asked for by others; and the points that return an error instead of ending the process.
+# A single member never reaches the failpoints for followers, received snapshots or forwarded lease
+# requests. Failpoints that return an error instead of crashing are also excluded.
 EXCLUDED_FAILPOINTS = {
     "raftBeforeFollowerSend",
     "raftDropHeartbeat",
@@ -87,7 +88,7 @@ DEFAULT_FAILPOINTS = {
 
 def skip_if_long_only(name: str, config: pytest.Config) -> None:
     if name not in DEFAULT_FAILPOINTS and not config.getoption("long"):
-        pytest.skip("one of many: --long")
+        pytest.skip("only runs with --long")
 
 
 @pytest.mark.parametrize("name", [*WORKLOAD_FAILPOINTS, *COMPACTION_FAILPOINTS, *DEFRAG_FAILPOINTS])
@@ -102,7 +103,7 @@ def test_panic_under_load_loses_no_data(
     runner = CrashRunner(member, seed, make_clients_for_failpoint(name, seed))
     if name in COMPACTION_FAILPOINTS:
         runner.run_crash_cycle(runner.kill_at_random_time)  # so that there is something to compact
-    # If it began before the point is set, it could leave nothing for another compaction.
+    # Start the compactor only after setting the failpoint, or there may be nothing left to compact.
     compactor = runner.client_states.pop("compact1", None)
 
     def panic_at_failpoint(epoch: WorkloadEpoch) -> None:
@@ -114,7 +115,7 @@ def test_panic_under_load_loses_no_data(
             worker.thread.start()
         trigger_failpoint(name, member.endpoint)
         assert member.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
-        assert "panic" in member.log_text(), "the log does not say why"
+        assert "panic" in member.log_text(), "the log does not mention the panic"
 
     runner.run_crash_cycle(panic_at_failpoint)
 
@@ -127,7 +128,7 @@ def make_clients_for_failpoint(name: str, seed: int) -> dict[str, ClientState]:
 
 
 def trigger_failpoint(name: str, endpoint: str) -> None:
-    """Requests that the load does not make."""
+    """Send the request that reaches a failpoint, if the workload does not send it."""
     with GrpcClient(endpoint) as client:
         if name == "beforeLookupWhenLeaseTimeToLive":
             client.call_raw(
@@ -163,7 +164,7 @@ def get_full_failpoint_name(failpoints: FailpointClient, name: str) -> str:
 
 
 def test_every_failpoint_is_tested_or_excluded(members: MemberFactory, kvorum: Path) -> None:
-    """Every point that the server has is tried above, or named with a reason not to."""
+    """A new failpoint must be added to one of the lists in this module."""
     member = members(kvorum, flags=MEMBER_FLAGS)
     failpoints = FailpointClient(member)
     member.start()

@@ -1,4 +1,5 @@
-"""A disk that changes bits never makes a wrong answer, and the others cure what it has done."""
+"""Tests that bit flips on disk never cause a wrong response, and are repaired from other
+members."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ BIT_FLIP_CASES: dict[str, tuple[VictimSelector, str]] = {
 def test_cluster_recovers_from_bit_flips(
     case: str, members: MemberFactory, kvorum: Path, pytestconfig: pytest.Config
 ) -> None:
-    """10,000 of them with --long."""
+    """Flip 200 bits, or 10,000 with --long."""
     choose_victim, file_glob = BIT_FLIP_CASES[case]
     cluster = [
         members(kvorum, name=f"m{number}", flags=["--self-check-interval=5s"])

@@ -1,4 +1,5 @@
-"""SIGKILL under load, again and again: nothing acknowledged is lost, nothing is there by half."""
+"""Tests that repeated SIGKILL under load neither loses acknowledged writes nor leaves partial
+writes."""
 
 from __future__ import annotations
 

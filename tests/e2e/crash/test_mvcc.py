@@ -1,4 +1,5 @@
-"""A member that dies during a compaction does all of it again, and ends up where others are."""
+"""Tests that a compaction interrupted by a crash is redone, with the same result as without the
+crash."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ def populate_store(store: Store) -> None:
 
 
 async def capture_visible_state(store: Store) -> list[object]:
-    """All that a client can see, and the hash that members compare."""
+    """Return the KV hash and the keys at every revision that clients can still read."""
     kv_hash, _ = await store.hash_kv(store.rev)
     revs = range(COMPACT_REVISION, store.rev + 1)
     return [kv_hash, *(store.range_kvs(b"\x00", b"\x00", rev=rev).kvs for rev in revs)]
@@ -60,8 +61,11 @@ COMPACTION_FAILPOINTS = {
     "compactBeforeSetFinishedCompact": True,
     "compactAfterSetFinishedCompact": True,
 }
-"""Whether the scheduled revision is on disk by then. In etcd it is at the second one too; here the
-commit is on its way, and the raft log has the request."""
+"""Whether the scheduled compact revision is on disk at each failpoint.
+
+At the second failpoint, etcd has already committed it. Kvorum's commit is still pending, which is
+safe because the request is in the Raft log.
+"""
 
 
 @pytest.mark.parametrize("name", COMPACTION_FAILPOINTS)

@@ -1,6 +1,7 @@
-"""Power cuts under load: what was acknowledged had been fsynced, and any half of the rest is fine.
+"""Tests that acknowledged writes survive a power loss under load, whichever unsynced writes are
+lost.
 
-Servers written in Go call the kernel without the C library, so they cannot be tested this way.
+Go programs make system calls without the C library, so etcd cannot be tested this way.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tests.harness.rpc import RpcFailedError
 
 DEFAULT_CRASH_CYCLES = 2
 MAX_EXTRA_CYCLES = 30
-"""At most, until a cut undoes something: one may fall between two writes, or spare them all."""
+"""A power loss may happen to revert no writes, so extra cycles run until one does."""
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=200"]
 
 
@@ -39,7 +40,7 @@ def make_shim_env(shim_libraries: str, journal: Path, match: str) -> dict[str, s
 
 
 class PowerLossSimulator:
-    """Ends an epoch with a kill, and takes away what was not on the disk."""
+    """Ends an epoch by killing the server and reverting its unsynced writes."""
 
     def __init__(self, runner: CrashRunner, journal: Path, seed: int) -> None:
         self.runner = runner
@@ -65,7 +66,7 @@ def make_power_loss_runner(
 
 
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("sync_mode", ["by the kernel", "not there"])
+@pytest.mark.parametrize("sync_mode", ["aio", "aio-missing"])
 def test_acknowledged_writes_survive_power_loss(
     members: MemberFactory,
     kvorum: Path,
@@ -85,16 +86,14 @@ def test_acknowledged_writes_survive_power_loss(
     for _ in range(MAX_EXTRA_CYCLES):
         if not power_loss.reverted_writes:
             runner.run_crash_cycle(power_loss)
-    print(
-        f"{runner.acked} acknowledged writes, {power_loss.reverted_writes} writes to the disk undone"
-    )
-    assert power_loss.reverted_writes > 0, "every write was synced at once: the shim sees nothing"
+    print(f"{runner.acked} acknowledged writes, {power_loss.reverted_writes} disk writes reverted")
+    assert power_loss.reverted_writes > 0, "the shim recorded no unsynced writes"
 
 
 def test_server_without_fsync_is_detected(
     members: MemberFactory, kvorum: Path, shim_libraries: str
 ) -> None:
-    """--unsafe-no-fsync does what it says, and the test above would notice."""
+    """With --unsafe-no-fsync, the checks must fail, which proves that the simulation works."""
     require_prerequisite(
         is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
     )

@@ -1,4 +1,4 @@
-"""Concurrent clients that write, read, watch and hold leases until the server dies."""
+"""Concurrent clients that write, read, watch and use leases until the server crashes."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ JOIN_TIMEOUT_SECONDS = 30.0
 RPC_TIMEOUT_SECONDS = 10.0
 _LEASE_TTL_SECONDS = 3600
 
-# Statuses after which the request may or may not have been carried out.
+# Status codes that do not show whether the request was applied.
 _AMBIGUOUS_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL"}
 
 
 def classify_reply(reply: RpcResult) -> RequestOutcome:
     if reply.ok:
         return RequestOutcome.ACKED
-    # A put refused for want of space has been applied all the same.
+    # A put that fails for lack of space may still have been applied.
     is_out_of_space = reply.code == "RESOURCE_EXHAUSTED"
     return (
         RequestOutcome.UNKNOWN
@@ -58,7 +58,7 @@ def classify_reply(reply: RpcResult) -> RequestOutcome:
 
 @dataclass(slots=True)
 class ClientState:
-    """What a client remembers over the deaths of the server."""
+    """The state that a client keeps across server crashes."""
 
     name: str
     rng: random.Random
@@ -66,7 +66,7 @@ class ClientState:
     lease: int = 0
 
     def make_unique_value(self, padding: int = 0) -> bytes:
-        """A value that nobody writes again."""
+        """Return a value that is unique across all clients and epochs."""
         self.value_count += 1
         return b"%s:%d:%s" % (self.name.encode(), self.value_count, b"." * padding)
 
@@ -75,7 +75,7 @@ class ClientState:
 
 
 class ClientWorker:
-    """One client thread of one epoch; ends with ``stop_event`` or at the first unanswered request."""
+    """A client thread. Runs until its epoch stops or a request gets no response."""
 
     def __init__(
         self, epoch: WorkloadEpoch, state: ClientState, action: Callable[[ClientWorker], bool]
@@ -94,7 +94,7 @@ class ClientWorker:
             self.client.close()
 
     def send_write(self, op: WriteOp, rpc: RpcMethod, request: Any) -> bool:
-        """Send one write, and record what became of it. False: the server is gone."""
+        """Send a write and record its outcome. Return False if the outcome is unknown."""
         recorder = self.epoch.recorder
         recorder.ops.append(op)
         reply = self.client.call_raw(
@@ -119,7 +119,7 @@ class ClientWorker:
 
 @dataclass(slots=True)
 class WorkloadEpoch:
-    """Everything that runs between two deaths of the server."""
+    """The clients and watchers that run between two server crashes."""
 
     endpoint: str
     recorder: HistoryRecorder
@@ -137,7 +137,7 @@ class WorkloadEpoch:
             worker.thread.start()
 
     def join(self) -> None:
-        """Wait for all clients, after the server's death or after ``stop_event``."""
+        """Stop all clients and watchers, and wait for them to finish."""
         self.stop_event.set()
         self.recorder.finish()
         for worker in self.workers:
@@ -164,7 +164,7 @@ def put_or_delete_key(worker: ClientWorker) -> bool:
 
 
 def send_random_txn(worker: ClientWorker) -> bool:
-    """Several puts and one deletion that belong together."""
+    """Send a transaction with several puts and usually one deletion."""
     state = worker.state
     keys = sorted({state.choose_key() for _ in range(5)})
     deleted_keys = tuple(keys[:1]) if len(keys) > 2 else ()
@@ -183,7 +183,7 @@ def send_random_txn(worker: ClientWorker) -> bool:
 
 
 def run_random_lease_op(worker: ClientWorker) -> bool:
-    """Hold a lease with keys on it; now and then end it and take the next."""
+    """Put a key with the client's lease, or occasionally renew or replace the lease."""
     state = worker.state
     roll = state.rng.random()
     if state.lease == 0 or roll < 0.08:
@@ -243,7 +243,8 @@ def read_random_key(worker: ClientWorker) -> bool:
 
 
 def compact_old_revisions(worker: ClientWorker) -> bool:
-    """Compact some of what was there before this epoch (all watches have seen it), and rest."""
+    """Wait for more writes, then compact revisions from earlier epochs, which all watches have
+    seen."""
     epoch, recorder = worker.epoch, worker.epoch.recorder
     if not recorder.wait_for_acks(recorder.ack_count + 100, 0.5):
         return not epoch.stop_event.is_set()
@@ -285,7 +286,7 @@ def make_client_states(seed: int, *, compacting: bool = True) -> dict[str, Clien
 
 
 def make_watch_histories() -> list[WatchHistory]:
-    """Over everything, over one client's keys, over one key."""
+    """Return watches on all keys, on one client's keys, and on a single key."""
     return [
         WatchHistory("all", b"\0", b"\xff" * 4, 1),
         WatchHistory("txn1", b"txn1/", b"txn10", 1),
@@ -294,7 +295,7 @@ def make_watch_histories() -> list[WatchHistory]:
 
 
 class WatchRecorder:
-    """One stream of a watch that goes on where the last stream ended."""
+    """Opens a watch stream that resumes a `WatchHistory`, and appends the events to it."""
 
     def __init__(self, endpoint: str, history: WatchHistory) -> None:
         self.history = history
@@ -325,7 +326,8 @@ class WatchRecorder:
             self.changed.notify_all()
 
     def wait_for_event_count(self, count: int, timeout: float) -> None:
-        """Wait until the watch has that many events; what is wrong is the checks' business."""
+        """Wait for ``count`` events. A timeout is not an error here: the checks report missing
+        events."""
         with self.changed:
             self.changed.wait_for(
                 lambda: len(self.history.events) >= count or self.end_status is not None, timeout

@@ -1,6 +1,8 @@
-"""deploy/cluster.sh makes a cluster, with a network namespace for each machine. In the place of ssh
-and systemctl are two scripts: one enters the namespace, one starts what the unit says, without its
-limits."""
+"""Test deploy/cluster.sh, with a network namespace for each host.
+
+Scripts replace ssh and systemctl. The fake ssh enters the namespace, and the fake systemctl runs
+the unit's command without its sandboxing.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ exec ip netns exec "$machine" unshare --mount sh "$MACHINES/enter" "$@"
 
 ENTER_SCRIPT: Final = """
 mount -t tmpfs tmpfs /etc/systemd/system
-if [ -n "$CLOSED" ]; then # the service wants an interpreter that all users can read
+if [ -n "$CLOSED" ]; then # the service needs an interpreter that all users can read
     mkdir -p "$KVORUM_DIR-python"
     mount --bind "$PYTHON" "$KVORUM_DIR-python"
     mount -t tmpfs -o mode=755 tmpfs "$CLOSED"
@@ -52,7 +54,7 @@ esac
 
 
 class FakeSSHHosts:
-    """Those of a network, by the names of their namespaces."""
+    """Hosts that the fake ssh can reach. Each is named after its network namespace."""
 
     def __init__(self, directory: Path, network: NamespaceNetwork) -> None:
         self.names = [host.namespace for host in network.hosts]
@@ -64,7 +66,7 @@ class FakeSSHHosts:
         }.items():
             (directory / name).write_text(text)
             (directory / name).chmod(0o755)
-        for name in self.names:  # as on any machine, there is a way to others
+        for name in self.names:  # real hosts have a default route
             route = ["ip", "route", "add", "default", "dev", "peers"]
             subprocess.run(make_netns_command(name, route), check=True)
         self._env = os.environ | {
@@ -100,7 +102,7 @@ def test_script_creates_and_extends_cluster_over_ssh(hosts: FakeSSHHosts) -> Non
     *first_two, last = hosts.names
     stderr = hosts.run("sh", CLUSTER_SCRIPT, *first_two).stderr
     assert "password" in stderr
-    assert "kv1." not in stderr  # a token is not for the screen here
+    assert "kv1." not in stderr  # join tokens must not be printed
     hosts.run("sh", CLUSTER_SCRIPT, first_two[0], last)
     for name in hosts.names:
         hosts.run("ssh", name, "kvorumctl", "put", name, "hello")

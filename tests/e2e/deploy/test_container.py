@@ -1,6 +1,9 @@
-"""A member in namespaces, as in a container of deploy/Containerfile: process 1, no root, and a file
-system that is read-only but for /data. Most tests use this machine's own system instead of the
-image. Those with ``--long`` assemble the image's files from this machine's."""
+"""Run a member in namespaces that emulate a container built from deploy/Containerfile.
+
+The member runs as PID 1, without root privileges, and can only write to /data. Most tests use the
+host's system files instead of the image. Those that need ``--long`` assemble the image from the
+host's files.
+"""
 
 from __future__ import annotations
 
@@ -48,23 +51,23 @@ mount --bind "$data" "$root/data"
 mount -o remount,bind,ro "$root"
 exec chroot --userspec="$user" "$root" "$@"
 """
-"""Makes the root of the file system, and becomes the program in it."""
+"""Shell script that sets up the root file system and executes a command in it."""
 
 
 def read_instruction(keyword: str) -> str:
-    """What the last stage has behind this word."""
+    """Return the arguments of the last Containerfile instruction with this keyword."""
     return re.findall(f"^{keyword} (.*)$", CONTAINERFILE.read_text(), re.MULTILINE)[-1]
 
 
 class Container(NamedTuple):
-    """One that runs. ``log`` is what it prints."""
+    """A running container. ``log`` is the file that receives its output."""
 
     process: subprocess.Popen[bytes]
     log: Path
 
     @property
     def init_pid(self) -> int:
-        """Its process 1, as it is known outside."""
+        """The host PID of the container's init process."""
         pid = self.process.pid
         (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return int(child)
@@ -80,7 +83,7 @@ class Container(NamedTuple):
         return is_logged
 
     def stop(self) -> None:
-        """As ``docker stop``."""
+        """Stop the container with SIGTERM, like ``docker stop``."""
         os.kill(self.init_pid, signal.SIGTERM)
         assert wait_for_exit_code(self.process, 30) == 0, self.log.read_text()
 
@@ -97,11 +100,11 @@ def accepts_writes(container: Container, url: str) -> bool:
 def run_container(
     directory: Path, env: dict[str, str], *args: str, entrypoint: list[str] | None = None
 ) -> Iterator[Container]:
-    """What ``docker run`` starts with these variables and words."""
+    """Emulate ``docker run`` with these environment variables and arguments."""
     directory.mkdir(exist_ok=True)
     unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
     probe = subprocess.run([*unshare, "mount", "-t", "tmpfs", "tmpfs", directory], check=False)
-    skip_unless(probe.returncode == 0, "this machine does not let us make namespaces with mounts")
+    skip_unless(probe.returncode == 0, "cannot create mount namespaces on this machine")
     user = read_instruction("USER")
     data, root = directory / "data", directory / "root"
     root.mkdir()
@@ -135,7 +138,9 @@ def test_member_runs_as_unprivileged_pid_1(tmp_path: Path) -> None:
         "ETCD_INITIAL_CLUSTER": f"default={peer_url}",
     }
     with run_container(tmp_path, env) as container:
-        wait_for(lambda: accepts_writes(container, client_url), f"a member: see {container.log}")
+        wait_for(
+            lambda: accepts_writes(container, client_url), f"successful write: see {container.log}"
+        )
         status = Path(f"/proc/{container.init_pid}/status").read_text()
         user = read_instruction("USER").partition(":")[0]
         assert re.search(r"^NSpid:.*\t1$", status, re.MULTILINE)
@@ -144,10 +149,10 @@ def test_member_runs_as_unprivileged_pid_1(tmp_path: Path) -> None:
 
 
 def test_kvorum_up_runs_in_container(tmp_path: Path) -> None:
-    """It makes all its files there, and `docker logs` has the password and the token."""
+    """`kvorum up` works on a read-only root, and logs the root password and the join token."""
     address = f"127.0.0.1:{find_free_port_pair()}"
     with run_container(tmp_path, {}, "up", "--listen", address) as container:
-        wait_for(container.make_log_probe("kvorum up --join"), f"a token: see {container.log}")
+        wait_for(container.make_log_probe("kvorum up --join"), f"join token: see {container.log}")
         assert "Created the cluster's root user with password" in container.log.read_text()
         container.stop()
 
@@ -168,8 +173,8 @@ def test_build_context_matches_copied_files() -> None:
 
 @pytest.fixture(scope="module")
 def image(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Run the build stage on this machine, without compiling, and return the settings with which
-    `run_container` uses the result."""
+    """Run the build stage on the host, without compiling. Return the environment variables that
+    make `run_container` use the resulting image."""
     skip_unless(pytestconfig.getoption("long"), "requires --long")
     skip_unless(os.geteuid() == 0 and bool(shutil.which("dpkg-query")), "requires root on Debian")
     directory = tmp_path_factory.mktemp("image")
@@ -201,7 +206,7 @@ def image(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory)
 
 
 def exec_in_container(container: Container, image: dict[str, str], *command: str) -> str:
-    """As ``docker exec``."""
+    """Run a command in the container, like ``docker exec``, and return its output."""
     user, group = read_instruction("USER").split(":")
     nsenter = ["nsenter", f"--target={container.init_pid}", "--mount", "--pid", "--root", "--wd"]
     env = {"PATH": image["PATH"], "TMPDIR": "/data"}
@@ -222,7 +227,7 @@ def test_image_runs_member_with_tls_and_backups(image: dict[str, str], tmp_path:
     with run_container(
         tmp_path, image, "up", "--listen", address, "--backup-to", archive
     ) as container:
-        wait_for(container.make_log_probe("kvorum up --join"), f"a token: see {container.log}")
+        wait_for(container.make_log_probe("kvorum up --join"), f"join token: see {container.log}")
         exec_in_container(container, image, *json.loads(read_instruction("RUN")))
         ctl = "KVORUM_DIR=/data kvorumctl --command-timeout=60s"
         for command in ("put a 1", "defrag", "backup now", "backup test", "snapshot save /data/db"):
@@ -240,7 +245,7 @@ def test_image_runs_member_with_tls_and_backups(image: dict[str, str], tmp_path:
 
 
 def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> None:
-    """The second pod joins and gets its vote, which takes every program that the script uses."""
+    """The second pod joins and is promoted, which exercises every command in the script."""
     stateful_set = next(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
     (spec,) = stateful_set["spec"]["template"]["spec"]["containers"]
     client_ports, peer_ports = [free_port(), free_port()], [free_port(), free_port()]
@@ -265,11 +270,13 @@ def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> N
 
     with run_pod(0) as first:
         wait_for(
-            lambda: accepts_writes(first, f"127.0.0.1:{client_ports[0]}"), "a member", timeout=60
+            lambda: accepts_writes(first, f"127.0.0.1:{client_ports[0]}"),
+            "successful write",
+            timeout=60,
         )
         with run_pod(1) as second:
             wait_for(
-                first.make_log_probe("promote member"), f"a vote: see {second.log}", timeout=60
+                first.make_log_probe("promote member"), f"promotion: see {second.log}", timeout=60
             )
             exec_in_container(
                 second, image, "sleep", "0"

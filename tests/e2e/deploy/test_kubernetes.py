@@ -1,4 +1,7 @@
-"""The manifests, held against the schemas of Kubernetes. tests/interop runs their script."""
+"""Validate the manifests and the Helm chart against the Kubernetes schemas.
+
+The pods' start script is tested in test_kubernetes_pods.py.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def test_manifests_match_kubernetes_schemas(manifests: list[dict[str, Any]], ver
 
 
 def render_chart(release: str, *args: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """What the chart makes, by kind and name."""
+    """Render the Helm chart, and return its manifests keyed by kind and name."""
     helm = Path(sys.executable).with_name("helm")
     command = [str(helm), "template", release, str(MANIFESTS_PATH.with_name("helm")), *args]
     result = subprocess.run(command, capture_output=True, text=True, check=False)

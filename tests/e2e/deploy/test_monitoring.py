@@ -1,5 +1,5 @@
-"""The rules of Prometheus and the dashboard of Grafana: promtool takes them, each alert fires when
-it should, and a member serves the metrics that they ask for."""
+"""Test the Prometheus rules and the Grafana dashboard: promtool accepts the queries, each alert
+fires when it should, and members export every metric that is queried."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ ETCD_MIXIN_METRICS: Final = (
     "grpc_server_handled_total",
     "grpc_server_handling_seconds_bucket",
 )
-"""What the alerts of etcd's own mixin ask for."""
+"""Metrics used by the alerts in etcd's monitoring mixin."""
 
 
 def run_promtool(*args: str | Path) -> None:
     executable = which("promtool")
     require_prerequisite(
-        executable is not None, "promtool is missing: it is in Debian's package prometheus"
+        executable is not None, "promtool is missing: install the Debian package prometheus"
     )
     result = subprocess.run([str(executable), *args], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -56,7 +56,7 @@ def load_alert_rules() -> list[dict[str, Any]]:
 
 
 def load_dashboard_queries() -> list[str]:
-    """The expressions of the dashboard, with its variables filled in."""
+    """Return the dashboard's queries, with Grafana's variables substituted."""
     panels = json.loads(DASHBOARD_PATH.read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     return [query.replace("$__rate_interval", "1m").replace("$job", "kvorum") for query in queries]
@@ -91,7 +91,7 @@ def test_member_exports_all_queried_metrics(consumer: str, exported_metrics: set
 
 @pytest.fixture(scope="module")
 def exported_metrics() -> set[str]:
-    """The metrics of a member, by name, those too that have no values before something happens."""
+    """The names of all metrics that a member exports, including those with no samples yet."""
     names = set()
     member_registry = MemberMetrics(extensive=True).registry
     BackupMetrics(member_registry)

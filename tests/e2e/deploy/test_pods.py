@@ -1,5 +1,8 @@
-"""The script of deploy/kubernetes.yaml, with a network namespace for each pod and a file for the
-cluster's DNS: members find each other, more join, and one comes back without its disk."""
+"""Test the start script in deploy/kubernetes.yaml: bootstrapping, scaling, and rejoining after disk
+loss.
+
+Each pod is a network namespace, and a hosts file replaces the cluster's DNS.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def load_container_spec() -> Any:
 
 
 class Pod:
-    """One of the StatefulSet. It keeps its name and its disk."""
+    """A pod of the StatefulSet. It keeps its name and its volume across restarts."""
 
     def __init__(self, directory: Path, name: str, host: NamespaceHost) -> None:
         self.name = name
@@ -71,7 +74,7 @@ class Pod:
                 env={"KVORUM_PLAIN": os.environ.get("KVORUM_PLAIN", "")} | env,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # what the script leaves running ends with the pod
+                start_new_session=True,  # so that `kill` also stops the script's background jobs
             )
 
     def passes_probe(self, probe: str) -> bool:
@@ -93,7 +96,7 @@ class Pod:
 
     def kill(self) -> None:
         if self.process is not None:
-            with suppress(ProcessLookupError):  # it has ended, and left nothing running
+            with suppress(ProcessLookupError):  # the whole process group has already exited
                 os.killpg(self.process.pid, signal.SIGKILL)
             wait_for_exit_code(self.process, 30)
 
@@ -120,7 +123,7 @@ def get_voter_ids(db: Client) -> dict[str, int]:
 def test_pods_bootstrap_scale_and_recover_from_disk_loss(pods: list[Pod]) -> None:
     first, second, third, fourth = pods
     first.start()
-    wait_for(lambda: first.passes_probe("livenessProbe"), "a member that waits for others")
+    wait_for(lambda: first.passes_probe("livenessProbe"), "successful liveness probe")
     assert not first.passes_probe("readinessProbe")
     second.start()
     third.start()
@@ -129,16 +132,14 @@ def test_pods_bootstrap_scale_and_recover_from_disk_loss(pods: list[Pod]) -> Non
     with Client(f"http://{first.host.client_ip}:2379", timeout=20) as db:
         db.put("greeting", "hello")
         fourth.start()
-        before = wait_for(
-            lambda: len(voters := get_voter_ids(db)) == 4 and voters, "a vote for the fourth"
-        )
+        before = wait_for(lambda: len(voters := get_voter_ids(db)) == 4 and voters, "fourth voter")
 
         third.kill()
         shutil.rmtree(third.data_dir)
         third.start()
         wait_for(
             lambda: get_voter_ids(db).get(third.name, before[third.name]) != before[third.name],
-            "a vote for the third, as a new member",
+            "promotion of the third pod under a new member ID",
         )
         third.wait_ready()
 

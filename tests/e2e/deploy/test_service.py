@@ -1,5 +1,8 @@
-"""The unit that `kvorum service` writes, by systemd's own tools, and a member that keeps within it.
-In tests/interop systemd runs it."""
+"""Check the unit that `kvorum service` writes with systemd-analyze, and check that a member stays
+within its restrictions.
+
+test_systemd.py runs the unit under a real systemd.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ from tests.harness.need import require_prerequisite
 from tests.harness.ports import free_port
 
 MAX_EXPOSURE_SCORE = 20
-"""In tenths, of the 100 that `systemd-analyze security` gives a service without any limits."""
+"""Threshold for `systemd-analyze security`, on a scale where an unrestricted service scores 100."""
 
 
 def run_systemd_analyze(*args: str | Path) -> str:
     require_prerequisite(
-        which("systemd-analyze") is not None, "systemd-analyze is missing: Debian's systemd"
+        which("systemd-analyze") is not None, "systemd-analyze is missing: install systemd"
     )
     result = subprocess.run(["systemd-analyze", *args], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -38,7 +41,7 @@ def run_systemd_analyze(*args: str | Path) -> str:
 
 @pytest.fixture
 def unit(tmp_path: Path) -> Path:
-    """As the command shows it, for a member with its settings in a file."""
+    """The unit file from `kvorum service show`, for a member that uses a configuration file."""
     config_file = tmp_path / "my kvorum.yaml"
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     config_file.write_text(
@@ -60,7 +63,7 @@ def test_unit_passes_systemd_analyze(unit: Path) -> None:
 
 
 def test_member_notifies_systemd_and_obeys_syscall_filter(unit: Path, tmp_path: Path) -> None:
-    """It says that it is ready, as Type=notify wants, and makes no system call that is refused."""
+    """The member reports readiness, as Type=notify requires, and makes no blocked system call."""
     require_prerequisite(which("strace") is not None, "strace is missing")
     (command,) = re.findall("^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     trace_file, notify_path = tmp_path / "calls", str(tmp_path / "notify")
@@ -82,7 +85,7 @@ def test_member_notifies_systemd_and_obeys_syscall_filter(unit: Path, tmp_path: 
 
 
 def get_allowed_syscalls(unit: Path) -> set[str]:
-    """What the lines SystemCallFilter= leave."""
+    """Return the system calls that the unit's SystemCallFilter= directives allow."""
     allowed: set[str] = set()
     for is_deny_list, group in re.findall(
         "^SystemCallFilter=(~?)(.*)$", unit.read_text(), re.MULTILINE
@@ -123,7 +126,7 @@ ESCAPED_ARGS = {
     "a\nb": r'"a\nb"',
     ";": '";"',
 }
-"""Words of a command, and how systemd has to see them."""
+"""Command arguments, mapped to their escaped form in a unit file."""
 
 
 def test_exec_start_arguments_are_escaped() -> None:
@@ -140,7 +143,7 @@ def test_exec_start_arguments_are_escaped() -> None:
 
 
 class InstalledFiles:
-    """What `kvorum service install` has written."""
+    """The files that `kvorum service install` writes."""
 
     def __init__(self, directory: Path) -> None:
         self.unit = directory / "kvorum.service"
@@ -152,16 +155,15 @@ class InstalledFiles:
 
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledFiles:
-    """The command writes into a folder of the test, and calls no systemd."""
+    """Make `kvorum service install` write to a temporary directory without calling systemctl."""
     files = InstalledFiles(tmp_path)
     monkeypatch.setattr(service, "UNIT_PATH", files.unit)
     fake_subprocess = SimpleNamespace(
         run=lambda *_, **__: None, CalledProcessError=subprocess.CalledProcessError
     )
     monkeypatch.setattr(service, "subprocess", fake_subprocess)
-    monkeypatch.setattr(
-        service, "find_unreadable_path", lambda *_: None
-    )  # pytest's own folders are
+    # tmp_path is not world-readable.
+    monkeypatch.setattr(service, "find_unreadable_path", lambda *_: None)
     for name in list(os.environ):
         if name.startswith(service.ENV_PREFIXES):
             monkeypatch.delenv(name)
@@ -183,14 +185,14 @@ def test_install_uses_member_from_current_environment(
         assert installed.get_directive_values("Environment") == [f'"KVORUM_DIR={escaped}"']
         assert installed.get_directive_values("ReadWritePaths") == [f'"{escaped}"']
         assert installed.get_directive_values("ExecStart")[0].endswith(" up")
-        # Without its files, `up` would found another cluster.
+        # If these files were missing, `up` would bootstrap a new cluster.
         assert installed.get_directive_values("AssertPathExists") == [
             f"{escaped}/kvorum.yaml",
             f"{escaped}/data",
         ]
         assert "secret" not in installed.unit.read_text()
     assert installed.secrets.stat().st_mode & 0o777 == 0o600
-    # In such files, systemd reads quotes as a shell does.
+    # systemd parses quotes in environment files the same way as a shell.
     script = f'. {installed.secrets}; printf %s "$AWS_SECRET_ACCESS_KEY"'
     assert subprocess.check_output(["sh", "-c", script], env={}, text=True) == secret
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
@@ -206,9 +208,8 @@ def test_install_preserves_relative_paths_and_variables(
     monkeypatch.setenv("ETCD_DATA_DIR", "member-1")
     assert service.main(["install", "--name=n1"]) == 0
     assert installed.get_directive_values("WorkingDirectory") == [f"-{tmp_path}"]
-    assert installed.get_directive_values("ReadWritePaths") == [
-        str(tmp_path)
-    ]  # the member makes its folder there
+    # To create the data directory.
+    assert installed.get_directive_values("ReadWritePaths") == [str(tmp_path)]
     assert installed.get_directive_values("AssertPathExists") == []
     assert installed.secrets.read_text() == 'ETCD_DATA_DIR="member-1"\n'
     (tmp_path / "member-1" / "member" / "wal").mkdir(parents=True)
@@ -224,7 +225,7 @@ def test_install_preserves_relative_paths_and_variables(
 def test_install_checks_that_configured_files_are_readable(
     installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Except for those below /var/lib/kvorum, which belong to the service's user."""
+    """Files under /var/lib/kvorum are exempt, because the service's user owns them."""
     shared = tmp_path / "shared"
     shared.mkdir()
     for key in (tmp_path / "a.key", shared / "b.key"):
@@ -243,7 +244,7 @@ def test_install_checks_that_configured_files_are_readable(
 
 
 def test_up_does_not_bootstrap_when_logging_to_journal(tmp_path: Path) -> None:
-    """Its first lines hold root's password."""
+    """Bootstrapping prints the root password, which must not end up in the journal."""
     journal = tmp_path / "journal"
     with journal.open("wb") as output:
         stat = os.fstat(output.fileno())
@@ -269,7 +270,8 @@ def test_install_rejects_invalid_flags(
 
 
 def test_install_requires_existing_member(tmp_path: Path) -> None:
-    """Otherwise the service would begin another cluster, beside that of the user who said `up`."""
+    """Without this check, the service would bootstrap a second cluster, separate from the one that
+    the user created with `kvorum up`."""
     command = [KVORUM_BINARY, "service", "install"]
     result = subprocess.run(
         command, env=os.environ | {"KVORUM_DIR": str(tmp_path)}, capture_output=True, check=False
@@ -279,7 +281,7 @@ def test_install_requires_existing_member(tmp_path: Path) -> None:
 
 
 def test_unreadable_parent_directory_is_reported() -> None:
-    with TemporaryDirectory() as directory:  # pytest's own are closed to others
+    with TemporaryDirectory() as directory:  # tmp_path is not world-readable
         os.chmod(directory, 0o755)
         executable = Path(directory, "bin", "kvorum")
         executable.parent.mkdir(mode=0o755)

@@ -1,5 +1,7 @@
-"""A systemd of the test's own, in a container of this machine's system, runs a member by the unit
-that `kvorum service` writes: with all its limits."""
+"""Run the unit from `kvorum service`, with all of its sandboxing, under a real systemd.
+
+systemd runs in a container that shares the host's system files.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ for folder in /usr $READABLE; do
 done
 ln -s usr/bin usr/sbin usr/lib usr/lib64 .
 mkdir -p etc/systemd/system
-mkdir -p -m 700 var/lib/kvorum/data # as root leaves it, who began the member by hand
+mkdir -p -m 700 var/lib/kvorum/data # as if root had first started the member manually
 cp /etc/os-release /etc/passwd /etc/group /etc/hosts etc
 cp "$UNIT" etc/systemd/system
 printf '[Unit]\\nWants=kvorum.service\\n' >etc/systemd/system/default.target
@@ -43,7 +45,7 @@ exec systemd-nspawn --directory="$root" --boot --register=no --keep-unit --conso
 
 
 class SystemdContainer:
-    """One whose systemd starts the member, and nothing else that it need not."""
+    """A container in which systemd starts only the Kvorum service and its dependencies."""
 
     def __init__(self, directory: Path) -> None:
         self.url = f"http://127.0.0.1:{free_port()}"
@@ -53,7 +55,7 @@ class SystemdContainer:
         command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
         command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
         command += [f"--initial-cluster=default={peer}"]
-        # The unit would also need a file with the variables of this terminal.
+        # Inherited variables would make the unit depend on an environment file.
         clean_env = {"PATH": os.environ["PATH"]}
         unit.write_bytes(
             subprocess.run(command, env=clean_env, capture_output=True, check=True).stdout
@@ -77,19 +79,19 @@ class SystemdContainer:
             raise
 
     def _find_systemd_pid(self) -> int | None:
-        """Process 1 of the container, as it is known outside."""
+        """Return the host PID of the container's systemd, or None if it has not started yet."""
         skip_unless(
-            self._process.poll() is None, f"no container starts: {self._log.read_text()[-300:]}"
+            self._process.poll() is None, f"container failed: {self._log.read_text()[-300:]}"
         )
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text()
         for child in map(int, children.split()):
-            with suppress(FileNotFoundError, ProcessLookupError):  # a helper that has just ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # the child has just exited
                 if Path(f"/proc/{child}/comm").read_text() == "systemd\n":
                     return child
         return None
 
     def get_service_property(self, name: str) -> str:
-        """A property of the service, as systemctl has it."""
+        """Return a property of the service, as reported by systemctl."""
         return self._run_command(
             "systemctl", "show", "--value", f"--property={name}", "kvorum"
         ).strip()
@@ -105,7 +107,7 @@ class SystemdContainer:
     def close(self) -> None:
         os.kill(self._systemd_pid, signal.SIGKILL)
         wait_for_exit_code(self._process, 60)
-        for cgroup in Path("/sys/fs/cgroup").glob("**/payload"):  # systemd-nspawn leaves them
+        for cgroup in Path("/sys/fs/cgroup").glob("**/payload"):  # left by systemd-nspawn
             for directory in (
                 *sorted(cgroup.glob("**/"), reverse=True),
                 cgroup.with_name("supervisor"),
@@ -117,24 +119,24 @@ class SystemdContainer:
 @pytest.fixture
 def container(tmp_path: Path) -> Iterator[SystemdContainer]:
     require_prerequisite(
-        which("systemd-nspawn") is not None, "no systemd-nspawn: Debian's systemd-container"
+        which("systemd-nspawn") is not None, "requires the Debian package systemd-container"
     )
-    skip_unless(os.geteuid() == 0, "containers want root")
+    skip_unless(os.geteuid() == 0, "containers require root")
     booted = SystemdContainer(tmp_path)
     yield booted
     booted.close()
 
 
 def test_systemd_starts_and_restarts_sandboxed_member(container: SystemdContainer) -> None:
-    ready = "a service that says it is ready"
+    ready = "active service"
     wait_for(lambda: container.get_service_property("ActiveState") == "active", ready, timeout=180)
     with Client(container.url) as db:
         db.put("greeting", "hello")
     container.kill_member()
-    wait_for(lambda: container.get_service_property("NRestarts") == "1", "another start")
+    wait_for(lambda: container.get_service_property("NRestarts") == "1", "restart")
     wait_for(
         lambda: container.get_service_property("ActiveState") == "active",
-        "a service that is ready again",
+        "active service after restart",
     )
     with Client(container.url) as db:
         assert db.get("greeting").text == "hello"

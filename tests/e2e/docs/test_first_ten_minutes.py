@@ -1,4 +1,5 @@
-"""docs/tutorial.md to the letter, in an empty folder, with nothing but what the page installs."""
+"""Follow docs/tutorial.md exactly, in an empty directory, with only the packages that it
+installs."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from tests.harness.project import ROOT
 
 
 def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:
-    wheels = tmp_path / "wheels"  # in the place of PyPI, for Kvorum alone
+    wheels = tmp_path / "wheels"  # replaces PyPI for Kvorum's own packages
     build = f"from setuptools.build_meta import build_sdist; build_sdist({str(wheels)!r})"
     for project in (ROOT, ROOT / "server"):
         subprocess.run([sys.executable, "-c", build], cwd=project, check=True)

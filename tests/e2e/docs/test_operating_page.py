@@ -1,5 +1,5 @@
-"""The commands of docs/operating.md, as they stand there: in one story, with addresses and folders
-of this machine in the place of the page's."""
+"""Run the commands in docs/operating.md as one scenario. Only their addresses and directories are
+replaced, with local ones."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ ADDRESS_PREFIX: Final = "10.0.0."
 PATH_PREFIX: Final = "/var/lib/"
 MEMBER_ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{16}\b")
 TRANSIENT_ERRORS: Final = ("unhealthy cluster", "in sync with leader", "not enough started members")
-"""Refusals that the page tells to wait out, or that members give in their first seconds."""
+"""Errors that the guide says to wait out, or that members return just after startup."""
 RETRY_TIMEOUT_SECONDS: Final = 30.0
 QUOTA_BYTES: Final = 1_000_000
 
 
 def read_command_blocks(section: str) -> list[list[str]]:
-    """The blocks of a section, each a list of commands."""
+    """Return the code blocks in a section of the guide, each as a list of commands."""
     text = GUIDE_PATH.read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)
     assert blocks, section
@@ -41,7 +41,7 @@ def read_command_blocks(section: str) -> list[list[str]]:
 
 
 class LoopbackHosts:
-    """Each machine of the page is an address of the loopback network, and a folder."""
+    """Emulates each host in the guide with a loopback address and a directory."""
 
     def __init__(self, directory: Path, kvorum: Path, reference: EtcdBinaries) -> None:
         self.directory = directory
@@ -55,13 +55,13 @@ class LoopbackHosts:
         return f"{self._network}{number}:2379"
 
     def localize_command(self, command: str, number: int = 1) -> str:
-        """A command of the page with this machine's addresses and folders."""
+        """Replace the guide's addresses and directories in a command with local ones."""
         host_dir = self.directory / f"n{number}"
         host_dir.mkdir(exist_ok=True)
         return command.replace(ADDRESS_PREFIX, self._network).replace(PATH_PREFIX, f"{host_dir}/")
 
     def adapt_for_host(self, command: str, number: int) -> str:
-        """What the page has for n1, as it is on another machine: with its own name and address."""
+        """Rewrite a command for n1 to use another host's name and address."""
         args = shlex.split(command)
         for index, arg in enumerate(args):
             if args[index - 1] != "--initial-cluster":
@@ -71,8 +71,8 @@ class LoopbackHosts:
         return shlex.join(args)
 
     def run(self, command: str) -> str:
-        """What a command prints. Exports hold for those that follow. It is tried again while the
-        members say that it is too early."""
+        """Run a command, retrying on transient errors, and return its output. Exported variables
+        apply to later commands."""
         if command.startswith("export "):
             self._exports += f"{self.localize_command(command)}\n"
             return ""
@@ -97,7 +97,7 @@ class LoopbackHosts:
         return result.stdout
 
     def start(self, command: str, number: int, variables: str = "") -> None:
-        """Start a member; ``variables`` are variables, as ``member add`` prints them."""
+        """Start a member. ``variables`` contains the assignments that ``member add`` prints."""
         with (self.directory / f"n{number}.log").open("ab") as log:
             self.running[number] = subprocess.Popen(
                 [
@@ -112,7 +112,7 @@ class LoopbackHosts:
             )
 
     def wait_ready(self, *numbers: int) -> None:
-        """As a load balancer does, by the page."""
+        """Poll /readyz, as the guide recommends for load balancers."""
 
         def is_ready(number: int) -> bool:
             try:
@@ -148,8 +148,8 @@ def test_operating_guide_commands_work(hosts: LoopbackHosts) -> None:
     hosts.run("etcdctl put k v")
     (traffic,), (space,) = read_command_blocks("Traffic and database growth")
     assert json.loads(hosts.run(traffic))["lines"]
-    # This is counted in the database, and the last commit may be older than the key.
-    wait_for(lambda: json.loads(hosts.run(space)).get("prefixes"), "the key in the database")
+    # Space usage is computed from the backend, which may not have committed the key yet.
+    wait_for(lambda: json.loads(hosts.run(space)).get("prefixes"), "key in the database")
     add_learner(hosts, start_command)
     replace_member(hosts, start_command)
     restore_backup(hosts, start_command)
@@ -164,7 +164,7 @@ def parse_member_id(text: str) -> str:
 
 
 def start_added_member(hosts: LoopbackHosts, start_command: str, add_output: str) -> None:
-    """Start n4 as the page says: with what ``member add`` has printed."""
+    """Start n4 with the variables that ``member add`` printed, as the guide describes."""
     variables = "\n".join(line for line in add_output.splitlines() if line.startswith("ETCD_"))
     assert 'ETCD_NAME="n4"' in variables
     hosts.start(
@@ -182,18 +182,18 @@ def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
 
 
 def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
-    """n4 is lost with its data, and comes again as another member."""
+    """Kill n4, delete its data, and add it back as a new member."""
     ((list_members, remove, add),) = read_command_blocks("Replace a member")
     hosts.kill(4)
     (lost,) = (line for line in hosts.run(list_members).splitlines() if " n4," in line)
     hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(lost), remove))
     shutil.rmtree(hosts.directory / "n4")
     start_added_member(hosts, start_command, hosts.run(add))
-    wait_for(lambda: " n4," in hosts.run(list_members), "n4 to be known")
+    wait_for(lambda: " n4," in hosts.run(list_members), "n4 in the member list")
 
 
 def restore_backup(hosts: LoopbackHosts, start_command: str) -> None:
-    """Into a new cluster, with a small quota."""
+    """Take a backup, and restore it into a new cluster with a small quota."""
     save, (restore,) = read_command_blocks("Back up and restore")
     for command in save:
         hosts.run(command)
@@ -215,7 +215,7 @@ def recover_from_full_quota(hosts: LoopbackHosts) -> None:
     ((*block,),) = read_command_blocks("When the database reaches its quota")
     with GrpcClient(hosts.get_endpoint(1)) as client:
         put = PUT.request(key=b"large", value=bytes(QUOTA_BYTES // 10)).SerializeToString()
-        wait_for(lambda: "space exceeded" in client.call_raw(PUT.path, put).details, "a full quota")
+        wait_for(lambda: "space exceeded" in client.call_raw(PUT.path, put).details, "quota error")
     assert "alarm:NOSPACE" in hosts.run("\n".join(block))
     assert hosts.run("etcdctl alarm list") == ""
     hosts.run("etcdctl put k w")

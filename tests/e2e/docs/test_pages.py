@@ -1,4 +1,7 @@
-"""Every example of the documentation does what its page says. `reading` has the rules."""
+"""Check that every example in the documentation behaves as described.
+
+See tests/harness/doc_example_runner.py for how examples are run.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,10 @@ from tests.harness.project import ROOT, TempUserProject, parse_pytest_summary
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
-    "backups.md": "tests/integration/sidecar/backup and tests/e2e/backup have archives for it",
-    "README.md": "the commands of `make run` and of a build",
-    "kvorumctl.md": "tests/integration/commands/tools/ctl has editors and terminals for it",
-    "operating.md": "tests/e2e/docs/test_operating_page.py has several machines for it",
+    "backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
+    "README.md": "only `make run` and build commands",
+    "kvorumctl.md": "tests/integration/commands/tools/ctl covers it",
+    "operating.md": "covered by tests/e2e/docs/test_operating_guide.py",
 }
 
 
@@ -34,7 +37,7 @@ def test_all_code_is_in_tested_blocks(page: Path) -> None:
 
 
 def test_navigation_lists_every_page() -> None:
-    """The generator passes over a page without an entry."""
+    """The site generator skips pages that have no navigation entry."""
     entries = re.findall(r"^ +- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
     pages = {str(page.relative_to(ROOT / "docs")) for page in DOC_PAGES[1:]}
     assert pages <= set(entries)
@@ -46,7 +49,7 @@ def test_docs_include_every_example_script() -> None:
     assert [name for name in scripts if f'--8<-- "{name}"' not in pages] == []
 
 
-# `make torch` follows the page for PyTorch.
+# The PyTorch page is tested by `make torch`.
 RUNNABLE_PAGES: Final = [
     page for page in DOC_PAGES if extract_doc_examples(page) and page.name != "pytorch.md"
 ]
@@ -56,7 +59,7 @@ RUNNABLE_PAGES: Final = [
 def test_examples_behave_as_documented(
     page: Path, kvorum_factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In an empty folder, with an empty store where clients look for one."""
+    """Run a page's examples in an empty directory, with an empty server as the default endpoint."""
     project = TempUserProject(tmp_path)
     with kvorum_factory.member() as member:
         env = {"ETCDCTL_ENDPOINTS": member.endpoint}

@@ -1,4 +1,4 @@
-"""The way from etcd to Kvorum and back, as the README shows it: the tests go it again."""
+"""Repeat the README's demo of migrating from etcd to Kvorum and back."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ SUMMARY_PATTERN: Final = re.compile(r"([\d,]+) puts, none failed")
 
 
 def read_cast_text(cast: Path, kind: str) -> str:
-    """What was typed ("i") in a recording, or what the terminal has shown ("o")."""
+    """Return a recording's keyboard input ("i") or terminal output ("o")."""
     events = RECORDER_GLOBALS["events_of"](cast.read_text())
     return "".join(event.text for event in events if event.kind == kind)
 
 
 def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
-    """With the commands of the recording, and addresses that nobody else has. The program that puts
-    rests now and then: it is to notice when nobody answers, and not to use the whole machine."""
+    """Record the demo again, on loopback addresses that no other test uses.
+
+    The writer pauses between puts, so that it detects outages without saturating the machine.
+    """
     network = f"127.{20 + os.getpid() % 200}.{os.getpid() // 200 % 250}."
     command = [
         sys.executable,
@@ -43,7 +45,7 @@ def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
     cast = tmp_path / PUBLISHED_RECORDING.with_suffix(".cast").name
     typed = read_cast_text(cast, "i").replace(network, "127.0.0.")
     assert typed == read_cast_text(PUBLISHED_RECORDING.with_suffix(".cast"), "i"), (
-        "it has changed: make recording"
+        "out of date: run `make recording`"
     )
     output = read_cast_text(cast, "o")
     (puts,) = SUMMARY_PATTERN.findall(output)

@@ -1,4 +1,4 @@
-"""Clusters of three machines, set up in the two ways that operators use."""
+"""Three-machine clusters, set up either with ``kvorum up`` or with etcd's flags."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ Settings = dict[str, object]
 
 
 class MachineCluster(ABC):
-    """``machines`` are those that are powered on and meant to run a member."""
+    """A cluster on emulated machines. ``machines`` lists those that are powered on and should be
+    running a member."""
 
     scheme: str
     data_dir: str
@@ -49,7 +50,7 @@ class MachineCluster(ABC):
 
     @abstractmethod
     def client(self, *machines: EmulatedMachine, timeout: float = 10.0) -> Client:
-        """Return an administrator's client for these machines, by default for all."""
+        """Return an admin client for the given machines, or for all machines by default."""
 
     def add_machine(self) -> EmulatedMachine:
         """Add an empty machine."""
@@ -72,7 +73,7 @@ class MachineCluster(ABC):
         wait_for(lambda: not any(map(Path.exists, running)), f"exit of {machines}")
 
     def restart_with_settings(self, settings: Settings) -> None:
-        """Restart all members with other settings."""
+        """Restart all members with new settings."""
         self.kill(*self.machines)
         for machine in self.machines:
             self._update_settings(machine, settings)
@@ -98,8 +99,8 @@ class MachineCluster(ABC):
         return [leader, *(machine for machine in self.machines if machine is not leader)]
 
     def find_health_problem(self) -> str:
-        """Return what a client finds wrong. Empty if there are three voters and no other members,
-        and each of them takes a write and reads it back."""
+        """Describe the first problem that a client sees. Return an empty string if the cluster has
+        exactly three members, all voters, and each serves a write and a read."""
         try:
             with self.client(timeout=2) as db:
                 members = db.cluster.members()
@@ -129,7 +130,7 @@ class MachineCluster(ABC):
 
     def wait_until_healthy(self) -> None:
         with suppress(AssertionError):
-            wait_for(lambda: not self.find_health_problem(), "whole cluster", interval=0.2)
+            wait_for(lambda: not self.find_health_problem(), "healthy cluster", interval=0.2)
             return
         raise AssertionError(self.find_health_problem())
 
@@ -147,7 +148,8 @@ class MachineCluster(ABC):
 
 
 class KvorumUpCluster(MachineCluster):
-    """Made by ``kvorum up``, with TLS and authentication. The members run in terminals."""
+    """A cluster created by ``kvorum up``, with TLS and authentication. The members run in
+    terminals."""
 
     scheme = "https"
     data_dir = f"{MEMBER_DIR}/data"
@@ -182,18 +184,18 @@ class KvorumUpCluster(MachineCluster):
 
 
 def _wait_for_join_command(up: TerminalCommand) -> str:
-    """Return the command for the next machine, once the member is ready."""
+    """Wait until the member is ready, and return the join command that it prints."""
 
     def find_join_command() -> re.Match[str] | None:
         assert up.exit_code is None, up.output
         return re.search(r"(kvorum up --join \S+)\n", up.output)
 
-    return wait_for(find_join_command, "member that is ready", timeout=100)[1]
+    return wait_for(find_join_command, "join command", timeout=100)[1]
 
 
 class EtcdFlagsCluster(MachineCluster):
-    """Started with etcd's flags, without TLS. The members run as the service ``kvorum``, and back
-    up to ``archive``."""
+    """A cluster started with etcd's flags, without TLS. The members run as the ``kvorum`` service,
+    and back up to ``archive``."""
 
     scheme = "http"
     data_dir = MEMBER_DIR
@@ -222,7 +224,8 @@ class EtcdFlagsCluster(MachineCluster):
     def install_service(
         self, machine: EmulatedMachine, initial_settings: Settings, variables: Iterable[str] = ()
     ) -> None:
-        """Write a member's service. Its name and cluster are in ``initial_settings`` or in ``variables``."""
+        """Write a member's service file. Its name and initial cluster come from
+        ``initial_settings`` or ``variables``."""
         machine.get_host_path(self._UNIT_PATH).write_text(" ".join([*variables, "exec kvorum"]))
         defaults: Settings = {
             "data-dir": self.data_dir,
@@ -243,7 +246,8 @@ class EtcdFlagsCluster(MachineCluster):
         self._export_endpoints()
 
     def _export_endpoints(self) -> None:
-        """Name all members in each machine's shell, as docs/operating.md does, its own first."""
+        """Set ETCDCTL_ENDPOINTS on each machine, as in docs/operating.md. It lists all members,
+        starting with the local one."""
         for machine in self.machines:
             ordered = sorted(self.machines, key=lambda other: other is not machine)
             machine.environment["ETCDCTL_ENDPOINTS"] = ",".join(self.get_client_urls(ordered))
@@ -252,9 +256,8 @@ class EtcdFlagsCluster(MachineCluster):
         return machine.run("systemctl start kvorum")
 
     def _update_settings(self, machine: EmulatedMachine, settings: Settings) -> None:
-        with machine.get_host_path(self._UNIT_PATH).open(
-            "a"
-        ) as unit:  # of two equal flags, the last one counts
+        # If a flag is repeated, the last one wins.
+        with machine.get_host_path(self._UNIT_PATH).open("a") as unit:
             unit.writelines(
                 f" --{name}={shlex.quote(str(value))}" for name, value in settings.items()
             )

@@ -13,21 +13,22 @@ from tests.e2e.doctor.machines import EmulatedMachine, TerminalCommand
 from tests.harness.wait import wait_for
 
 RECOVERY_TIMEOUT_SECONDS: Final = 25.0
-"""Seconds to wait for a recovery after the last thing that could be done."""
+"""How long to wait for recovery after the operator's last action."""
 _DO_LINE: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
 _READ_ONLY_COMMAND: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
-"""Commands that only show something. Their exit code is a result, not a failure."""
+"""Matches commands that only display information. A nonzero exit code is not a failure for them."""
 _TRANSIENT_ERROR: Final = re.compile(
     "can only promote a learner member which is in sync|Try again in 5 s"
 )
-"""The errors for a member that is still copying data, or has just started. The operator tries
-again."""
+"""Matches errors about a member that is still catching up or has just started. The operator retries
+after these."""
 FOREGROUND_COMMAND: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
 """Commands that run a member in the terminal, and so never exit."""
 
 
 class RemediationStep(NamedTuple):
-    """A ``do:`` line. ``host`` is empty for any machine, and ``finding`` is the finding above it."""
+    """A ``do:`` line from ``doctor``. ``host`` is empty if the command can run on any machine.
+    ``finding`` is the text above the line."""
 
     command: str
     host: str
@@ -35,8 +36,10 @@ class RemediationStep(NamedTuple):
 
 
 def parse_remediation_steps(output: str, condition: str = "") -> list[RemediationStep]:
-    """Return the commands for problems that exist now. They include those in sentences such as "If
-    ..., run `...`", if ``condition`` matches the first half."""
+    """Extract the commands for current problems from the output of ``doctor``.
+
+    Conditional advice ("If ..., run ...") is included if ``condition`` matches its "If" clause.
+    """
     steps, finding = [], ""
     for line in output.splitlines():
         if match := _DO_LINE.match(line):
@@ -49,7 +52,7 @@ def parse_remediation_steps(output: str, condition: str = "") -> list[Remediatio
 
 
 class SimulatedOperator:
-    """``actions`` lists what was done, for the table."""
+    """Follows the advice of ``doctor``, and records each action in ``actions`` for the report."""
 
     def __init__(self, cluster: MachineCluster, fault: InjectedFault, actions: list[str]) -> None:
         self._cluster = cluster
@@ -60,8 +63,11 @@ class SimulatedOperator:
         self._doctor_output = ""
 
     def remediate(self) -> None:
-        """Return once clients find the cluster whole, and ``doctor`` no longer reports the trouble.
-        Raises AssertionError if a command fails, or if the advice does not help."""
+        """Follow the advice until the cluster is healthy and ``doctor`` no longer reports the
+        fault.
+
+        Raises AssertionError if a command fails or the advice does not help.
+        """
         deadline = monotonic() + RECOVERY_TIMEOUT_SECONDS
         while True:
             if self._follow_new_advice():
@@ -75,11 +81,12 @@ class SimulatedOperator:
 
     @property
     def _login_machine(self) -> EmulatedMachine:
-        """Where the operator is logged in: on a healthy machine, if there is one."""
+        """The machine on which the operator is logged in, preferably a healthy one."""
         return min(self._cluster.machines, key=lambda machine: machine in self._fault.culprits)
 
     def _follow_new_advice(self) -> bool:
-        """Follow the advice that is new. Return whether there was anything to do."""
+        """Follow any advice that has not been tried yet. Return whether there was anything to
+        do."""
         self._doctor_output = self._login_machine.start("kvorumctl doctor").wait().output
         advice = {
             step[:2]: step
@@ -131,7 +138,7 @@ class SimulatedOperator:
         return command
 
     def _replace_machine(self, name: str, output: str) -> None:
-        """If ``member replace`` asks for a new machine, get one, and give the old one back."""
+        """If ``member replace`` calls for a new machine, set one up and destroy the old one."""
         cluster = self._cluster
         old = [machine for machine in cluster.machines if machine.name == name]
         if join := re.search(r"kvorum up --join .*", output):

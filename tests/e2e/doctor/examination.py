@@ -1,4 +1,5 @@
-"""Asks ``doctor`` on every machine, and compares what it says with what is true."""
+"""Run ``doctor`` on every machine, and compare its diagnosis with the actual state of the
+cluster."""
 
 from __future__ import annotations
 
@@ -15,27 +16,27 @@ from tests.e2e.doctor.witness import AvailabilityOracle
 from tests.harness.wait import wait_for
 
 DETECTION_TIMEOUT_SECONDS: Final = 15.0
-"""Seconds within which the culprit must be named. Some rules need statistics."""
+"""How long ``doctor`` has to identify the culprit. Some rules first need to collect statistics."""
 _BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
 _SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
-"""Rules that are true of innocent members, too, while they suffer from another's trouble."""
+"""Rules that also fire for healthy members that are affected by another member's fault."""
 _CLUSTER_WIDE_RULES: Final = ("full", "nearly-full")
-"""Rules about the whole cluster, whose member is only a cell to highlight."""
+"""Rules about the whole cluster. Their ``member`` field only selects a table cell to highlight."""
 
 
 @dataclass
 class ScenarioResult:
-    """One row of the table."""
+    """The result of one fault scenario, which becomes a row in the report."""
 
     summary: str = ""
     writes_work: bool = True
     doctor_seconds: float = 0.0
-    """The longest that ``doctor`` took."""
+    """Duration of the slowest ``doctor`` run."""
     detection_seconds: float | None = None
     """Seconds until ``doctor`` named the culprit on all machines. None if it never did."""
     actions: list[str] = field(default_factory=list)
     wrong_summaries: list[str] = field(default_factory=list)
-    """Verdicts that were not true."""
+    """Diagnoses that were wrong about whether writes work."""
     misdiagnoses: list[str] = field(default_factory=list)
     """Diagnoses that did not name the culprit, or blamed another member."""
     remediation_error: str = ""
@@ -43,7 +44,7 @@ class ScenarioResult:
 
 
 class Diagnosis:
-    """What ``kvorumctl doctor -w json`` has printed on a machine."""
+    """The parsed output of ``kvorumctl doctor -w json`` on one machine."""
 
     def __init__(self, machine: EmulatedMachine, command: TerminalCommand) -> None:
         self.machine = machine
@@ -59,7 +60,7 @@ class Diagnosis:
         self.writes_work = {"FAILING": False, "UNKNOWN": None}.get(
             report["facts"][0].get("severity"), True
         )
-        """Whether it says that writes work. None if it does not claim to know."""
+        """Whether ``doctor`` reports that writes work, or None if it does not know."""
 
     def __str__(self) -> str:
         return "\n  ".join(
@@ -67,7 +68,7 @@ class Diagnosis:
         )
 
     def get_matching_findings(self, fault: InjectedFault) -> list[str]:
-        """Return the findings that describe a harm."""
+        """Return the findings that describe the fault."""
         return [
             text
             for text in map(_format_finding, self.findings)
@@ -75,7 +76,7 @@ class Diagnosis:
         ]
 
     def identifies_culprits(self, fault: InjectedFault, machines: list[EmulatedMachine]) -> bool:
-        """Whether it names all culprits, with the right words, and blames no other member."""
+        """Return whether the expected findings name all culprits, and no other member is blamed."""
         text = " ".join(self.get_matching_findings(fault)).replace(
             "This machine", self.machine.name
         )
@@ -109,9 +110,10 @@ def check_diagnosis(
     oracle: AvailabilityOracle,
     result: ScenarioResult,
 ) -> None:
-    """Ask until all machines name the culprit. Every verdict on the way has to be true."""
+    """Run ``doctor`` until it identifies the culprit on all machines. Every run must report
+    correctly whether writes work."""
     started_at = monotonic()
-    # During an election, either verdict would be out of date by the time it is printed.
+    # Wait out any election, during which the diagnosis could be stale before it is printed.
     wait_for(lambda: oracle.can_write(monotonic()) == fault.writes_work, "effect on writes")
     deadline = monotonic() + DETECTION_TIMEOUT_SECONDS
     while True:

@@ -1,4 +1,5 @@
-"""Thirty kinds of trouble. Each function causes one, and its docstring appears in the table."""
+"""Thirty fault scenarios. Each function injects one fault, and its docstring appears in the
+report."""
 
 from __future__ import annotations
 
@@ -30,33 +31,33 @@ PARTITION_PATTERN: Final = "reach|cut off|connect|not respond"
 
 
 class ManualFix(NamedTuple):
-    """Something that only a person can do, because no command could know how: for example, decide
-    which file to delete."""
+    """A fix that needs human judgment, such as deciding which file to delete, so ``doctor`` cannot
+    print a command for it."""
 
     description: str
     apply: Callable[[], object]
 
 
 class InjectedFault(NamedTuple):
-    """What has happened, for comparison with what ``doctor`` says."""
+    """Describes an injected fault, for comparison with the diagnosis from ``doctor``."""
 
     culprits: Sequence[EmulatedMachine]
-    """The machines that a finding must name. No finding may blame another one."""
+    """The machines that a finding must name. No finding may blame any other machine."""
     finding_pattern: str
-    """A regular expression for the words of that finding."""
+    """A regular expression that the expected finding must match."""
     writes_work: bool = True
-    """Whether the cluster still takes writes."""
+    """Whether the cluster still accepts writes."""
     manual_fix: ManualFix | None = None
     isolated: EmulatedMachine | None = None
-    """A machine that can reach no other one, so that it knows only about its own member."""
+    """A machine that cannot reach the others, and so only knows about its own member."""
     lost: EmulatedMachine | None = None
     """A machine that will never run again."""
     condition: str = ""
-    """What the operator knows to be true, in the words of advice that begins with "If"."""
+    """A fact that the operator knows. Advice whose "If" clause matches it is followed."""
 
 
 class ScenarioContext:
-    """A healthy cluster, and what to undo after the trouble."""
+    """A healthy cluster, and the cleanup callbacks to run after the scenario."""
 
     def __init__(self, cluster: MachineCluster, cleanup: ExitStack) -> None:
         self.cluster = cluster
@@ -74,7 +75,7 @@ class ScenarioContext:
         self.leader, self.follower, self.other = self.cluster.get_leader_and_followers()
 
     def override_settings(self, settings: dict[str, object], defaults: dict[str, object]) -> None:
-        """Use other settings until the trouble is over."""
+        """Apply ``settings``, and restore ``defaults`` after the scenario."""
         self.cluster.restart_with_settings(settings)
         self.cleanup.callback(self.cluster.restart_with_settings, defaults)
         self._wait_until_healthy()
@@ -104,49 +105,49 @@ def register_scenario(
 
 @register_scenario(KvorumUpCluster)
 def kill_follower(context: ScenarioContext) -> InjectedFault:
-    """a follower is killed"""
+    """Kill a follower."""
     context.cluster.kill(context.follower)
     return InjectedFault([context.follower], DOWN_PATTERN)
 
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
 def kill_leader(context: ScenarioContext) -> InjectedFault:
-    """the leader is killed"""
+    """Kill the leader."""
     context.cluster.kill(context.leader)
     return InjectedFault([context.leader], DOWN_PATTERN)
 
 
 @register_scenario(EtcdFlagsCluster)
 def freeze_follower(context: ScenarioContext) -> InjectedFault:
-    """a follower hangs"""
+    """Freeze a follower."""
     context.follower.signal_member(signal.SIGSTOP)
     return InjectedFault([context.follower], DOWN_PATTERN)
 
 
 @register_scenario(KvorumUpCluster)
 def freeze_leader(context: ScenarioContext) -> InjectedFault:
-    """the leader hangs"""
+    """Freeze the leader."""
     context.leader.signal_member(signal.SIGSTOP)
     return InjectedFault([context.leader], DOWN_PATTERN)
 
 
 @register_scenario(KvorumUpCluster)
 def kill_majority(context: ScenarioContext) -> InjectedFault:
-    """the leader and a follower are killed"""
+    """Kill the leader and a follower."""
     context.cluster.kill(context.leader, context.follower)
     return InjectedFault([context.leader, context.follower], DOWN_PATTERN, writes_work=False)
 
 
 @register_scenario(EtcdFlagsCluster)
 def kill_all_members(context: ScenarioContext) -> InjectedFault:
-    """all members are killed"""
+    """Kill all members."""
     context.cluster.kill(*context.cluster.machines)
     return InjectedFault(list(context.cluster.machines), DOWN_PATTERN, writes_work=False)
 
 
 @register_scenario(EtcdFlagsCluster)
 def overload_followers(context: ScenarioContext) -> InjectedFault:
-    """both followers run only a tenth of the time"""
+    """Let both followers run only 10% of the time."""
     context.override_settings({"election-timeout": 5000}, {"election-timeout": 1000})
     followers, stopped = [context.follower, context.other], threading.Event()
 
@@ -167,24 +168,24 @@ def overload_followers(context: ScenarioContext) -> InjectedFault:
     return InjectedFault(
         followers,
         f"slow|overload|{DOWN_PATTERN}",
-        manual_fix=ManualFix("end the other load", stop_throttling),
+        manual_fix=ManualFix("stop the competing load", stop_throttling),
     )
 
 
 @register_scenario(KvorumUpCluster)
 def occupy_peer_port(context: ScenarioContext) -> InjectedFault:
-    """another program takes a member's port during a restart"""
+    """Let another process take a member's peer port during a restart."""
     machine = context.follower
     context.cluster.kill(machine, signum=signal.SIGTERM)
     other_server = machine.start("echo $$; exec python -um http.server --directory /run/empty 2380")
-    wait_for(lambda: "Serving" in other_server.output, "other program")
+    wait_for(lambda: "Serving" in other_server.output, "process on the peer port")
     machine.start("kvorum up").wait()
     pid = other_server.output.split()[0]
-    stop = ManualFix("stop the other program", lambda: machine.start(f"kill {pid}").wait())
+    stop = ManualFix("stop the other process", lambda: machine.start(f"kill {pid}").wait())
     return InjectedFault([machine], "2380.* in use", manual_fix=stop)
 
 
-# The network
+# Network faults
 
 
 def _make_firewall_fix(*machines: EmulatedMachine) -> ManualFix:
@@ -195,7 +196,7 @@ def _make_firewall_fix(*machines: EmulatedMachine) -> ManualFix:
 
 @register_scenario(KvorumUpCluster, under_load=True)
 def isolate_follower(context: ScenarioContext) -> InjectedFault:
-    """a follower's machine can reach no other one"""
+    """Cut off a follower's machine from the other machines."""
     machine, others = context.follower, (context.leader, context.other)
     machine.block_traffic(*(f"ip saddr {other.address}" for other in others))
     return InjectedFault(
@@ -205,7 +206,7 @@ def isolate_follower(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def isolate_leader(context: ScenarioContext) -> InjectedFault:
-    """a firewall blocks the leader's traffic with its peers, but not with clients"""
+    """Block the leader's peer traffic, but not its client traffic."""
     context.leader.block_traffic("tcp dport 2380", "tcp sport 2380")
     return InjectedFault(
         [context.leader], PARTITION_PATTERN, manual_fix=_make_firewall_fix(context.leader)
@@ -214,7 +215,7 @@ def isolate_leader(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def block_peer_ports(context: ScenarioContext) -> InjectedFault:
-    """a firewall blocks the peer port on all machines"""
+    """Block the peer port on all machines."""
     machines = list(context.cluster.machines)
     for machine in machines:
         machine.block_traffic("tcp dport 2380")
@@ -225,7 +226,7 @@ def block_peer_ports(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def block_link_one_way(context: ScenarioContext) -> InjectedFault:
-    """one follower cannot connect to the other, but the reverse works"""
+    """Block connections between the followers in one direction only."""
     context.other.block_traffic(f"ip saddr {context.follower.address} tcp dport {{ 2379, 2380 }}")
     link = f"{context.follower.name} cannot (reach|connect to) {context.other.name}"
     return InjectedFault(
@@ -235,7 +236,7 @@ def block_link_one_way(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
 def cut_leader_follower_link(context: ScenarioContext) -> InjectedFault:
-    """the leader and one follower cannot reach each other"""
+    """Block all traffic between the leader and one follower."""
     context.follower.block_traffic(f"ip saddr {context.leader.address}")
     return InjectedFault(
         [context.leader, context.follower],
@@ -246,7 +247,7 @@ def cut_leader_follower_link(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def change_follower_address(context: ScenarioContext) -> InjectedFault:
-    """a machine comes back from a reboot with another address"""
+    """Reboot a follower's machine with a different address."""
     machine = context.follower
     context.cluster.kill(machine)
     net, _, host = machine.address.rpartition(".")
@@ -256,8 +257,9 @@ def change_follower_address(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def flood_with_reads(context: ScenarioContext) -> InjectedFault:
-    """a client reads a value of 1 MB as fast as it can"""
-    # A flood stands out from a member's past, so this must not follow a restart too closely.
+    """Read a 1 MB value as fast as possible."""
+    # Floods are detected by comparison with earlier traffic, so this scenario must not run right
+    # after a restart.
     db = context.cluster.client(context.follower)
     db.put("/app/config", "x" * 1_000_000)
     worker = context.cleanup.enter_context(
@@ -274,14 +276,14 @@ def flood_with_reads(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def set_clock_ahead(context: ScenarioContext) -> InjectedFault:
-    """a follower's clock is 40 s ahead"""
+    """Set a follower's clock 40 s ahead."""
     context.follower.set_clock_offset(40)
     return InjectedFault([context.follower], "clock is wrong")
 
 
 @register_scenario(KvorumUpCluster)
 def set_clock_hours_behind(context: ScenarioContext) -> InjectedFault:
-    """a machine reboots with its clock 5 h behind, so no certificate is valid yet"""
+    """Restart a follower with its clock 5 h behind, so that no certificate is valid yet."""
     context.cluster.kill(context.follower)
     context.follower.set_clock_offset(-5 * 3600)
     context.cluster.start(context.follower)
@@ -290,7 +292,7 @@ def set_clock_hours_behind(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def expire_certificate(context: ScenarioContext) -> InjectedFault:
-    """a follower's certificate expired yesterday"""
+    """Give a follower a certificate that expired yesterday."""
     machine = context.follower
     member_dir = MemberDir(str(machine.get_host_path(MEMBER_DIR)))
     expires_at = datetime.now(UTC) - timedelta(days=1)
@@ -305,7 +307,7 @@ def expire_certificate(context: ScenarioContext) -> InjectedFault:
     return InjectedFault([machine], "certificate.* expired")
 
 
-# Space
+# Quota and disk space
 
 _SMALL_QUOTA: Final = {"quota-backend-bytes": 24 << 20}
 _DEFAULT_QUOTA: Final = {"quota-backend-bytes": 256 << 20}
@@ -313,7 +315,7 @@ _DEFAULT_QUOTA: Final = {"quota-backend-bytes": 256 << 20}
 
 @register_scenario(KvorumUpCluster)
 def fill_database(context: ScenarioContext) -> InjectedFault:
-    """the history of a few keys fills the quota"""
+    """Fill the quota with the history of a few keys."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db, suppress(Error):
         for number in range(1000):
@@ -323,7 +325,7 @@ def fill_database(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def nearly_fill_database(context: ScenarioContext) -> InjectedFault:
-    """the history of a few keys fills 85% of the quota"""
+    """Fill 85% of the quota with the history of a few keys."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db:
         while max(status.size for status in db.cluster.status()) < 0.85 * (24 << 20):
@@ -334,7 +336,7 @@ def nearly_fill_database(context: ScenarioContext) -> InjectedFault:
 def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFault:
     """Fill a disk with an unrelated file, and write until its member stops."""
     disk = os.statvfs(machine.get_host_path("/var/lib"))
-    # The disk is made of memory, so it shrinks first.
+    # The disk is a tmpfs, so shrink it first to save memory.
     size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + (300 << 20)
     machine.run(f"mount -o remount,size={size} /var/lib && mkdir -p /var/lib/dumps")
     machine.run("fallocate -l 290M /var/lib/dumps/core.1234")
@@ -346,7 +348,7 @@ def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFa
                 db.put("/app/upload", "x" * 100_000)
             return not machine.list_member_pids()
 
-        wait_for(write_and_check_exit, "member that stops")
+        wait_for(write_and_check_exit, "member exit")
     free_command = "rm /var/lib/dumps/core.1234 && mount -o remount,size=1g /var/lib"
     return InjectedFault(
         [machine],
@@ -357,13 +359,13 @@ def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFa
 
 @register_scenario(KvorumUpCluster)
 def fill_follower_disk(context: ScenarioContext) -> InjectedFault:
-    """a follower's disk fills up"""
+    """Fill a follower's disk."""
     return _fill_disk(context, context.follower)
 
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
 def fill_leader_disk(context: ScenarioContext) -> InjectedFault:
-    """the leader's disk fills up"""
+    """Fill the leader's disk."""
     return _fill_disk(context, context.leader)
 
 
@@ -380,7 +382,7 @@ def _send_http_request(
 
 @register_scenario(KvorumUpCluster, under_load=True)
 def slow_down_disk(context: ScenarioContext) -> InjectedFault:
-    """each sync on a follower takes 300 ms"""
+    """Delay each WAL sync on a follower by 300 ms."""
     _send_http_request(
         context.follower, FAILPOINT_PORT, "walBeforeSync", b"sleep(300)", method="PUT"
     )
@@ -389,7 +391,7 @@ def slow_down_disk(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def raise_corrupt_alarm(context: ScenarioContext) -> InjectedFault:
-    """the CORRUPT alarm is raised for a follower"""
+    """Raise the CORRUPT alarm for a follower."""
     cluster = context.cluster
     (member,) = (
         member
@@ -404,10 +406,10 @@ def raise_corrupt_alarm(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def delete_data_dir(context: ScenarioContext) -> InjectedFault:
-    """somebody deletes a follower's data directory"""
+    """Delete a follower's data directory."""
     context.cluster.kill(context.follower)
     context.follower.run(f"rm -r {context.cluster.data_dir}")
-    # Only the machine itself can know, so the advice comes from `kvorum up`.
+    # The data loss is only visible on that machine, so the advice comes from `kvorum up`.
     advice = context.follower.start("kvorum up").wait().output
     assert "`kvorumctl member token`" in advice, advice
 
@@ -425,7 +427,7 @@ def delete_data_dir(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(KvorumUpCluster)
 def destroy_leader_machine(context: ScenarioContext) -> InjectedFault:
-    """the leader's machine is destroyed"""
+    """Destroy the leader's machine."""
     context.cluster.destroy_machine(context.leader)
     return InjectedFault(
         [context.leader],
@@ -437,7 +439,7 @@ def destroy_leader_machine(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def corrupt_wal(context: ScenarioContext) -> InjectedFault:
-    """a bit flips in one member's log, which stops it while another member is down"""
+    """Flip a bit in a follower's WAL, so that it fails to start while another member is down."""
     machine = context.follower
     with context.cluster.client(machine) as db:
         for number in range(20):
@@ -456,7 +458,7 @@ def corrupt_wal(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def corrupt_backups(context: ScenarioContext) -> InjectedFault:
-    """the backups in the archive are damaged, and a test finds that"""
+    """Corrupt the archived backups, and run a backup test."""
     cluster = context.cluster
     assert isinstance(cluster, EtcdFlagsCluster)
     context.leader.run("kvorumctl backup now")
@@ -470,7 +472,7 @@ def corrupt_backups(context: ScenarioContext) -> InjectedFault:
 
 @register_scenario(EtcdFlagsCluster)
 def corrupt_stored_values(context: ScenarioContext) -> InjectedFault:
-    """a follower's disk has changed values in its database"""
+    """Corrupt values in a follower's database file."""
     machine, value = context.follower, b"precious" * 20
     with context.cluster.client(machine) as db:
         db.put("/app/precious", value)
@@ -485,12 +487,12 @@ def corrupt_stored_values(context: ScenarioContext) -> InjectedFault:
     return InjectedFault([machine], "damage")
 
 
-# People and their programs
+# Operator mistakes
 
 
 @register_scenario(EtcdFlagsCluster)
 def add_unstarted_learner(context: ScenarioContext) -> InjectedFault:
-    """a learner was added, but never started"""
+    """Add a learner, but never start it."""
     url = f"http://{context.cluster.network.subnet}.99:2380"
     with context.cluster.client() as db:
 

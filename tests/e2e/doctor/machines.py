@@ -1,9 +1,8 @@
-"""Machines on which an operator's commands can be run exactly as they are printed.
+"""Emulated machines on which an operator's commands can be run exactly as printed.
 
 Each machine has its own network, host name, processes, clock and disk (``/var/lib``), so a command
 needs no special flags, and cannot reach another machine's member by accident. There is no systemd:
-the scripts in ``bin`` stand in for its commands. Everything disappears with the process that made
-it.
+the scripts in ``bin`` replace its commands. The machines are destroyed when the test process exits.
 """
 
 from __future__ import annotations
@@ -42,22 +41,23 @@ ip link set lo up
 echo booted
 exec env --ignore-signal=CHLD cat
 """
-"""There is no name server. Process 1 reaps orphans by ignoring SIGCHLD, and exits when its
-input is closed."""
+"""Sets up a machine without DNS. PID 1 reaps orphans by ignoring SIGCHLD, and exits when its stdin
+is closed."""
 _network_serials = itertools.count()
 
 
 class TerminalCommand:
-    """A shell command in a terminal of its own."""
+    """A shell command that runs in its own pseudo-terminal."""
 
     def __init__(self, machine: EmulatedMachine, line: str) -> None:
         self.line = line
         self._output = bytearray()
         self._started_at = monotonic()
         self.seconds = 0.0
-        """How long it ran. Known once it has exited."""
+        """How long the command ran. Set when it exits."""
         self._master_fd, terminal_fd = os.openpty()
-        # With `exit`, the shell stays. Otherwise nsenter would stop when a member is frozen.
+        # The trailing `exit` keeps bash from replacing itself with the command. Without bash in
+        # between, nsenter would stop whenever the member is frozen.
         self._process = subprocess.Popen(
             machine.wrap_command("bash", "-c", f"{line}\nexit"),
             stdin=terminal_fd,
@@ -83,7 +83,7 @@ class TerminalCommand:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code, or None while it runs."""
+        """The exit code, or None while the command is running."""
         return None if self._reader.is_alive() else self._process.returncode
 
     def send_input(self, text: str) -> None:
@@ -96,7 +96,7 @@ class TerminalCommand:
 
 
 class EmulatedMachine:
-    """A running machine, without any software started on it."""
+    """A machine emulated with Linux namespaces. Initially, it runs only an init process."""
 
     def __init__(self, name: str, environment: dict[str, str]) -> None:
         self.name = name
@@ -120,7 +120,7 @@ class EmulatedMachine:
         return self.name
 
     def wrap_command(self, *args: str) -> list[str]:
-        """Return the command that runs another one on this machine."""
+        """Wrap a command so that it runs on this machine."""
         variables = [f"{name}={value}" for name, value in self.environment.items()]
         return [
             "nsenter",
@@ -133,7 +133,7 @@ class EmulatedMachine:
         ]
 
     def start(self, line: str) -> TerminalCommand:
-        """Type a command into a new terminal."""
+        """Start a command in a new terminal."""
         self.commands.append(TerminalCommand(self, line))
         return self.commands[-1]
 
@@ -146,11 +146,11 @@ class EmulatedMachine:
         return command.output
 
     def get_host_path(self, path: str) -> Path:
-        """Return where the test finds one of this machine's files."""
+        """Translate a path on this machine to a path that the test process can open."""
         return Path(f"/proc/{self.pid}/root{path}")
 
     def list_member_pids(self) -> list[int]:
-        """Return the IDs of the member's processes, as the test sees them."""
+        """Return the host PIDs of the member's processes."""
         namespace = os.readlink(f"/proc/{self.pid}/ns/pid")
         pids = []
         for proc_dir in Path("/proc").glob("[0-9]*"):
@@ -166,12 +166,12 @@ class EmulatedMachine:
                 os.kill(pid, signum)
 
     def set_clock_offset(self, offset: int) -> None:
-        """Put the clock this many seconds ahead."""
+        """Set the clock ``offset`` seconds ahead of the real time."""
         with self.get_host_path("/run/clock").open("r+b") as file:
             file.write(struct.pack("q", offset))
 
     def block_traffic(self, *matches: str) -> None:
-        """Make the firewall drop incoming packets that fit one of these nftables expressions."""
+        """Drop incoming packets that match any of these nftables expressions."""
         rules = "".join(f"{match} drop; " for match in matches)
         chain = f"chain input {{ type filter hook input priority 0; iif lo accept; {rules}}}"
         self.run(f"nft 'table inet filter {{ {chain}; }}'")
@@ -188,8 +188,9 @@ class EmulatedMachine:
         )
 
     def power_off(self) -> None:
-        """End all processes, and discard the disk."""
-        # Closing sockets keep the network namespace alive, and it would refuse connections.
+        """Kill all processes, and discard the disk."""
+        # Take the link down first. Lingering sockets keep the network namespace alive, so it would
+        # refuse connections instead of being unreachable.
         if self.address and self._unshare_process.poll() is None:
             self.start("ip link set eth0 down").wait()
         self._unshare_process.communicate()
@@ -211,7 +212,7 @@ def _is_member_process(proc_dir: Path) -> bool:
 
 
 class EmulatedNetwork:
-    """Machines on one switch. The test is connected to it, too, as the host ``.254``."""
+    """A switch that connects emulated machines. The test process is connected as host ``.254``."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -242,7 +243,7 @@ class EmulatedNetwork:
         self._switch.run("ip link set test master switch up")
 
     def boot_machine(self) -> EmulatedMachine:
-        """Return a new machine. They are named n1, n2 and so on."""
+        """Boot a new machine. Machines are named n1, n2 and so on."""
         number = len(self._machines) + 1
         machine = EmulatedMachine(f"n{number}", self._environment)
         self._machines.append(machine)
@@ -256,7 +257,7 @@ class EmulatedNetwork:
 
     def close(self) -> None:
         for machine in self._machines:
-            with suppress(ValueError):  # it is off already
+            with suppress(ValueError):  # already powered off
                 machine.power_off()
         self._switch.start('rmdir "$SLICE"/*.service "$SLICE"').wait()
         self._switch.power_off()
@@ -268,12 +269,12 @@ def _run_ip(args: str) -> None:
 
 @functools.cache
 def get_skip_reason() -> str:
-    """Return why there can be no such machines here, or an empty string."""
+    """Return why machines cannot be emulated on this host, or an empty string if they can."""
     for executable in ("cc", "ip", "nft", "nsenter", "pgrep", "unshare"):
         if shutil.which(executable) is None:
-            return f"no machines of namespaces: {executable} is missing"
+            return f"cannot emulate machines: {executable} is missing"
     try:
         EmulatedMachine("probe", {}).power_off()
     except OSError as error:
-        return f"no machines of namespaces: {error}"
+        return f"cannot emulate machines: {error}"
     return ""

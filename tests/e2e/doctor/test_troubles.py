@@ -1,12 +1,13 @@
-"""Thirty kinds of trouble on real members: is ``doctor`` right, and does its advice help?
+"""Inject thirty kinds of faults into real clusters, and check the diagnosis and advice of
+``doctor``.
 
-Each trouble is caused on a cluster that has been through the earlier ones. Clients measure the
-truth while ``doctor`` runs on every machine. Then its commands are run as they are printed, until
-the cluster is whole again.
+Scenarios run one after another on the same cluster. Clients measure actual availability while
+``doctor`` runs on every machine. The commands that it suggests are then run verbatim until the
+cluster is healthy again.
 
-By default, only `DEFAULT_SCENARIOS` run. With ``--long``, all thirty do, and the times are checked, too,
-so the machine should be idle. To choose troubles, set ``SCENARIOS=full_disk,flood``. The table is
-printed (``-s``), and written to ``build/troubles.md``.
+Only `DEFAULT_SCENARIOS` run by default. ``--long`` runs all thirty and also checks timings, so the
+machine should be idle. To select scenarios, set ``DOCTOR_SCENARIOS=kill_leader,corrupt_wal``. The
+report is printed (``-s``) and written to ``build/doctor-scenarios.md``.
 """
 
 from __future__ import annotations
@@ -32,24 +33,24 @@ from tests.harness.need import require_prerequisite
 from tests.harness.project import ROOT
 
 DEFAULT_SCENARIOS: Final = (
-    "dead_follower",
-    "lost_majority",
-    "frozen_follower",
-    "wrong_clock",
-    "broken_pair",
+    "kill_follower",
+    "kill_majority",
+    "freeze_follower",
+    "set_clock_ahead",
+    "cut_leader_follower_link",
 )
 MAX_DOCTOR_SECONDS: Final = 3.0
-"""The longest that ``doctor`` may take."""
-SLOW_SCENARIO_SECONDS: Final = {"clock_hours_behind": 10.0, "cut_off_follower": 4.0}
-"""The same for troubles in which the first login on the affected machine gets no response."""
+"""Time limit for one ``doctor`` run."""
+SLOW_SCENARIO_SECONDS: Final = {"set_clock_hours_behind": 10.0, "isolate_follower": 4.0}
+"""Higher time limits for scenarios in which the first login on the affected machine times out."""
 MAX_MISDIAGNOSED: Final = 2
-"""In how many of all thirty troubles the culprit may be wrong. A flood that begins soon after a
-restart looks like a steady workload."""
-REPORT_PATH: Final = ROOT / "build" / "troubles.md"
+"""How many of the thirty scenarios may be misdiagnosed. A flood that begins soon after a restart
+looks like a steady workload."""
+REPORT_PATH: Final = ROOT / "build" / "doctor-scenarios.md"
 
 
 def run_scenario(scenario: FaultScenario, cluster: MachineCluster) -> ScenarioResult:
-    """Cause a trouble, have it diagnosed, and cure it."""
+    """Inject a fault, check the diagnosis, and follow the advice to fix it."""
     result, started_at = ScenarioResult(), monotonic()
     try:
         with ExitStack() as cleanup:
@@ -60,7 +61,7 @@ def run_scenario(scenario: FaultScenario, cluster: MachineCluster) -> ScenarioRe
             with closing(AvailabilityOracle(cluster)) as oracle:
                 check_diagnosis(cluster, fault, oracle, result)
             SimulatedOperator(cluster, fault, result.actions).remediate()
-    except Exception:  # the other troubles still belong in the table
+    except Exception:  # keep going, so that the report covers the other scenarios
         result.remediation_error = traceback.format_exc(limit=-2) + cluster.tail_logs()
     result.total_seconds = monotonic() - started_at
     return result
@@ -69,7 +70,8 @@ def run_scenario(scenario: FaultScenario, cluster: MachineCluster) -> ScenarioRe
 def run_scenarios(
     scenarios: list[FaultScenario], directory: Path
 ) -> dict[FaultScenario, ScenarioResult]:
-    """Use one cluster for all troubles, unless one of them leaves it broken."""
+    """Run the scenarios in order on one cluster, replacing it only if a scenario leaves it
+    broken."""
     results: dict[FaultScenario, ScenarioResult] = {}
     while remaining := [scenario for scenario in scenarios if scenario not in results]:
         with closing(remaining[0].cluster_type(directory / remaining[0].name)) as cluster:
@@ -84,14 +86,14 @@ def run_scenarios(
 
 def format_report(results: dict[FaultScenario, ScenarioResult]) -> str:
     header = [
-        "trouble",
+        "scenario",
         "cluster",
         "writes",
-        "verdict",
-        "doctor, s",
-        "culprit after, s",
-        "cure",
-        "s",
+        "summary",
+        "doctor (s)",
+        "detection (s)",
+        "remediation",
+        "total (s)",
     ]
     rows = [header, ["---"] * len(header)]
     for scenario, result in results.items():
@@ -104,7 +106,7 @@ def format_report(results: dict[FaultScenario, ScenarioResult]) -> str:
                 f"FALSE: {result.summary}" if result.wrong_summaries else result.summary,
                 f"{result.doctor_seconds:.1f}",
                 "MISSED" if result.detection_seconds is None else f"{result.detection_seconds:.0f}",
-                "; ".join([*result.actions, *["NOT CURED"] * bool(result.remediation_error)]),
+                "; ".join([*result.actions, *["NOT FIXED"] * bool(result.remediation_error)]),
                 f"{result.total_seconds:.0f}",
             ]
         )
@@ -114,10 +116,10 @@ def format_report(results: dict[FaultScenario, ScenarioResult]) -> str:
 def list_failures(
     result: ScenarioResult, *, max_seconds: float = inf, strict: bool = True
 ) -> list[str]:
-    failures = [f"false verdict {diagnosis}" for diagnosis in result.wrong_summaries]
+    failures = [f"wrong summary {diagnosis}" for diagnosis in result.wrong_summaries]
     failures += [f"wrong culprit {diagnosis}" for diagnosis in result.misdiagnoses if strict]
     if result.remediation_error:
-        failures.append(f"not cured: {result.remediation_error}")
+        failures.append(f"not fixed: {result.remediation_error}")
     if result.doctor_seconds > max_seconds:
         failures.append(f"doctor took {result.doctor_seconds:.1f} s")
     return failures
@@ -135,7 +137,7 @@ def test_doctor_diagnoses_faults_and_its_advice_fixes_them(
     require_prerequisite(not get_skip_reason(), get_skip_reason())
     is_long = pytestconfig.getoption("long")
     by_name = {scenario.name: scenario for scenario in SCENARIOS}
-    requested = os.environ.get("TROUBLES", "").replace(",", " ").split()
+    requested = os.environ.get("DOCTOR_SCENARIOS", "").replace(",", " ").split()
     selected = [by_name[name] for name in requested or (by_name if is_long else DEFAULT_SCENARIOS)]
     groups = [
         [scenario for scenario in selected if scenario.cluster_type is kind]

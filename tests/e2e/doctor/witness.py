@@ -1,4 +1,4 @@
-"""Clients that find out what is true while ``doctor`` gives its opinion."""
+"""Clients that measure the cluster's actual availability, for comparison with ``doctor``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ REQUEST_TIMEOUT_SECONDS: Final = 3.0
 
 
 class BackgroundWorker:
-    """Repeats a step in a thread, whatever its outcome, with a ``interval`` in seconds."""
+    """Calls ``step`` repeatedly in a thread, ``interval`` seconds apart, and ignores client
+    errors."""
 
     def __init__(self, db: Client, step: Callable[[Client], object], interval: float = 0.0) -> None:
         self._stopped = threading.Event()
@@ -34,13 +35,13 @@ class BackgroundWorker:
                     step(db)
 
     def close(self) -> None:
-        """End after the current step, without waiting for it."""
+        """Stop after the current step, without waiting for it to finish."""
         self._stopped.set()
 
 
 def start_background_load(cluster: MachineCluster) -> list[BackgroundWorker]:
-    """Start applications that send about 200 requests per second. They also delete many keys at
-    once, take locks and write large values, none of which is a problem."""
+    """Start clients that send about 200 requests per second. They also delete many keys at once,
+    take locks and write large values, none of which ``doctor`` should report as a problem."""
     counter = count()
 
     def send_requests(db: Client) -> None:
@@ -95,8 +96,11 @@ class AvailabilityOracle:
             self._attempts.append(WriteAttempt(machine, started_at, succeeded))
 
     def can_write(self, since: float, through: list[EmulatedMachine] | None = None) -> bool:
-        """Whether an attempt that began after ``since`` has worked, through any member or through
-        one of these. If not, this first waits for a failure through each of them."""
+        """Return whether any write that started after ``since`` succeeded.
+
+        Only the machines in ``through`` count, or all by default. Blocks until a write has
+        succeeded on one of them, or has failed on all of them.
+        """
         machines = through or self._machines
 
         def get_outcome() -> list[bool] | None:

@@ -1,4 +1,4 @@
-"""Each program runs against each kind of server, which has no keys when it starts."""
+"""Fixtures that run the scripts in ``examples/`` against an empty server."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ ExampleRunner = Callable[..., ExampleProcess]
 
 @pytest.fixture
 def store(shared_server_kvorum: MemberProcess) -> MemberProcess:  # noqa: F811
-    """One kind of server. What the programs ask for is tried on each kind by the tests of the
-    client and its recipes."""
+    """A Kvorum server. The client and recipe tests already cover the same features against the
+    other servers."""
     return shared_server_kvorum
 
 
@@ -32,7 +32,7 @@ def db(store: MemberProcess) -> Iterator[Client]:
 
 @pytest.fixture
 def run_example(store: MemberProcess, db: Client) -> Iterator[ExampleRunner]:
-    """Start a program of ``examples/``; it ends with the test."""
+    """A function that starts a script from ``examples/``. The script is stopped after the test."""
     with ExitStack() as stack:
         start = partial(ExampleProcess, endpoint=store.endpoint)
         yield lambda *arguments, **env: stack.enter_context(start(*arguments, **env))

@@ -1,4 +1,4 @@
-"""The short programs, one for each thing that the client does."""
+"""Test the short examples, each of which demonstrates one client feature."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_watch(run_example: ExampleRunner, db: Client) -> None:
     counter = itertools.count()
 
     def put_and_check_output() -> bool:
-        """It has to be watching before a change can be one that it must not miss."""
+        """Write a key, and return whether the example has started to report changes."""
         db.put("config/beat", str(next(counter)))
         return example.has_output()
 
@@ -77,7 +77,7 @@ def test_announce(run_example: ExampleRunner, db: Client) -> None:
 def test_lock(run_example: ExampleRunner, db: Client) -> None:
     with db.lock("jobs/nightly") as lock:
         example = run_example("lock.py")
-        wait_for(lambda: db.count(prefix="jobs/nightly/") == 2, "another in the queue")
+        wait_for(lambda: db.count(prefix="jobs/nightly/") == 2, "second lock candidate")
         assert not example.has_output()
     (output,) = example.read_until_exit()
     fence = int(output.rpartition(" ")[2])
@@ -86,7 +86,7 @@ def test_lock(run_example: ExampleRunner, db: Client) -> None:
 
 
 def test_lead(run_example: ExampleRunner, db: Client) -> None:
-    """The leaders are told of by the program that is for that."""
+    """leaders.py reports each change of leader."""
     leaders = run_example("leaders.py")
     assert leaders.read_line() == "nobody"
     leader = run_example("lead.py")
@@ -100,7 +100,7 @@ def test_lead(run_example: ExampleRunner, db: Client) -> None:
 
 
 def test_async_lead(run_example: ExampleRunner, db: Client) -> None:
-    """Its key is deleted: so an administrator takes the leadership away."""
+    """An administrator can revoke leadership by deleting the leader's key."""
     example = run_example("async_lead.py")
     assert example.read_line() == "scheduling"
     db.delete(prefix="scheduler/")
@@ -108,7 +108,7 @@ def test_async_lead(run_example: ExampleRunner, db: Client) -> None:
 
 
 def test_mirror(run_example: ExampleRunner, db: Client) -> None:
-    """Two threads print, so that their lines may be mixed."""
+    """The example prints from two threads, so its lines may be interleaved."""
     output, changes = re.subn(
         r"Change\(key='dark'.*\)", "", " ".join(run_example("mirror.py").read_until_exit())
     )
@@ -159,7 +159,7 @@ def test_mistakes(run_example: ExampleRunner, db: Client) -> None:
         "TypeError",
         "ValueError",
         "ValueError",
-        "Refused",
+        "InvalidRequest",
         "RuntimeError",
         "TypeError",
     ]

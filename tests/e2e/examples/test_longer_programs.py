@@ -1,4 +1,4 @@
-"""The longer programs, which are of use as they stand."""
+"""Test the longer examples, which are usable as standalone tools."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_config_reload(run_example: ExampleRunner, db: Client, tmp_path: Path) -
     db.commit(Put("config/web/port", "81"), Put("config/web/host", "a"))
     assert example.read_line() == "reloaded"
     assert json.loads(path.read_text()) == {"host": "a", "port": "81"}
-    db.put("config/web/port", "81")  # nothing new
+    db.put("config/web/port", "81")  # same value, so no reload
     db.delete("config/web/host")
     assert example.read_line() == "reloaded"
     assert json.loads(path.read_text()) == {"port": "81"}
@@ -70,16 +70,16 @@ def test_config_reload(run_example: ExampleRunner, db: Client, tmp_path: Path) -
 
 
 def test_leader_loop(run_example: ExampleRunner, db: Client) -> None:
-    """One that works all the time loses the leadership: its work is ended."""
+    """A leader's running command is terminated when it loses leadership."""
     arguments = ("leader_loop.py", "cleaner", 60, "sh", "-c", "echo works; exec sleep 60")
     first = run_example(*arguments)
     assert [first.read_line(), first.read_line()] == ["this host leads", "works"]
     second = run_example(*arguments)
-    wait_for(lambda: db.count(prefix="leader/cleaner/") == 2, "another in the line")
+    wait_for(lambda: db.count(prefix="leader/cleaner/") == 2, "second candidate")
     leader, _ = sorted(db.range(prefix="leader/"), key=lambda entry: entry.create_revision)
     db.delete(leader.key)
     assert [second.read_line(), second.read_line()] == ["this host leads", "works"]
-    wait_for(lambda: first.read_line() == "another host leads", "end of the first one's work")
+    wait_for(lambda: first.read_line() == "another host leads", "loss of leadership")
     second.interrupt()
     assert [first.read_line(), first.read_line()] == ["this host leads", "works"]
     first.interrupt()
@@ -123,16 +123,16 @@ def test_feature_flags(run_example: ExampleRunner, db: Client) -> None:
             with urlopen(f"http://127.0.0.1:{port}/{flag}?user={user}", timeout=10) as response:
                 return str(response.read(), "ascii")
         except URLError:
-            return None  # it does not listen yet
+            return None  # the server is not listening yet
 
     def get_enabled_users() -> set[int]:
         return {user for user in range(50) if get_flag("dark", str(user)) == "on"}
 
-    assert wait_for(lambda: get_flag("other", "ada"), "answer") == "off"
+    assert wait_for(lambda: get_flag("other", "ada"), "response") == "off"
     few = get_enabled_users()
     assert 2 < len(few) < 20
     db.commit(Put("flag/dark", "60%"), Put("flag/all", "on"), Put("flag/some", "ada bob"))
-    wait_for(lambda: get_flag("all", "") == "on", "news")
+    wait_for(lambda: get_flag("all", "") == "on", "flag update")
     many = get_enabled_users()
     assert few < many
     assert 20 < len(many) < 45
@@ -179,7 +179,8 @@ def test_backup(
 
 @contextmanager
 def reset_auth_on_exit(endpoint: str, output: list[str]) -> Iterator[None]:
-    """The other tests have no users."""
+    """Disable authentication and delete all users and roles on exit, because the other tests share
+    the server."""
     try:
         yield
     finally:
@@ -211,7 +212,7 @@ def test_add_user(run_example: ExampleRunner, store: MemberProcess) -> None:
 
 
 def test_every_example_is_tested_documented_and_short() -> None:
-    """And says what it is for, within 50 lines."""
+    """Each example must have a test, a docstring, and fewer than 50 lines."""
     examples = ROOT / "examples"
     tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
     for path in examples.glob("*.py"):

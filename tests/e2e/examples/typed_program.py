@@ -1,7 +1,7 @@
-"""What type checkers refuse in a program that uses the client: each line that ends in an "ignore".
+"""Misuses of the client that type checkers must reject. Each is marked with an "ignore" comment.
 
-`make check` has mypy and pyright read this file. To both, an "ignore" that is not needed, since the
-mistake passes, is an error.
+`make check` runs mypy and pyright on this file. Both report an unnecessary "ignore" as an error, so
+the check fails if a mistake goes undetected.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvorum.recipes import AsyncQueue, Barrier, Queue
 misspelled: object = Misspelled  # pyright: ignore[reportUnknownVariableType]
 
 
-# --- one key or several -------------------------------------------------------------------------
+# --- keys and ranges -- -------------------------------------------------------------------------
 
 
 def check_key_arguments(db: Client) -> None:
@@ -43,7 +43,7 @@ def check_key_arguments(db: Client) -> None:
     Delete("a", prefix="a")  # type: ignore[call-overload]
 
 
-# --- what may be missing ------------------------------------------------------------------------
+# --- optional results -- ------------------------------------------------------------------------
 
 
 def check_optional_results(db: Client) -> None:
@@ -56,11 +56,11 @@ def check_optional_results(db: Client) -> None:
 
 
 def check_get_with_default(db: Client) -> str:
-    """With a default there is always something."""
+    """With a default, `get` never returns None."""
     return db.get("a", default="").text
 
 
-# --- what is written ----------------------------------------------------------------------------
+# --- writes -------- ----------------------------------------------------------------------------
 
 
 def check_write_arguments(db: Client, entry: Entry) -> None:
@@ -75,7 +75,7 @@ def check_write_arguments(db: Client, entry: Entry) -> None:
         mirror["a"] = entry  # type: ignore[index]
 
 
-# --- conditions and steps -----------------------------------------------------------------------
+# --- conditions and operations ------------------------------------------------------------------
 
 
 def check_txn_conditions(db: Client, key: Key) -> None:
@@ -89,7 +89,8 @@ def check_txn_conditions(db: Client, key: Key) -> None:
 
 
 def check_condition_is_not_bool(key: Key) -> None:
-    """Only the server knows it. To mypy, whatever follows cannot be reached, which is no error."""
+    """Only the server can evaluate a condition. mypy reports no error here, and just treats the
+    code that follows as unreachable."""
     if key.missing:  # pyright: ignore[reportGeneralTypeIssues]
         print("never")
 
@@ -119,7 +120,7 @@ def check_transact_signatures(db: Client) -> None:
     print(total, text)
 
 
-# --- the two forms ------------------------------------------------------------------------------
+# --- async and blocking -------------------------------------------------------------------------
 
 
 async def check_async_blocking_mixups(db: AsyncClient, blocking: Client) -> None:
@@ -137,7 +138,7 @@ async def check_async_blocking_mixups(db: AsyncClient, blocking: Client) -> None
         pass
 
 
-# --- what is held, and who may do what ----------------------------------------------------------
+# --- locks, settings and permissions - ----------------------------------------------------------
 
 
 def check_lock_types(db: Client) -> None:
@@ -168,7 +169,7 @@ def check_recipe_types(db: Client, async_db: AsyncClient) -> None:
         job.attempt = 1  # type: ignore[misc]
 
 
-# --- values that are models ---------------------------------------------------------------------
+# --- typed values --------- ---------------------------------------------------------------------
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The tests of a program that uses Kvorum on a Mac. test_macos.py runs them."""
+"""The test suite of an application that uses Kvorum on macOS. test_macos.py runs it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server on macOS. On Linux, its processes run with pretend/sitecustomize.py instead.
+"""Test the server on macOS. On Linux, fake_macos/sitecustomize.py emulates macOS.
 
 This directory needs only pytest and an installed Kvorum, so it also runs on a real Mac:
 
@@ -34,7 +34,7 @@ TIMEOUT_SECONDS: Final = 120
 def macos_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     if sys.platform != "darwin":
-        monkeypatch.setenv("PYTHONPATH", str(TEST_DIR / "pretend"), prepend=os.pathsep)
+        monkeypatch.setenv("PYTHONPATH", str(TEST_DIR / "fake_macos"), prepend=os.pathsep)
         # Compiled modules contain only the code for the platform on which they were built.
         monkeypatch.setenv("KVORUM_PLAIN", "1")
 
@@ -113,7 +113,7 @@ def test_member_and_cli_tools_work() -> None:
         report = json.loads(run_command(*ctl, "doctor", "-w", "json", exit_code=None))
         assert [member["state"] for member in report["members"]] == ["LEADER"]
         max_fds = re.findall("^process_max_fds (.*)", http_get(endpoint, "/metrics"), re.MULTILINE)
-        assert float(*max_fds) > 256, "the default limit of macOS"
+        assert float(*max_fds) > 256, "the default macOS limit was not raised"
         process.terminate()
         process.wait(TIMEOUT_SECONDS)
     assert "Traceback" not in Path("log").read_text()
@@ -129,7 +129,7 @@ def test_pytest_fixtures_and_embedding_work() -> None:
         *options,
         *plugins,
         "--basetemp=t",
-        str(TEST_DIR / "program.py"),
+        str(TEST_DIR / "application_tests.py"),
     )
 
 
@@ -141,7 +141,8 @@ def test_linux_only_features_report_clear_errors() -> None:
 
 
 def test_only_one_module_syncs_files() -> None:
-    """Elsewhere, fdatasync would fail on macOS, and fsync would not reach the disk."""
+    """Direct calls are not portable: macOS has no fdatasync, and its fsync does not flush the
+    drive's cache."""
     package = Path(kvorum.__file__).parent
     sync_call = re.compile(rb"\bos\.f(data)?sync\b")
     modules = [path for path in package.rglob("*.py") if sync_call.search(path.read_bytes())]

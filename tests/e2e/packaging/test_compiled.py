@@ -1,4 +1,4 @@
-"""Which of the two runs: the compiled modules or the sources."""
+"""Test when the compiled modules are used, and when Kvorum falls back to the Python sources."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ def probe_compiled_in_use(directory: Path, **environment: str) -> str:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A copy of the package as it was built, to be edited."""
+    """A copy of the built package that the test may modify."""
     for library in PACKAGE_DIR.parent.glob("kvorum__mypyc.*.so"):
         shutil.copy2(library, tmp_path)
     shutil.copytree(PACKAGE_DIR, tmp_path / "kvorum")  # copies modification times too
     stamp = tmp_path / "kvorum" / compiled.STAMP_FILE
-    if not stamp.exists():  # an installed wheel has none
+    if not stamp.exists():  # installed wheels have no stamp file
         stamp.write_text(compiled.format_build_stamp(stamp.parent))
     return tmp_path
 
@@ -82,7 +82,7 @@ def test_installed_package_is_never_stale(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_interpreted_classes_do_not_subclass_compiled_classes():
-    """mypyc's classes have no subclasses outside; what tries fails only when it is first made."""
+    """mypyc does not allow interpreted subclasses, but only fails when one is instantiated."""
     compiled_names = {".".join(path.with_suffix("").parts[1:]) for path in list_compiled_modules()}
     assert "kvorum.member.raft.core" in compiled_names
     assert "kvorum.common.telemetry" in compiled_names
@@ -110,7 +110,7 @@ def test_interpreted_classes_do_not_subclass_compiled_classes():
 
 
 def test_compiled_subclasses_of_builtins_have_no_class_attributes():
-    """Compiled, nobody would set them: to read one is an AttributeError."""
+    """mypyc never initializes such attributes, so reading one raises AttributeError."""
     violations = [
         f"{path}: {node.name}.{ast.unparse(statement)}"
         for path in list_compiled_modules()

@@ -1,4 +1,4 @@
-"""The wheel that pip makes, in an environment of its own, if it is asked for a fast one."""
+"""Test that pip builds a compiled wheel in an isolated environment when KVORUM_COMPILE=1."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.harness.hot import ROOT, replace_compiled_module_list
 from tests.harness.need import require_prerequisite
 
 MODULES_TO_COMPILE = {"common": "keyranges rounds"}
-"""All would take minutes. `make setup` compiles them with the same version of mypy, which sees none
-of the libraries there either."""
+"""A small subset, because compiling all modules takes minutes. `make setup` compiles them all with
+the same mypy version, and also without access to third-party libraries."""
 
 
 @pytest.mark.timeout(600)
 def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
     require_prerequisite(which("cc") is not None, "there is no C compiler")
     require_prerequisite(
-        Path(get_path("include"), "Python.h").exists(), "the headers of Python are not there"
+        Path(get_path("include"), "Python.h").exists(), "the Python headers are missing"
     )
     project = tmp_path / "project"
     package = project / "src" / "kvorum"
@@ -49,7 +49,7 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
     )
     assert result.returncode == 0, result.stderr
     [wheel] = tmp_path.glob("*.whl")
-    copytree(package, tmp_path / "installed" / "kvorum")  # in the place of the client's wheel
+    copytree(package, tmp_path / "installed" / "kvorum")  # stands in for the client wheel
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     script = (
         "from kvorum.common import keyranges, rounds; print(keyranges.__file__, rounds.__file__)"

@@ -1,4 +1,4 @@
-"""Tests of the client for any system. They need only the ``kvorum`` package, pytest and a server::
+"""Cross-platform client smoke tests. They need only the ``kvorum`` package, pytest and a server::
 
     ETCDCTL_ENDPOINTS=127.0.0.1:2379 python -m pytest tests/e2e/portable
 
@@ -24,7 +24,8 @@ from kvorum.recipes import AsyncCounter, Counter, Queue
 
 TIMEOUT_SECONDS = 60
 LARGE_VALUE = bytes(range(256)) * 4096
-"""Needs many reads, and contains the bytes that Windows changes in text files."""
+"""A value that takes many socket reads, and contains the bytes that Windows translates in text
+mode."""
 
 
 @pytest.fixture
@@ -162,6 +163,6 @@ def test_closed_port_raises_unavailable() -> None:
 
 
 def test_client_leaves_signal_wakeup_fd_unset(db: Client) -> None:
-    """On Windows, creating a default event loop redirects the notifications of signals to it."""
+    """On Windows, creating a default event loop takes over the signal wakeup file descriptor."""
     with db.lease():
         assert signal.set_wakeup_fd(-1) == -1

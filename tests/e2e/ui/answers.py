@@ -1,5 +1,7 @@
-"""Made-up answers of a cluster of three, as the JSON gateway gives them: those of the drawings of
-the dashboard, so that a page can be laid beside its drawing."""
+"""Fake JSON gateway responses for a three-member cluster.
+
+The data matches the dashboard's design mockups, so that screenshots can be compared with them.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +16,13 @@ Json = dict[str, Any]
 
 MIB, GIB, DAY_SECONDS = 1 << 20, 1 << 30, 86_400
 HEALTHY_TIME = datetime(2026, 12, 20, 10, 22, 8, tzinfo=UTC)
-"""When all is well."""
+"""The current time in the healthy scenario."""
 DEGRADED_TIME = datetime(2026, 12, 20, 10, 52, 14, tzinfo=UTC)
-"""When n2's disk has been slow for 21 minutes."""
+"""The current time in the degraded scenario, in which n2's disk has been slow for 21 minutes."""
 
 
 def make_timestamp(text: str, day: int = 20) -> str:
-    """A time of that December, in milliseconds."""
+    """Convert "HH:MM" on a day in December 2026 to milliseconds since the epoch."""
     hour, minute = map(int, text.split(":"))
     return to_epoch_ms(datetime(2026, 12, day, hour, minute, tzinfo=UTC))
 
@@ -34,7 +36,7 @@ def encode_base64(text: str) -> str:
 
 
 def generate_series(mean: float, spread: float, *, seed: int, length: int = 60) -> Iterator[float]:
-    """Values that go up and down a little."""
+    """Yield values that fluctuate randomly around ``mean``."""
     rng = random.Random(seed)
     value = mean
     for _ in range(length):
@@ -306,7 +308,8 @@ SLOWEST_REQUESTS = [
 
 
 def make_traffic_response(now: datetime, request: Json, *, degraded: bool) -> Json:
-    """What is asked with a filter has lines of its own."""
+    """Build a traffic response. If the request has a filter, add series for the matching
+    traffic."""
     all_calls = list(generate_series(1240, 60, seed=1))
     all_bytes = list(generate_series(5.9e6, 2e5, seed=2))
     filtered_calls, filtered_bytes = (
@@ -380,7 +383,7 @@ def make_traffic_response(now: datetime, request: Json, *, degraded: bool) -> Js
 
 
 def make_prefix_usage(name: str, total_bytes: float, history_percent: int, growth: float) -> Json:
-    """``total_bytes`` bytes, of which so many percent are history."""
+    """Build the space usage entry for a prefix."""
     history = int(total_bytes * history_percent / 100)
     sizes = {"keys": "1000", "live": str(int(total_bytes) - history), "history": str(history)}
     return {"prefix": encode_base64(name), "growth": growth, **sizes}
@@ -439,8 +442,8 @@ LEASES_RESPONSE: Json = {
 
 
 def get_key_responses() -> Json:
-    """What the pages Keys, Users and Leases ask."""
-    from tests.e2e.ui.key_answers import RESPONSES  # it is made with the functions above
+    """Return the responses for the Keys, Users and Leases pages."""
+    from tests.e2e.ui.key_answers import RESPONSES  # circular import
 
     return RESPONSES
 
@@ -481,7 +484,7 @@ BACKUPS_RESPONSE: Json = {
 
 
 def make_cluster_responses(*, degraded: bool) -> dict[str, Any]:
-    """The answers by method: messages, or functions of the request."""
+    """Map each method to its response, or to a function that builds it from the request."""
     now = DEGRADED_TIME if degraded else HEALTHY_TIME
     return {
         "insight/diagnose": (DEGRADED_DIAGNOSIS if degraded else HEALTHY_DIAGNOSIS)

@@ -1,4 +1,4 @@
-"""A Chromium for the tests of the dashboard, and pages in it with answers that were made up."""
+"""Drive the dashboard in headless Chromium, optionally with fake API responses."""
 
 from __future__ import annotations
 
@@ -16,18 +16,19 @@ from tests.e2e.ui.answers import HEALTHY_TIME, Json
 from tests.harness.project import ROOT
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
-"""Chromium without a window: a page takes half the work."""
+"""Chromium's headless shell, which loads a page at half the cost of the full browser."""
 SCREENSHOT_DIR: Final = ROOT / "build" / "ui"
-"""Where the screenshots of a run are kept."""
+"""The directory in which screenshots are saved."""
 DESKTOP_WIDTH: Final = 1400
 MOBILE_WIDTH: Final = 390
 VIEWPORT_HEIGHT: Final = 900
 DARK_FIRST: Final = ("dark", "light")
 TIMEOUT_MS: Final = 60_000
-"""Milliseconds for whatever is expected: others use the machine, too."""
+"""Timeout for all Playwright waits. It is generous, because the machine may be busy."""
 
 FakeResponses = dict[str, Json | Callable[[Json], Json] | tuple[int, str]]
-"""By method: a message, a function that makes it of the request, or code and text of an error."""
+"""Maps each method to a response, a function from request to response, or an error code and
+message."""
 
 
 @contextmanager
@@ -41,8 +42,8 @@ def launch_chromium() -> Iterator[Browser]:
 
 
 class DashboardTab:
-    """A page of the dashboard of the member at ``url``. Whatever the browser complains of is in
-    ``errors``, and what was asked in ``requested_urls``."""
+    """A browser tab for the dashboard of the member at ``url``. It records script and console
+    errors in ``errors``, and requests in ``requested_urls``."""
 
     def __init__(
         self, browser: Browser, url: str, *, width: int = 1400, dark: bool = False
@@ -62,15 +63,18 @@ class DashboardTab:
         self.page.on("request", lambda request: self.requested_urls.append(request.url))
 
     def _on_console_message(self, message: Any) -> None:
-        # An answer that is an error is one of the page's business.
+        # Ignore failed requests, which the page is expected to handle.
         if message.type == "error" and "Failed to load resource" not in message.text:
             self.errors.append(message.text)
 
     def mock_responses(
         self, responses: FakeResponses, now: datetime = HEALTHY_TIME, *, clock_runs: bool = False
     ) -> None:
-        """Have the page get these answers instead of the member's, at this time. That stands still
-        unless it ``clock_runs``, in which case ``page.clock.run_for`` can hurry it."""
+        """Serve fake API responses, and set the page's clock to ``now``.
+
+        The clock is frozen unless ``clock_runs`` is set, in which case ``page.clock.run_for`` can
+        fast-forward it.
+        """
         headers = {"Date": format_datetime(now, usegmt=True), "Content-Type": "application/json"}
 
         def handle_route(route: Route) -> None:
@@ -92,27 +96,27 @@ class DashboardTab:
         self.page.route("**/v3/**", handle_route)
 
     def find_row(self, table: str, name: str) -> Locator:
-        """The row of a table in which something stands."""
+        """Return the table row that contains the text ``name``."""
         locator = self.page.get_by_role("table", name=table, exact=True)
         return locator.get_by_role("row").filter(has_text=name)
 
     def abort_api_requests(self) -> None:
-        """From now on nobody answers."""
+        """Make all further API requests fail, as if the member were down."""
         self.page.route("**/v3/**", lambda route: route.abort())
 
     def open(self, fragment: str = "#/") -> Page:
-        """Load a view, and wait until it has come to rest."""
-        if self.page.url != "about:blank":  # else only the end of the address might change
+        """Load a dashboard page, and wait until it has finished rendering."""
+        if self.page.url != "about:blank":  # changing only the fragment would not reload
             self.page.goto("about:blank")
         self.page.goto(f"{self.url}/ui/{fragment}")
-        # The page's own script comes last, and a busy machine may pause before it.
+        # The page's script loads last. On a busy machine, the network may go idle before then.
         self.page.wait_for_selector("main > *", state="attached")
         self.page.wait_for_load_state("networkidle")
         self.page.evaluate("document.fonts.ready.then(() => new Promise(requestAnimationFrame))")
         return self.page
 
     def find_accessibility_violations(self, axe: str) -> list[str]:
-        """What axe finds wrong for those who do not see, or use no mouse."""
+        """Run axe, and return the accessibility violations that it finds."""
         if not self.page.evaluate("'axe' in window"):
             self.page.evaluate(axe)
         results = self.page.evaluate("axe.run(document, { resultTypes: ['violations'] })")
@@ -123,8 +127,12 @@ class DashboardTab:
         ]
 
     def screenshot_and_check(self, name: str, axe: str = "") -> None:
-        """Take pictures of the whole page: wide as it is, and narrow in the other colours. In both
-        nothing stands out to the side, and ``axe`` finds nothing."""
+        """Take full-page screenshots at desktop width, and at mobile width in the opposite color
+        scheme.
+
+        Assert that neither layout overflows horizontally or, if ``axe`` is provided, has
+        accessibility violations.
+        """
         SCREENSHOT_DIR.mkdir(parents=True, exist_ok=True)
         for width, schemes in (
             (MOBILE_WIDTH, self._color_schemes[::-1]),
@@ -140,10 +148,10 @@ class DashboardTab:
             assert violations == [], (name, width)
 
     def dump_state(self) -> str:
-        """The text on the page, and what it has asked for last."""
+        """Return the page's text and its most recent requests, for failure reports."""
         try:
             text = self.page.locator("body").inner_text(timeout=5000)
-        except Error as error:  # such as a page that has crashed
+        except Error as error:  # for example, the page has crashed
             text = str(error)
         return "\n".join([text, *self.requested_urls[-20:]])
 

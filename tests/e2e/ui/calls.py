@@ -1,4 +1,4 @@
-"""Requests to a real member's JSON gateway, beside the browser."""
+"""Send requests directly to a real member's JSON gateway, bypassing the browser."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PASSWORD = "correct horse"
 def call_gateway(
     member: Member, method: str, request: Json | None = None, *, token: str = ""
 ) -> Any:
-    """The answer. An error is an answer, too."""
+    """Call a method, and return the decoded JSON response, even if it is an error."""
     headers = {"Authorization": token} if token else {}
     body = json.dumps(request or {}).encode()
     try:
@@ -27,7 +27,8 @@ def call_gateway(
 
 
 def enable_auth(member: Member, *names: str) -> str:
-    """Have users checked: root, and these, who have no role. Returns a token of root's."""
+    """Create root and the named users, who get no roles, and enable authentication. Return a token
+    for root."""
     for name in ("root", *names):
         call_gateway(member, "auth/user/add", {"name": name, "password": PASSWORD})
     call_gateway(member, "auth/role/add", {"name": "root"})

@@ -1,4 +1,4 @@
-"""What the tests of the dashboard share: the browser, a member that serves the page, and axe."""
+"""Fixtures for the dashboard tests: the browser, members that serve the dashboard, and axe."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
     from tests.e2e.ui.browser import DashboardTab
 
-OPEN_TABS_KEY = pytest.StashKey[list["View"]]()
-"""The pages of a test."""
+OPEN_TABS_KEY = pytest.StashKey[list["DashboardTab"]]()
+"""Stash key for the tabs that a test has opened."""
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Tell what was on the pages when a test has failed."""
+    """Add the contents of the open tabs to the report of a failed test."""
     report = yield
     if report.failed and call.when == "call":
         for tab in item.stash.get(OPEN_TABS_KEY, []):
@@ -34,12 +34,13 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """One for a module. While it is there, no other test could have an event loop of its own."""
-    pytest.importorskip("playwright", reason="no Playwright: make setup")
+    """A Chromium instance. Its scope is one module, because other tests cannot run an event loop
+    while Playwright is active."""
+    pytest.importorskip("playwright", reason="Playwright is missing: run `make setup`")
     from tests.e2e.ui.browser import CHROMIUM_PATH, launch_chromium
 
     require_prerequisite(
-        CHROMIUM_PATH is not None, "no chromium: apt-get install chromium-headless-shell"
+        CHROMIUM_PATH is not None, "Chromium is missing: apt-get install chromium-headless-shell"
     )
     with launch_chromium() as instance:
         yield instance
@@ -47,25 +48,25 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def shared_member(kvorum_factory: Factory) -> Iterator[Member]:
-    """A member for pages that get made-up answers."""
+    """A member that serves the dashboard's files to tests that fake the API responses."""
     with kvorum_factory.member(initial_cluster_token="prod") as member:
         yield member
 
 
 @pytest.fixture
 def fresh_member(kvorum_factory: Factory) -> Iterator[Member]:
-    """A member of the test's own."""
+    """A new member for a single test."""
     with kvorum_factory.member() as member:
         yield member
 
 
 @pytest.fixture(scope="session")
 def axe() -> str:
-    """The script that looks for what shuts people out."""
+    """The source code of axe, the accessibility checker."""
     try:
         return (install_npm_packages() / "axe-core" / "axe.min.js").read_text()
     except NpmInstallError as error:
-        require_prerequisite(False, f"no axe: {error}")
+        require_prerequisite(False, f"axe is unavailable: {error}")
         raise
 
 
@@ -73,7 +74,7 @@ def axe() -> str:
 def open_tab(
     browser: Browser, shared_member: Member, request: pytest.FixtureRequest
 ) -> Iterator[Callable[..., DashboardTab]]:
-    """Opens pages. At the end of the test no one may have had anything to complain of."""
+    """A function that opens a dashboard tab. The test fails if any tab reports a browser error."""
     from tests.e2e.ui.browser import DashboardTab
 
     tabs = request.node.stash[OPEN_TABS_KEY] = []

@@ -1,4 +1,4 @@
-"""Made-up answers for the pages Keys, Users and Leases: those of their drawings."""
+"""Fake responses for the Keys, Users and Leases pages, matching their design mockups."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _make_key_node(name: str) -> Json:
 
 
 def make_tree_response(request: Json) -> Json:
-    """The next level, as a member would find it."""
+    """Return the direct children of the requested prefix, as a real member would."""
     prefix = b64decode(request.get("prefix", "")).decode()
     descendants = {
         name for name in (*_PREFIX_STATS, *_KEY_STATS) if name.startswith(prefix) and name != prefix

@@ -1,4 +1,4 @@
-"""The pages Keys, Users and Leases with a real member behind them."""
+"""Test the Keys, Users and Leases pages against a real member."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ XSS_PAYLOAD = f"{XSS_IMAGE}<script>document.title='run'</script>"
 
 @pytest.fixture(scope="module")
 def writable_member(kvorum_factory: Factory) -> Iterator[Member]:
-    """A member whose dashboard may write."""
+    """A member that allows writes from the dashboard."""
     with kvorum_factory.member(ui="write") as member:
         yield member
 
@@ -49,7 +49,7 @@ def test_key_tree_loads_more_rows_on_scroll(
     page.get_by_role("button", name="430 more").click()
     page.get_by_text("099", exact=True).scroll_into_view_if_needed()
     expect(rows).to_have_count(303)
-    assert not [request for request in requests if '"900"' in request]  # nobody has scrolled so far
+    assert not [request for request in requests if '"900"' in request]  # not scrolled that far yet
     page.get_by_text("299", exact=True).scroll_into_view_if_needed()
     page.get_by_text("449", exact=True).scroll_into_view_if_needed()
     assert rows.count() == 452
@@ -61,7 +61,7 @@ def test_key_tree_loads_more_rows_on_scroll(
     page.keyboard.type("/many/01")
     expect(rows).to_have_count(10)
     page.get_by_role("link", name="019", exact=True).wait_for()
-    # What is typed after another "/" takes its place.
+    # Pressing "/" again and typing replaces the previous search.
     page.get_by_role("link", name="019", exact=True).focus()
     page.keyboard.press("/")
     page.keyboard.type("/conf")

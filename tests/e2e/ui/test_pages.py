@@ -1,5 +1,7 @@
-"""Each page of the dashboard, wide and narrow, light and dark. Pictures of them are kept, to be
-laid beside the drawings."""
+"""Render every dashboard page at desktop and mobile widths, in light and dark mode.
+
+Screenshots are saved for comparison with the design mockups.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def test_every_page_fits_viewport_and_is_accessible(
     tab.mock_responses(make_cluster_responses(degraded=degraded), STATE_TIMES[state])
     for page, fragment in PAGE_FRAGMENTS.items():
         tab.open(fragment)
-        # In trouble there is all that is there on quiet days, and more.
+        # Run axe only in the degraded state, which shows every element of the healthy state too.
         tab.screenshot_and_check(f"{page}-{state}", axe if degraded else "")
 
 

@@ -1,5 +1,8 @@
-"""The ten questions of an outage, each timed as a person would: from the fault to the answer on the
-overview, which is open all the time. The table is written to ``build/ui/questions.md``."""
+"""Check that the overview answers ten questions that operators ask during an outage.
+
+The page stays open, and the test measures how long each fault takes to appear on it. The results
+are written to ``build/ui/questions.md``.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from tests.e2e.ui.calls import PASSWORD, call_gateway, enable_auth
 from tests.harness.need import require_prerequisite
 from tests.harness.wait import wait_for
 
-pytest.importorskip("playwright", reason="no Playwright: make setup")
+pytest.importorskip("playwright", reason="Playwright is missing: run `make setup`")
 
 from playwright.sync_api import Locator, expect
 
@@ -29,12 +32,12 @@ from tests.e2e.ui.browser import CHROMIUM_PATH, SCREENSHOT_DIR, DashboardTab, la
 
 QUOTA_BYTES: Final = 64 << 20
 FILL_VALUE_BYTES: Final = 1 << 20
-"""Bytes that are written at once to fill the database, five times a second."""
+"""Size of the values that are written, five times a second, to fill the database."""
 
 
 class BackgroundWorker:
-    """Something that a user does in a thread again and again, however it is answered, with a
-    ``interval`` of some seconds in between."""
+    """Calls ``step`` repeatedly in a thread as ``user``, ``interval`` seconds apart, and ignores
+    client errors."""
 
     def __init__(
         self,
@@ -63,7 +66,7 @@ class BackgroundWorker:
 
 
 class OverviewPage:
-    """The page, with what was asked of it so far."""
+    """The dashboard's overview page, and the measurements taken on it so far."""
 
     def __init__(self, tab: DashboardTab) -> None:
         self.tab = tab
@@ -71,11 +74,11 @@ class OverviewPage:
         self.report_rows: list[str] = []
 
     def find_fact(self, name: str) -> Locator:
-        """A part of the line at the top."""
+        """Return an item of the summary line at the top of the page."""
         return self.page.locator(f".facts .{name}")
 
     def find_first_row(self, table: str) -> Locator:
-        """The first row of a table."""
+        """Return the first row of a table."""
         return self.page.locator(f'table[aria-label="{table}"] tbody tr').first
 
     @property
@@ -85,8 +88,11 @@ class OverviewPage:
     def measure_detection(
         self, question: str, inject: Callable[[], object], *expected: tuple[Locator, str]
     ) -> None:
-        """Cause the fault that the docstring of ``inject`` names, and wait until each text stands in
-        its place, where it did not stand before."""
+        """Inject a fault, and record how long it takes until each locator shows its expected text.
+
+        The texts must be absent beforehand. The docstring of ``inject`` describes the fault in the
+        report.
+        """
         for locator, pattern in expected:
             expect(locator.filter(has_text=re.compile(pattern))).to_have_count(0)
         inject()
@@ -111,7 +117,7 @@ class OverviewPage:
 
 @contextmanager
 def open_overview(url: str) -> Iterator[OverviewPage]:
-    """The overview of a member, for root."""
+    """Open a member's overview page, and log in as root."""
     SCREENSHOT_DIR.mkdir(parents=True, exist_ok=True)
     with launch_chromium() as browser:
         tab = DashboardTab(browser, url)
@@ -136,7 +142,7 @@ def corrupt_archive(archive: Path) -> None:
 
 
 class FaultInjector:
-    """Ways to harm a cluster. What the docstrings say is in the table."""
+    """Injects faults into a cluster. The docstrings of the fault methods appear in the report."""
 
     def __init__(self, cluster: Cluster, archive: Path) -> None:
         self.healthy_member, self.slow_member, self.killed_member = cluster.members
@@ -162,7 +168,7 @@ class FaultInjector:
         self._fault_worker: BackgroundWorker | None = None
 
     def stop_extra_load(self) -> None:
-        """End what goes on."""
+        """Stop the workload that the last fault started, if any."""
         if self._fault_worker is not None:
             self._fault_worker.stop()
         self._fault_worker = None
@@ -173,30 +179,30 @@ class FaultInjector:
         self._deploy_client.close()
 
     def get_backup_report(self) -> Any:
-        """What the member says that takes the backups."""
+        """Return the report of the member that takes the backups."""
         reports = call_gateway(self.healthy_member, "insight/backups", token=self._token)["reports"]
         return next((report for report in reports if report.get("taking")), {})
 
     def delete_keys(self) -> None:
-        """a user deletes 50 keys"""
+        """Delete 50 keys."""
         self._deploy_client.delete(prefix="/prod/")
 
     def put_leased_key(self) -> None:
-        """a lock is taken for ten minutes"""
+        """Take a lock for ten minutes."""
         self._deploy_client.put("/locks/deploy", "mine", ttl=600)
 
     def flood_with_reads(self) -> None:
-        """a client reads a value of 300 KB as fast as it can"""
+        """Read a 300 KB value as fast as possible."""
         self._fault_worker = BackgroundWorker(
             self._cluster, "app", lambda db: db.get("/app/config")
         )
 
     def put_large_value(self) -> None:
-        """a value of 1.4 MB is written"""
+        """Write a 1.4 MB value."""
         self._deploy_client.put("/app/sessions/1", "x" * 1_400_000)
 
     def fill_database(self) -> None:
-        """5 MB a second are written, with a quota of 64 MiB"""
+        """Write 5 MB per second, with a quota of 64 MiB."""
         self._fault_worker = BackgroundWorker(
             self._cluster,
             "app",
@@ -205,26 +211,26 @@ class FaultInjector:
         )
 
     def corrupt_backups(self) -> None:
-        """the backup in the archive is damaged, and a test finds that"""
+        """Corrupt the archived backup, and run a backup test."""
         corrupt_archive(self._archive)
         call_gateway(self.healthy_member, "insight/backups", {"wish": "TEST"}, token=self._token)
-        wait_for(lambda: self.get_backup_report().get("damage"), "a test", timeout=300)
+        wait_for(lambda: self.get_backup_report().get("damage"), "failed backup test", timeout=300)
 
     def slow_down_disk(self) -> None:
-        """each write to m2's disk takes 500 ms"""
+        """Delay each write to m2's disk by 500 ms."""
         self.slow_member.slow_disk(0.5)
 
     def kill_member(self) -> None:
-        """m3 is killed"""
+        """Kill m3."""
         self.killed_member.kill()
 
     def kill_another_member(self) -> None:
-        """m2 is killed, too"""
+        """Kill m2 as well."""
         self.slow_member.kill()
 
 
 def check_workload_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
-    """The questions about what clients do."""
+    """Check that the overview reports client activity."""
     changes = overview.page.locator(".changes li")
     deleted = r"deploy deleted \d+ keys under /prod/"
     overview.measure_detection(
@@ -236,29 +242,31 @@ def check_workload_diagnosis(overview: OverviewPage, faults: FaultInjector) -> N
         (overview.find_first_row("Expires next"), "/locks/deploy"),
     )
     overview.measure_detection(
-        "Who sends the most?",
+        "Which client is the busiest?",
         faults.flood_with_reads,
         (overview.find_first_row("Busiest clients"), "app"),
     )
     faults.stop_extra_load()
     overview.measure_detection(
-        "What grows?",
+        "What is growing?",
         faults.put_large_value,
         (overview.find_first_row("Fastest growth"), "/app/sessions/"),
     )
 
 
 def check_storage_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
-    """The questions about what is stored."""
+    """Check that the overview reports a slow disk, a filling database and a corrupt backup."""
     overview.measure_detection(
-        "Which one is the odd one, and why?",
+        "Which member is the outlier, and why?",
         faults.slow_down_disk,
         (overview.tab.find_row("Members", "m2").locator(".marked"), r"\d+\sms"),
         (overview.findings, r"m2's disk is slow\..*"),
     )
     faults.slow_member.slow_disk(0)
     overview.measure_detection(
-        "When is it full?", faults.fill_database, (overview.find_fact("space"), r"full in \d+\s\w+")
+        "When will the database be full?",
+        faults.fill_database,
+        (overview.find_fact("space"), r"full in \d+\s\w+"),
     )
     faults.stop_extra_load()
     overview.measure_detection(
@@ -269,7 +277,7 @@ def check_storage_diagnosis(overview: OverviewPage, faults: FaultInjector) -> No
 
 
 def check_quorum_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
-    """The questions about who is left."""
+    """Check that the overview reports failed members and the loss of quorum."""
     fault_tolerance = overview.find_fact("failures")
     overview.measure_detection(
         "How many more members may fail?",
@@ -290,12 +298,14 @@ def check_quorum_diagnosis(overview: OverviewPage, faults: FaultInjector) -> Non
         faults.kill_another_member,
         (overview.find_fact("writes"), "Writes are refused"),
     )
-    # Whoever has taken the backups may be gone, and what it has said is not.
+    # The backup status must stay visible even if the member that took the backups is down.
     expect(overview.page.locator(".facts .backup")).to_contain_text("backup")
 
 
 def test_overview_answers_ten_outage_questions(tmp_path: Path) -> None:
-    require_prerequisite(CHROMIUM_PATH is not None, "no chromium: apt-get install chromium")
+    require_prerequisite(
+        CHROMIUM_PATH is not None, "Chromium is missing: apt-get install chromium-headless-shell"
+    )
     archive = tmp_path / "archive"
     archive.mkdir()
     settings: Any = {
@@ -308,7 +318,7 @@ def test_overview_answers_ten_outage_questions(tmp_path: Path) -> None:
         factory.cluster(3, **settings) as cluster,
         closing(FaultInjector(cluster, archive)) as faults,
     ):
-        wait_for(lambda: faults.get_backup_report().get("tested"), "a tested backup", timeout=300)
+        wait_for(lambda: faults.get_backup_report().get("tested"), "tested backup", timeout=300)
         with open_overview(faults.healthy_member.url) as overview:
             expect(overview.find_fact("backup")).to_contain_text("tested")
             try:

@@ -1,5 +1,5 @@
-"""Those who should see or change nothing: other pages, whoever finds a link, users without rights,
-and texts that would like to be code."""
+"""Test the dashboard's defenses against cross-origin requests, leaked links, unprivileged users and
+script injection."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CROSS_ORIGIN_ATTACK = """async (member) => {
     return answer.ok ? answer.text() : Promise.reject(answer.status);
   };
   for (const path of ["kv/range", "kv/put", "insight/members", "insight/visit"]) {
-    // The first needs no permission of the server's, the others ask for it.
+    // Try requests both with and without a CORS preflight.
     await attempt(() => text(`${member}/v3/${path}`, { method: "POST", body: request }));
     await attempt(async () => {
       const how = { method: "POST", body: request, mode: "no-cors" };
@@ -61,7 +61,8 @@ CROSS_ORIGIN_ATTACK = """async (member) => {
 
 
 def test_cross_origin_page_cannot_read_or_write(open_tab: TabFactory, fresh_member: Member) -> None:
-    """Even where no users are checked: whoever looks after a member also visits other pages."""
+    """Cross-origin requests must fail even without authentication, because administrators also
+    browse other sites."""
     put_key(fresh_member, "secret", "kept")
     tab = open_tab(fresh_member.url)
     attacker_url = "http://localhost:9/"
@@ -69,7 +70,7 @@ def test_cross_origin_page_cannot_read_or_write(open_tab: TabFactory, fresh_memb
     tab.page.goto(attacker_url)
     assert tab.page.evaluate(CROSS_ORIGIN_ATTACK, fresh_member.url) == []
     assert get_kvs(fresh_member, "secret")[0]["value"] == encode_base64("kept")
-    tab.errors.clear()  # the browser has told that page what it may not
+    tab.errors.clear()  # the browser logs an error for each blocked request
 
 
 def test_markup_in_responses_is_not_executed(open_tab: TabFactory) -> None:
@@ -121,10 +122,10 @@ def test_unprivileged_and_anonymous_users_see_no_keys(
     page.get_by_role("button", name="Log in").click()
     page.get_by_role("link", name="Overview").click()
     expect(tab.find_row("Members", fresh_member.name)).to_contain_text("leader")
-    # A user without a role sees how the cluster is, but no key.
+    # A user without a role sees the cluster's health, but no keys.
     expect(page.get_by_text("ops does not have permission to see this").first).to_be_visible()
     assert "/prod/" not in page.content()
-    # The link leads whoever finds it to the login.
+    # Anyone else who opens the same URL gets the login form.
     anonymous_tab = open_tab(fresh_member.url)
     anonymous_tab.open(page.url.partition("/ui/")[2])
     expect(anonymous_tab.page.get_by_role("heading", level=1)).to_contain_text("Log in")
@@ -137,7 +138,7 @@ def test_login_without_quorum_grants_only_diagnostics(
     survivor, *others = kvorum_cluster.members
     token = enable_auth(survivor, "ops")
     put_key(survivor, "/prod/secret", "hidden", token=token)
-    get_kvs(survivor, "/prod/secret", token=token)  # so that this member has applied it all
+    get_kvs(survivor, "/prod/secret", token=token)  # wait until the write is applied
     for other in others:
         other.kill()
     tab = open_tab(survivor.url)
@@ -147,7 +148,7 @@ def test_login_without_quorum_grants_only_diagnostics(
     page.get_by_role("button", name="Log in").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Writes are refused")
     expect(tab.find_row("Members", survivor.name)).to_be_visible()
-    # The token that it got is worth nothing for keys, even those of root.
+    # A guest token gives no access to keys, even if it was issued to root.
     guest_token = call_gateway(survivor, "insight/visit", {"name": "root", "password": PASSWORD})[
         "token"
     ]
@@ -163,6 +164,6 @@ def test_login_without_quorum_grants_only_diagnostics(
     )
     rejected = call_gateway(survivor, "insight/visit", {"name": "root", "password": "wrong"})
     assert "authentication failed" in rejected["message"]
-    # With a leader again it is over.
+    # The guest token stops working once the cluster has a leader again.
     others[0].restart()
     assert "members" not in call_gateway(survivor, "insight/members", token=guest_token)

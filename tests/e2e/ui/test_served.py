@@ -1,4 +1,4 @@
-"""How the files of the dashboard are served."""
+"""Test how the dashboard's static files are served."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvorum.testing import Factory, Member
 
 STATIC_DIR = Path(kvorum.__file__).parent / "sidecar" / "ui"
 MAX_TOTAL_BYTES = 300_000
-"""Bytes over the wire, for all that any page needs."""
+"""Limit on the combined transfer size of all dashboard files."""
 
 
 def send_request(member: Member, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
-    """A response that was read to its end."""
+    """Send a request, and return the response with its content in ``body``."""
     connection = HTTPConnection(member.host, member.port, timeout=60)
     connection.request(method, path, headers={k.replace("_", "-"): v for k, v in headers.items()})
     response = connection.getresponse()
@@ -36,7 +36,7 @@ def test_dashboard_has_strict_security_headers(shared_member: Member) -> None:
     assert "default-src 'none'" in policy
     assert "unsafe" not in policy
     assert "frame-ancestors 'none'" in policy
-    # There is no way to anywhere else.
+    # The policy allows no other origins.
     assert not re.search(r"https?:|\*", policy)
     assert response.headers["Referrer-Policy"] == "no-referrer"
     assert response.headers["X-Content-Type-Options"] == "nosniff"

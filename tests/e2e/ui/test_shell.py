@@ -1,4 +1,5 @@
-"""What works on every page: the keyboard, "Find or run", and the address."""
+"""Test the features common to all pages: keyboard navigation, the command palette, URLs and
+polling."""
 
 from __future__ import annotations
 
@@ -18,10 +19,10 @@ TabFactory = Callable[..., "DashboardTab"]
 
 RECORD_RESPONSES_SCRIPT = """{
   const send = fetch;
-  window.answers = [];
+  window.responses = [];
   window.fetch = (...request) => {
     const sent = send(...request);
-    answers.push(sent.then((response) => response.clone().text()));
+    responses.push(sent.then((response) => response.clone().text()));
     return sent;
   };
 }"""
@@ -45,7 +46,7 @@ def test_keyboard_navigates_between_pages(open_tab: TabFactory) -> None:
     page.keyboard.type("/app/config/")
     page.keyboard.press("Enter")
     expect(page).to_have_url(f"{tab.url}/ui/#/traffic?prefix=/app/config/")
-    # Each step can be undone.
+    # The back button undoes each step.
     page.go_back()
     page.go_back()
     expect(page.get_by_role("heading", name="n2 compared to the others")).to_be_visible()
@@ -87,7 +88,8 @@ def test_overview_stays_current_with_one_request_per_second(open_tab: TabFactory
     tab = open_tab()
     tab.mock_responses(make_cluster_responses(degraded=True), DEGRADED_TIME, clock_runs=True)
     page = tab.page
-    # Only the test moves the clock, and only when all is answered, however slow the machine is.
+    # Advance the clock manually, after all responses have arrived, so that the result does not
+    # depend on the machine's speed.
     page.clock.pause_at(DEGRADED_TIME + timedelta(minutes=1))
     page.add_init_script(RECORD_RESPONSES_SCRIPT)
     page.goto(f"{tab.url}/ui/#/")
@@ -96,10 +98,10 @@ def test_overview_stays_current_with_one_request_per_second(open_tab: TabFactory
     page.wait_for_selector("main > *", state="attached")
     for _ in range(60):
         page.clock.run_for(1000)
-        page.evaluate("Promise.all(answers).then(() => {})")
+        page.evaluate("Promise.all(responses).then(() => {})")
     api_urls = [url for url in tab.requested_urls if "/v3/" in url]
-    assert 20 < len(api_urls) <= 60 + 5  # the first ones are sent together
-    # Whatever happens is on the page within 10 s.
+    assert 20 < len(api_urls) <= 60 + 5  # the initial requests are sent together
+    # Each endpoint is polled at least every 10 s.
     counts = Counter(url.partition("/insight/")[2] for url in api_urls)
     assert {"diagnose", "events", "held", "space", "traffic"} == counts.keys()
     assert min(counts.values()) >= 6, counts

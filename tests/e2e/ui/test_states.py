@@ -1,5 +1,5 @@
-"""What the dashboard says when all is not as usual: while it waits, when nobody answers, when the
-cluster has no quorum, is empty or huge, and to users who lack a right."""
+"""Test the dashboard in unusual states: loading, an unreachable member, no quorum, an empty or huge
+cluster, and missing permissions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ NO_QUORUM_DIAGNOSIS: Json = {
 
 
 def make_no_quorum_responses() -> dict[str, Any]:
-    """Only n1 answers."""
+    """Return the responses for a cluster in which only n1 is reachable."""
     responses = make_cluster_responses(degraded=True)
     unreachable = [
         {"id": "2", "name": "n2", "silence": "connection refused", "last_heard": "1797762667000"},
@@ -80,7 +80,7 @@ def test_overview_keeps_last_data_while_member_is_unreachable(
     page.clock.run_for(20_000)
     heading = page.get_by_role("heading", level=1)
     expect(heading).to_contain_text("is not responding")
-    # The old figures stay, and the way to the others is there.
+    # The last data stays visible, along with links to the other members.
     expect(tab.find_row("Members", "n1")).to_contain_text("5 ms")
     expect(page.get_by_role("link", name="Open n2")).to_have_attribute(
         "href", "https://10.0.0.2:2379/ui/#/"
@@ -104,7 +104,7 @@ def test_layout_is_rendered_while_loading(open_tab: TabFactory, axe: str) -> Non
 
 @pytest.mark.parametrize("module", ["kit.js", "pages/overview.js"])
 def test_failed_module_load_is_retried(open_tab: TabFactory, module: str) -> None:
-    """Without it the page would stay blank."""
+    """Without a retry, the page would stay blank."""
     tab = open_tab()
     attempts = []
 
@@ -150,7 +150,7 @@ def test_overview_renders_empty_single_member_cluster(open_tab: TabFactory, axe:
 
 
 def test_pages_render_many_members_and_events(open_tab: TabFactory, axe: str) -> None:
-    """Seven members, and as many events as a member tells."""
+    """Render seven members, and the maximum number of events that a member returns."""
     tab = open_tab()
     responses = make_cluster_responses(degraded=True)
     repeated = responses["insight/diagnose"]["members"] * 3
@@ -182,7 +182,8 @@ def test_overview_renders_with_partial_permissions(open_tab: TabFactory, axe: st
 
 
 def test_login_survives_timeout_and_stale_auth_error(open_tab: TabFactory) -> None:
-    """It takes long, and what was asked before it is refused after it."""
+    """The first login attempt times out, and a request sent before the login is rejected after it.
+    The user must still end up logged in."""
     login_responses = [(14, "etcdserver: request timed out"), {"token": "secret.1"}]
     tab = open_tab()
     unauthenticated = (3, "etcdserver: user name is empty")
@@ -233,7 +234,7 @@ def test_login_succeeds_after_wrong_password_and_stores_no_secrets(
     page.get_by_role("button", name="Log in").click()
     expect(page.get_by_role("heading", level=2).first).to_have_text("n2 compared to the others")
     expect(page.get_by_role("button", name="ops")).to_have_count(1)
-    # Nothing is kept: neither where a script finds it, nor over a reload.
+    # Credentials must not end up in web storage, cookies or URLs.
     assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
     assert tab.context.cookies() == []
     assert not any("secret" in url or "right" in url for url in tab.requested_urls)

@@ -19,7 +19,7 @@ def machines(tmp_path: Path) -> Iterator[SimulatedHostFactory]:
 
 @pytest.fixture(scope="module")
 def shared_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimulatedHostFactory]:
-    """For members that all tests of a module use."""
+    """Machines that are shared by all tests in a module."""
     factory = SimulatedHostFactory(tmp_path_factory.mktemp("up"))
     yield factory
     factory.close()

@@ -1,4 +1,4 @@
-"""Starts and disturbs the copies of the program in `writer`, and checks what they have printed."""
+"""Start, stop and kill instances of the application in writer_app.py, and check their output."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def find_child_pids(pid: int) -> list[int]:
 
 
 class WriterProcess:
-    """One copy. ``output`` has what all of its runs have printed."""
+    """One application instance. ``output`` accumulates across restarts."""
 
     def __init__(self, directory: Path, library: str, namespace: str, **settings: Any) -> None:
         directory.mkdir()
@@ -62,12 +62,12 @@ class WriterProcess:
 
     @property
     def pids(self) -> list[int]:
-        """The program, followed by its member's process."""
+        """The application's process ID, followed by its member's process ID."""
         assert self.process is not None
         return [self.process.pid, *find_child_pids(self.process.pid)]
 
     def start(self) -> None:
-        script = str(Path(__file__).with_name("writer.py"))
+        script = str(Path(__file__).with_name("writer_app.py"))
         command = [sys.executable, script, self._library, json.dumps(self.settings)]
         self._read_offset = len(self.output)
         with self._output_path.open("ab") as output:
@@ -83,7 +83,7 @@ class WriterProcess:
             stdin.write(CLUSTER_SECRET.encode())
 
     def wait_for_line(self, word: str) -> list[str]:
-        """Wait for a line that starts with this word, and return the rest of it."""
+        """Wait for a line that starts with `word`, and return its remaining words."""
 
         def find_line() -> re.Match[str] | None:
             assert self.process is not None
@@ -109,13 +109,13 @@ class WriterProcess:
         return set(self.wait_for_line("keys"))
 
     def stop(self, signum: int = signal.SIGTERM) -> None:
-        """Send a signal to the program alone, and wait until its member has stopped, too."""
+        """Signal only the application, and wait until its member has also stopped."""
         assert self.process is not None
         pids = self.pids
         self.process.send_signal(signum)
         exit_code = self.process.wait(TIMEOUT_SECONDS)
         assert exit_code == (0 if signum == signal.SIGTERM else -signum), self.output[-3000:]
-        wait_for(lambda: not any(map(is_running, pids)), "the end of the member", timeout=15)
+        wait_for(lambda: not any(map(is_running, pids)), "the member to exit", timeout=15)
         self.process = None
 
     def delete_data(self) -> None:
@@ -130,7 +130,7 @@ def send_signal(pids: Iterable[int], signum: int) -> None:
 
 
 def kill_all(writers: Iterable[WriterProcess]) -> None:
-    """Kill the programs and their members at the same moment."""
+    """Kill the applications and their members simultaneously."""
     running = [writer for writer in writers if writer.process is not None]
     send_signal([pid for writer in running for pid in writer.pids], signal.SIGKILL)
     for writer in running:
@@ -147,13 +147,13 @@ def start_all(writers: list[WriterProcess]) -> None:
 
 
 def read_ack_times(writers: Iterable[WriterProcess]) -> dict[str, float]:
-    """Return when each write was acknowledged."""
+    """Return the time at which each key's write was acknowledged."""
     acks = (re.findall(r"^ack (\S+) (\S+)$", writer.output, re.MULTILINE) for writer in writers)
     return {key: float(acked_at) for matches in acks for key, acked_at in matches}
 
 
 def longest_write_gap(writers: Iterable[WriterProcess], since: float) -> float:
-    """Return the longest time without an acknowledged write at any copy, in seconds."""
+    """Return the longest interval, in seconds, in which no instance acknowledged a write."""
     now = time.monotonic()
     times = sorted(
         acked_at for acked_at in read_ack_times(writers).values() if since < acked_at < now
@@ -162,7 +162,7 @@ def longest_write_gap(writers: Iterable[WriterProcess], since: float) -> float:
 
 
 def count_violations(writers: list[WriterProcess]) -> dict[str, int]:
-    """Count what must never happen."""
+    """Count the safety violations of each kind."""
     written = set(read_ack_times(writers))
     lost = {
         key
@@ -179,5 +179,5 @@ def count_violations(writers: list[WriterProcess]) -> dict[str, int]:
     return {
         "lost writes": len(lost),
         "terms with two leaders": sum(len(names) > 1 for names in leaders.values()),
-        "further clusters": len(sorted(cluster_ids)[1:]),
+        "extra clusters": len(sorted(cluster_ids)[1:]),
     }

@@ -1,4 +1,4 @@
-"""What somebody can do who has a used token, a stolen one, or may read and write all keys."""
+"""Attacks that use a spent or stolen join token, or read and write access to all keys."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ from tests.harness.wait import wait_for
 
 
 class ClusterFixture:
-    """Two members, the token by which the second has joined, and a user who may read and write all
-    keys, but does not have the role root."""
+    """A two-member cluster, with the token that the second member used to join. The user "app" can
+    read and write all keys, but does not have the root role."""
 
     def __init__(self, machines: SimulatedHostFactory) -> None:
         self.first, self.second = machines("n1"), machines("n2")
@@ -76,8 +76,10 @@ class ClusterFixture:
             return issue_join_token(self.first.member_dir, root)
 
     def submit_join_request(self, token: JoinToken, secret: bytes) -> str:
-        """Have the user app write a request to join, and wait until a member is done with it.
-        Returns the name of the key that an answer would have."""
+        """Write a join request as the user "app", and process it.
+
+        Return the key that holds the response if the request was approved.
+        """
         request = make_join_request(generate_private_key(), "a stranger")
         key = JOIN_KEY_PREFIX + token.user
         with self.app_client() as app, self.first.make_client() as root:
@@ -115,7 +117,7 @@ def test_used_token_grants_no_access(cluster: ClusterFixture) -> None:
 
 
 def test_key_history_reveals_no_secrets(cluster: ClusterFixture) -> None:
-    """Not even to somebody who also has the token."""
+    """The secrets stay hidden even from an attacker who also has the token."""
     access = cluster.first.member_dir.load_access()
     assert access is not None
     with cluster.app_client() as app, app.watch(prefix="", after=1) as history:
@@ -135,14 +137,15 @@ def test_key_history_reveals_no_secrets(cluster: ClusterFixture) -> None:
 
 
 def test_used_token_cannot_be_reactivated(cluster: ClusterFixture) -> None:
-    """With its secret and its key, but without its user, which only root can make."""
+    """The attacker has the token's secret and can write its key, but only root can recreate its
+    user."""
     assert not cluster.has_key(
         cluster.submit_join_request(cluster.used_token, cluster.used_token.secret)
     )
 
 
 def test_request_without_token_secret_is_ignored(cluster: ClusterFixture) -> None:
-    """It does not even disturb the machine that has it."""
+    """The forged request does not affect the machine that really has the token."""
     token = cluster.create_token()
     assert not cluster.has_key(cluster.submit_join_request(token, b"a guess"))
     assert token.user in cluster.list_users_and_roles()
@@ -150,17 +153,17 @@ def test_request_without_token_secret_is_ignored(cluster: ClusterFixture) -> Non
 
 
 def test_token_used_by_two_machines_is_revoked(cluster: ClusterFixture) -> None:
-    """The second machine gets nothing, and the first one cannot read what it got: nobody knows
-    which of them is the thief."""
+    """Either machine could be the attacker, so the second gets no response and the first loses
+    access to its response."""
     token = cluster.create_token()
     assert cluster.has_key(cluster.submit_join_request(token, token.secret))
     assert not cluster.has_key(cluster.submit_join_request(token, token.secret))
-    # The member itself may be the one that deletes them.
-    wait_for(lambda: token.user not in cluster.list_users_and_roles(), "the end of the token")
+    # The member may be deleting the token's user and role concurrently.
+    wait_for(lambda: token.user not in cluster.list_users_and_roles(), "the token to be revoked")
 
 
 def test_token_is_rejected_after_its_user_is_deleted(cluster: ClusterFixture) -> None:
-    """That is how an operator takes back a token that others have seen."""
+    """Operators revoke a leaked token by deleting its user."""
     token = cluster.create_token()
     with cluster.first.make_client() as root:
         root.auth.delete_user(token.user)
@@ -168,8 +171,8 @@ def test_token_is_rejected_after_its_user_is_deleted(cluster: ClusterFixture) ->
 
 
 class _FloodedClient:
-    """A cluster in which somebody writes false requests without end. A machine with a token asks to
-    join after the first of them."""
+    """A fake client that sees an endless stream of forged join requests. A real request arrives
+    after the first forged one."""
 
     def __init__(self, token: JoinToken) -> None:
         self.auth = self
@@ -209,7 +212,8 @@ def test_forged_requests_do_not_delay_real_requests(monkeypatch: pytest.MonkeyPa
 
 
 def test_revoking_token_deletes_only_its_own_key(cluster: ClusterFixture) -> None:
-    """One request can delete only so many keys, and somebody may have written more below it."""
+    """A request can delete only a limited number of keys, and an attacker may have written more
+    than that under the token's prefix."""
     token = cluster.create_token()
     token_key = JOIN_KEY_PREFIX + token.user
     with cluster.app_client() as app, cluster.first.make_client() as root:
@@ -219,7 +223,8 @@ def test_revoking_token_deletes_only_its_own_key(cluster: ClusterFixture) -> Non
 
 
 class _ForgedResponseClient:
-    """A cluster in which somebody answers first who also has the token, but not the CA's key."""
+    """A fake client whose first responses come from an attacker who has the token but not the CA's
+    key."""
 
     def __init__(self, *secrets: ClusterSecrets) -> None:
         self._secrets = list(secrets)
@@ -238,7 +243,7 @@ class _ForgedResponseClient:
 
 
 def test_forged_response_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the new machine would trust the attacker's CA."""
+    """Accepting the response would make the new machine trust the attacker's CA."""
     monkeypatch.setattr(time, "sleep", lambda seconds: None)
     real_ca, other_ca = create_ca(), create_ca()
     forged_ca = CertificateAuthority(real_ca.certificate, other_ca.key)
@@ -253,7 +258,8 @@ def test_forged_response_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_legacy_and_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None:
-    """Their tokens could read the cluster's secrets for an hour. They go at the next start."""
+    """Tokens from earlier versions could read the cluster's secrets for an hour, so they are
+    removed at startup."""
     first = machines("n1")
     token = parse_join_token(first.up())
     with first.make_client() as client:
@@ -273,14 +279,16 @@ def test_legacy_and_expired_token_users_are_removed(machines: SimulatedHostFacto
     first.stop()
     first.spawn_kvorum("--config-file", first.member_dir.config_file)
     with first.make_client() as client:
-        wait_for(lambda: is_user_deleted(client, "kvorum-join-0123456789ab"), "the end of the user")
+        wait_for(
+            lambda: is_user_deleted(client, "kvorum-join-0123456789ab"), "the user to be deleted"
+        )
         assert valid_user in client.auth.users()
 
 
 def is_user_deleted(client: Client, user: str) -> bool:
     try:
         return user not in client.auth.users()
-    except Unavailable:  # it is still starting
+    except Unavailable:  # the member is still starting
         return False
 
 
@@ -308,7 +316,7 @@ def test_writing_keys_cannot_trigger_member_removal(cluster: ClusterFixture) -> 
         assert len(root.cluster.members()) == 2
 
 
-# --- after a theft ------------------------------------------------------------------------------
+# --- rotating stolen secrets ----------------------------------------------------------------------
 
 
 @pytest.mark.slow

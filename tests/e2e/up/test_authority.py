@@ -1,4 +1,5 @@
-"""The cluster's CA: strict clients accept what it signs, also in clusters of earlier versions."""
+"""Strict TLS clients accept certificates from the cluster CA, even if an earlier version created
+it."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ from tests.harness.machines import SimulatedHostFactory
 
 
 def make_legacy_ca() -> CertificateAuthority:
-    """As earlier versions made it, without key identifiers."""
+    """Create a CA without key identifiers, as earlier versions did."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Kvorum cluster")])
     now = datetime.now(UTC)
@@ -56,7 +57,7 @@ def make_legacy_ca() -> CertificateAuthority:
 
 
 def strict_client_context(ca_pem: str) -> ssl.SSLContext:
-    """What every program of Python 3.13 begins with."""
+    """Return a context with strict verification, the default since Python 3.13."""
     context = ssl.create_default_context(cadata=ca_pem)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     return context
@@ -106,7 +107,8 @@ def test_reissued_legacy_ca_is_backward_compatible(tmp_path: Path) -> None:
         strict_client_context(new.certificate),
         make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
     )
-    # For that, they need no help: the certificate sent along only looks like another CA's.
+    # Kvorum needs no extra trust store entry: the old certificate in the chain belongs to the same
+    # CA.
     ca_path = tmp_path / "ca.pem"
     ca_path.write_text(new.certificate)
     credentials = TlsCredentials(TlsConfig(ca_file=str(ca_path)))
@@ -115,7 +117,8 @@ def test_reissued_legacy_ca_is_backward_compatible(tmp_path: Path) -> None:
         make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
     )
     assert credentials.context.cert_store_stats()["x509"] == 1
-    # Clients that have a copy of the old one, and members that were not restarted yet.
+    # Clients that still trust the old certificate keep working, as do members that have not
+    # restarted yet.
     do_tls_handshake(
         lenient_client_context(old.certificate),
         make_server_context(tmp_path, issue_member_certificate(new, "n1", ["localhost"])),
@@ -127,8 +130,8 @@ def test_reissued_legacy_ca_is_backward_compatible(tmp_path: Path) -> None:
 
 
 def test_cluster_with_legacy_ca_is_upgraded_on_restart(machines: SimulatedHostFactory) -> None:
-    """Its first member restarts, strict clients can connect, and machines join with tokens from
-    before and after."""
+    """After the first member restarts, strict clients can connect. Tokens keep the old CA's hash,
+    so both old and new tokens work."""
     first, second = machines("n1"), machines("n2")
     first.up()
     first.stop()
@@ -148,5 +151,5 @@ def test_cluster_with_legacy_ca_is_upgraded_on_restart(machines: SimulatedHostFa
         first.member_dir.ca_cert_file
     )
     second.stop()
-    second.spawn_kvorum_up("--join", token)  # as a supervisor that keeps the first command does
+    second.spawn_kvorum_up("--join", token)  # a supervisor would repeat the original command
     second.wait_for_line("is ready")

@@ -1,4 +1,4 @@
-"""``kvorum up --backup-to``."""
+"""Tests for ``kvorum up --backup-to``."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_joining_machine_inherits_backup_settings(
 
 
 def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedHostFactory) -> None:
-    """The member is started without any variables, and nothing listens at the store's address."""
+    """The member's environment has no credentials, and the object store is unreachable."""
     machine = machines("n1")
     machine.up()
     machine.stop()
@@ -72,9 +72,8 @@ def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedH
     assert "Cannot set up backups: s3://other cannot be" in machine.expect_up_failure(
         "--backup-to=s3://other"
     )
-    machine.spawn_kvorum_up(
-        "--backup-to=s3://bucket/prod"
-    )  # an archive that is down prevents no restart
+    # Restarts even though the archive is down.
+    machine.spawn_kvorum_up("--backup-to=s3://bucket/prod")
     machine.wait_for_line("is ready")
     machine.stop()
     machine.spawn_kvorum_up()

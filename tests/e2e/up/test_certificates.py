@@ -1,4 +1,4 @@
-"""Certificates are renewed long before they end, and the member takes them up while it runs."""
+"""Certificates are renewed long before they expire, and a running member reloads them."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ def test_running_member_serves_renewed_certificate(machines: SimulatedHostFactor
     run_maintenance(member_dir, config, datetime.now(UTC))
     assert read_text_or_empty(member_dir.cert_file) == pem
     run_maintenance(member_dir, config, get_renewal_time(pem) + timedelta(seconds=1))
-    wait_for(lambda: fetch_server_certificate(first.address) != before, "another certificate")
+    wait_for(lambda: fetch_server_certificate(first.address) != before, "the renewed certificate")
     assert first.run_ctl("put", "a", "b") == "OK\n"
 
 
 def test_start_with_config_file_renews_expired_certificate(
     machines: SimulatedHostFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`kvorum --config-file` does for a member what `kvorum up` does. This one was off for so long
-    that its certificate has ended."""
+    """Like `kvorum up`, `kvorum --config-file` renews a certificate that expired while the member
+    was stopped."""
     first = machines("n1")
     first.up()
     first.stop()
@@ -65,6 +65,6 @@ def test_start_with_config_file_renews_expired_certificate(
 
 
 def fetch_server_certificate(address: str) -> str:
-    """The certificate of a server."""
+    """Return the certificate that the server at `address` presents."""
     host, _, port = address.partition(":")
     return ssl.get_server_certificate((host, int(port)))

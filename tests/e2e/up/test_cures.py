@@ -1,4 +1,4 @@
-"""The commands that `doctor` suggests are run as printed, and a member moves to another address."""
+"""Run the commands that `doctor` suggests exactly as printed, and change a member's address."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def cluster(shared_machines: SimulatedHostFactory) -> ThreeMachines:
 
 @pytest.fixture(scope="module")
 def background_shells() -> Iterator[list[subprocess.Popen[bytes]]]:
-    """The shells that run pasted commands."""
+    """Shells that run the suggested commands. They are killed at teardown."""
     shells: list[subprocess.Popen[bytes]] = []
     yield shells
     for shell in shells:
@@ -78,8 +78,8 @@ def test_member_moves_to_new_address(cluster: ThreeMachines) -> None:
 def test_doctor_advice_replaces_corrupt_member(
     cluster: ThreeMachines, background_shells: list[subprocess.Popen[bytes]]
 ) -> None:
-    """The cure starts on the corrupt member's own machine, and that member created the cluster, so
-    its settings do not list the others."""
+    """The repair starts on the corrupt member's own machine. That member created the cluster, so
+    its settings do not list the other members."""
     first, second, _ = cluster
     first.run_ctl("put", "kept", "yes")
     with first.make_client() as client:
@@ -160,8 +160,8 @@ def test_flags_determine_new_addresses(
 def test_member_follows_changed_default_route_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded_suffix: str | None, should_move: bool
 ) -> None:
-    """Only a member on the default route's network follows it. If the machine never had the
-    address, a router translates it."""
+    """A member follows the machine's new address only if it used the default route's address. An
+    address that the machine never had is assumed to be a NAT address."""
     from kvorum.commands.up import main
 
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()

@@ -1,4 +1,4 @@
-"""``kvorum up`` is cut off after each of its steps, and said again."""
+"""Interrupt ``kvorum up`` after each of its steps, and then rerun it."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from tests.harness.machines import BASE_ENV, SimulatedHostFactory
 
 
 class SimulatedPowerLoss(BaseException):
-    """The machine has lost its power. Nobody can handle that."""
+    """A power failure. Derives from `BaseException` so that the code under test does not catch
+    it."""
 
 
 @contextmanager
 def interrupt_after(steps: int) -> Iterator[None]:
-    """Go on until so many files were written and requests answered, then raise `SimulatedPowerLoss`."""
+    """Raise `SimulatedPowerLoss` after `steps` file writes and requests have completed."""
     remaining = steps
 
     def count_as_step(function: Any) -> Any:
@@ -48,8 +49,8 @@ def interrupt_after(steps: int) -> Iterator[None]:
 
 
 def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
-    """Whatever was done before: the same command, with the same token, ends with one new member in
-    the place of another, and the token is useless."""
+    """Wherever the join was interrupted, rerunning it with the same token replaces the old member
+    with exactly one new member and revokes the token."""
     first = machines("n1")
     first.up()
     for steps in count(1):
@@ -86,7 +87,7 @@ def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
 
 @pytest.mark.parametrize("step", ["_make_users", "durable_rename"])
 def test_interrupted_bootstrap_can_be_rerun(machines: SimulatedHostFactory, step: str) -> None:
-    """What is left by a process that ends after a step is no hindrance."""
+    """Files left by a process that exits midway do not block the next attempt."""
     first = machines("n1")
     script = f"""
 import os, sys
@@ -109,7 +110,7 @@ main(["up", *sys.argv[1:]])
 
 
 def test_join_succeeds_after_interrupted_bootstrap(machines: SimulatedHostFactory) -> None:
-    """Who has typed the wrong command first is not held to it."""
+    """A user who ran the wrong command first can still join."""
     first, second = machines("n1"), machines("n2")
     token = first.up()
     Path(second.member_dir.path).mkdir()
@@ -120,7 +121,7 @@ def test_join_succeeds_after_interrupted_bootstrap(machines: SimulatedHostFactor
 
 
 def test_abandoned_bootstrap_leaves_no_ca(tmp_path: Path) -> None:
-    """It would make a cluster without TLS look like one that has it."""
+    """A leftover CA would make a plaintext cluster appear to use TLS."""
     member_dir = MemberDir(str(tmp_path))
     for path in (
         member_dir.draft_config_file,
@@ -134,7 +135,7 @@ def test_abandoned_bootstrap_leaves_no_ca(tmp_path: Path) -> None:
 
 
 def test_bootstrap_is_refused_after_interrupted_join(machines: SimulatedHostFactory) -> None:
-    """A machine that has begun to join does not become a cluster of its own by a word left out."""
+    """Forgetting --join on the second attempt must not create a separate cluster."""
     first = machines("n1")
     Path(first.member_dir.path).mkdir()
     Path(first.member_dir.access_file).write_text(ClusterAccess("a", "b", "c").format_env_file())

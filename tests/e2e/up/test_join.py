@@ -1,7 +1,7 @@
-"""``embed.join`` with real processes. The longer tests require ``--long``.
+"""Test ``embed.join`` with real processes. The longer tests require ``--long``.
 
-To compare with PySyncObj, which is not a dependency, install it into a directory and add that to
-``PYTHONPATH``. Run with ``-s`` to see the figures.
+To compare with PySyncObj, which is not a dependency, install it into a directory on ``PYTHONPATH``.
+Run with ``-s`` to see the measurements.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ def test_only_member_keeps_its_files_while_wal_is_missing(writer_factory: Writer
     member.start()
     wait_for(
         lambda: "must be running, with its data" in member.output,
-        "a reason",
+        "the error",
         timeout=TIMEOUT_SECONDS,
     )
     kill_all(writers)
@@ -161,13 +161,16 @@ def test_instance_rolled_back_before_handover_does_not_form_second_cluster(
     os.rename(backup_dir, first.member_dir.path)
     before = read_ack_times([first])
     first.start()
-    wait_for(lambda: "was rolled back" in first.output, "a refusal", timeout=TIMEOUT_SECONDS)
+    wait_for(
+        lambda: "was rolled back" in first.output, "the rollback error", timeout=TIMEOUT_SECONDS
+    )
     assert read_ack_times([first]) == before
     second.wait_for_write()
 
 
 def test_processes_with_same_data_dir_share_member(writer_factory: WriterFactory) -> None:
-    """It outlives the program that started it, returns after a kill, and stops with the last."""
+    """The member outlives the process that started it, restarts if killed, and stops when the last
+    process exits."""
     addresses = allocate_addresses(1)
     first, second, third = (
         writer_factory(instances=addresses, address=addresses[0], members=1) for _ in range(3)
@@ -184,13 +187,13 @@ def test_processes_with_same_data_dir_share_member(writer_factory: WriterFactory
     assert not third.pids[1:]
     start_all([second])
     send_signal([member_pid], signal.SIGKILL)
-    wait_for(lambda: not is_running(member_pid), "the end of the member")
+    wait_for(lambda: not is_running(member_pid), "the member to exit")
     assert set(read_ack_times([first, second, third])) <= second.fetch_keys() & third.fetch_keys()
     (member_pid,) = wait_for(
         lambda: len(pids := second.pids[1:] + third.pids[1:]) == 1 and pids, "a single member"
     )
     send_signal([second.pids[0], third.pids[0]], signal.SIGTERM)
-    wait_for(lambda: not is_running(member_pid), "the end of the member")
+    wait_for(lambda: not is_running(member_pid), "the member to exit")
 
 
 def test_canceled_exit_leaves_shared_member_running(tmp_path: Path) -> None:
@@ -200,7 +203,7 @@ def test_canceled_exit_leaves_shared_member_running(tmp_path: Path) -> None:
     async def cancel_during_exit() -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout, embed.join_async(addresses, **settings):
-                send_signal(member_pids, signal.SIGSTOP)  # so that it cannot respond in time
+                send_signal(member_pids, signal.SIGSTOP)  # keep the member from responding in time
                 timeout.reschedule(0)
 
     before = set(find_child_pids(os.getpid()))
@@ -256,7 +259,7 @@ def test_idle_connections_do_not_block_joining(writer_factory: WriterFactory) ->
     with ExitStack() as idle:
         for _ in range(200):
             idle.enter_context(socket.create_connection(status_address, TIMEOUT_SECONDS))
-        # A server that gave each connection a second would take longer than this to reach ours.
+        # This connection would time out if the server spent a second on each idle one.
         context = ssl.create_default_context()
         with (
             socket.create_connection(status_address, timeout=3) as connection,
@@ -378,7 +381,8 @@ def test_port_above_maximum_is_rejected() -> None:
 def test_cluster_survives_new_addresses_and_empty_directories(
     writer_factory: WriterFactory, etcd35: Any
 ) -> None:
-    """A deployment starts each new copy before it stops an old one. Nothing is replaced by time."""
+    """The deployment starts each new instance before stopping an old one. ``replace_after`` is too
+    long to trigger any replacement."""
     addresses = allocate_addresses(7)
     old = [
         writer_factory(instances=addresses[:3], address=address, replace_after=600)
@@ -400,7 +404,7 @@ def test_cluster_survives_new_addresses_and_empty_directories(
         start_all([incoming])
         outgoing.stop()
     assert get_voter_addresses(new[0]) == set(addresses[3:6])
-    start_all(old[:1])  # it knows none of the present members
+    start_all(old[:1])  # this instance knows none of the current members
     assert not any(count_violations(old + new).values())
     variables = Path(new[0].member_dir.access_file).read_text().split()
     command = ["env", *variables, str(etcd35.etcdctl), "put", "a", "b"]
@@ -437,7 +441,7 @@ def pause_two_instances(writers: list[WriterProcess], rng: random.Random) -> flo
     started_at = time.monotonic()
     pids = [pid for writer in rng.sample(writers, 2) for pid in writer.pids]
     send_signal(pids, signal.SIGSTOP)
-    time.sleep(rng.uniform(5.5, 6.5))  # longer than writes may fail
+    time.sleep(rng.uniform(5.5, 6.5))  # longer than the maximum allowed write outage
     send_signal(pids, signal.SIGCONT)
     for writer in writers:
         writer.wait_for_write()

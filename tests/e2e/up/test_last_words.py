@@ -1,5 +1,5 @@
-"""A member that stops because of an error says why: in its terminal, to doctor, and to the other
-members. These members use TLS and authentication."""
+"""A member that exits with an error reports the reason on its terminal, to doctor, and to the other
+members. The cluster uses TLS and authentication."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_doctor_reports_full_disk_port_conflict_and_kill(
     first, second, third = machines("n1"), machines("n2"), machines("n3")
     first.member_dir = MemberDir(str(small_disk / "kvorum"))
     third.up("--join", second.up("--join", first.up()))
-    # The founder had no peers when it started.
+    # The first member had no peers when it started.
     wait_for(
         lambda: len(read_recorded_peers(first)) == 2,
         "both peers in the file",
@@ -90,7 +90,7 @@ def test_doctor_reports_full_disk_port_conflict_and_kill(
 
     first.spawn_kvorum_up()
     first.wait_for_line("is ready")
-    # A second process fails, but must not speak for the running member.
+    # A second process fails to start, but must not write an exit report for the running member.
     duplicate = machines("twin")
     duplicate.member_dir, duplicate.address = first.member_dir, first.address
     assert "already in use" in duplicate.expect_up_failure()

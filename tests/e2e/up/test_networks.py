@@ -1,5 +1,5 @@
-"""Machines with a network each, and nothing but Kvorum: a command for each makes a cluster, and one
-on a fourth machine makes it whole again."""
+"""Run ``kvorum up`` in separate network namespaces. One command per machine creates a cluster, and
+one command on a fourth machine replaces a lost member."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.harness.wait import wait_for
 
 
 class NamespacedHost:
-    """A machine of its own, but for the disk, of which it has a folder."""
+    """A simulated machine with its own network namespace and directory."""
 
     def __init__(self, namespace: str, directory: Path) -> None:
         self._namespace = namespace
@@ -33,12 +33,12 @@ class NamespacedHost:
         self._env = BASE_ENV | {"KVORUM_DIR": str(directory / "kvorum")}
         self._process: subprocess.Popen[bytes] | None = None
         directory.mkdir()
-        # As on any machine, there is a way to others.
+        # Add a default route, as a real machine would have.
         route = ["ip", "route", "add", "default", "dev", "peers"]
         subprocess.run(make_netns_command(namespace, route), check=True)
 
     def run_up(self, *args: str) -> str:
-        """What the terminal shows, down to the token for the next machine."""
+        """Start ``kvorum up`` and return its output, up to and including the join token."""
         with self._output_path.open("wb") as output_file:
             self._process = subprocess.Popen(
                 make_netns_command(self._namespace, [str(KVORUM_BINARY), "up", *args]),
@@ -55,7 +55,7 @@ class NamespacedHost:
             assert not has_exited, text
             return text if re.search(r"kvorum up --join \S+\n", text) else None
 
-        return wait_for(poll_output, "a member that is ready", timeout=100)
+        return wait_for(poll_output, "the member to be ready", timeout=100)
 
     def run_ctl(self, *args: str) -> str:
         command = make_netns_command(

@@ -1,4 +1,4 @@
-"""What docs/operating.md says of ``kvorum up`` is so."""
+"""Check that docs/operating.md describes ``kvorum up`` correctly."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ QUICKSTART_SECTION: Final = get_doc_section("A cluster in a minute")
 
 
 def read_sources(directory: Path) -> str:
-    """The source texts, in which those of several lines are in one piece."""
+    """Return all Python source under `directory`, joining string literals that span lines."""
     sources = "".join(path.read_text() for path in directory.rglob("*.py"))
     return re.sub(r'"\s*\n\s*f?"', "", sources)
 
 
 def parse_first_column(text: str) -> list[str]:
-    """What a table has in its first column."""
+    """Return the first column of the Markdown tables in `text`."""
     return re.findall(r"^\| `([^`]+)` \|", text, re.MULTILINE)
 
 
@@ -56,7 +56,7 @@ def test_documented_failure_messages_exist_in_source() -> None:
 
 
 def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
-    """With this machine's address, and a password where one is asked for."""
+    """Substitute the test member's address, and supply a password when prompted."""
     first = machines("n1")
     first.up()
     commands = re.findall(r"^    (.+)$", QUICKSTART_SECTION, re.MULTILINE)

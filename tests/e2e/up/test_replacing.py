@@ -1,4 +1,4 @@
-"""A member takes the place of another: of one that runs, and of one that is lost."""
+"""Tests for replacing a running or dead member."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def list_member_names(machine: SimulatedHost) -> list[str]:
 def test_running_member_is_replaced(
     two_members: MachinePair, machines: SimulatedHostFactory
 ) -> None:
-    """`member replace` says what to type on the machine that takes the place."""
+    """`member replace` prints the command to run on the new machine."""
     first, second = two_members
     output = first.run_ctl("member", "replace", "n2")
     assert output.startswith("n2 stays in the cluster until its successor can vote.")
@@ -51,7 +51,7 @@ def test_running_member_is_replaced(
 
 
 def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
-    """With one command on a fourth machine."""
+    """The replacement takes a single command on a fourth machine."""
     first, second, third, fourth = map(machines, ("n1", "n2", "n3", "n4"))
     second.up("--join", first.up())
     token = third.up("--join", first.run_ctl("member", "token").strip())
@@ -65,7 +65,8 @@ def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
 
 
 def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kvorum: Path) -> None:
-    """It has no tokens: what is to be typed instead is said, and the rest is done."""
+    """Without join tokens, the command explains how to add a learner. A second run completes the
+    replacement."""
     first, second = members(kvorum, name="m1"), members(kvorum, name="m2")
     first.start()
 
@@ -93,7 +94,7 @@ def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kv
 def test_replace_resumes_after_replacement_has_joined(
     two_members: MachinePair, machines: SimulatedHostFactory
 ) -> None:
-    """Broken off after the successor was chosen, and said again."""
+    """Simulate an interruption after the replacement was chosen, and rerun the command."""
     first, _ = two_members
     third = machines("n3")
     third.up("--join", first.run_ctl("member", "token").strip())
@@ -113,7 +114,7 @@ def make_member(member_id: int, *, learner: bool = False) -> Member:
     ("roles", "expected_id"), [(["kvorum-replace-1-4", "kvorum-replace-2-3", "root"], 4), ([], 0)]
 )
 def test_replace_selects_only_designated_learner(roles: list[str], expected_id: int) -> None:
-    """Another one may be a read replica, which is never to vote."""
+    """The other learners may be read replicas, which must never be promoted."""
     members = [
         make_member(1),
         make_member(2),

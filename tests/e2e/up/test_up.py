@@ -1,4 +1,5 @@
-"""Three machines, three commands: a cluster with TLS and users. Then all that can go wrong."""
+"""Create a three-member cluster with TLS and authentication using ``kvorum up``, and test its
+failure cases."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ from tests.harness.wait import wait_for
 
 
 class ThreeMemberCluster:
-    """A cluster of three, and a machine that would like to join."""
+    """A three-member cluster, with its join tokens and root password."""
 
     def __init__(self, machines: SimulatedHostFactory) -> None:
         self.machines = machines
@@ -84,7 +85,7 @@ def test_cluster_requires_authentication_and_tls(cluster: ThreeMemberCluster) ->
 def test_flags_override_saved_credentials(cluster: ThreeMemberCluster) -> None:
     output = cluster.first.run_ctl("--user", "root:wrong", "get", "a", code=2)
     assert "invalid user ID or password" in output
-    # Nothing of the file is told to a server that somebody names.
+    # The saved credentials are never sent to an explicitly specified endpoint.
     assert "Error" in cluster.first.run_ctl(
         "--endpoints",
         f"http://{cluster.second.address}",
@@ -95,7 +96,7 @@ def test_flags_override_saved_credentials(cluster: ThreeMemberCluster) -> None:
     )
 
 
-# --- tokens that let nobody in ------------------------------------------------------------------
+# --- invalid tokens -------------------------------------------------------------------------------
 
 
 def used_token_case(cluster: ThreeMemberCluster) -> tuple[str, str]:
@@ -158,7 +159,7 @@ def test_invalid_token_changes_nothing(
 
 
 def test_impostor_server_receives_no_data(cluster: ThreeMemberCluster, tmp_path: Path) -> None:
-    """One that stands in between has TLS, too, but not the authority that the token names."""
+    """A man in the middle also uses TLS, but its CA does not match the hash in the token."""
     pem_path = tmp_path / "pair.pem"
     pem_path.write_text(issue_member_certificate(create_ca(), "n1", ["127.0.0.1"]))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -221,7 +222,7 @@ def test_join_rejects_duplicate_name(cluster: ThreeMemberCluster) -> None:
 
 
 def test_replace_rejects_unknown_member_name(cluster: ThreeMemberCluster) -> None:
-    """A slip of the hand does not make the cluster larger. The right command still works."""
+    """A typo must neither add a member nor prevent another attempt."""
     joiner, token = cluster.new_machine(), cluster.first.run_ctl("member", "token").strip()
     for _ in range(2):
         output = joiner.expect_up_failure("--join", token, "--replace", "n33")
@@ -229,14 +230,14 @@ def test_replace_rejects_unknown_member_name(cluster: ThreeMemberCluster) -> Non
     assert cluster.member_names() == ["n1", "n2", "n3"]
 
 
-# --- members that end and come back -------------------------------------------------------------
+# --- restarting members ---------------------------------------------------------------------------
 
 
 def test_rerunning_up_restarts_same_member(cluster: ThreeMemberCluster) -> None:
     cluster.second.run_ctl("put", "kept", "here")
     cluster.second.stop()
     before = read_text_or_empty(cluster.second.member_dir.config_file)
-    cluster.second.spawn_kvorum_up("--join", cluster.tokens[0])  # as it was said the first time
+    cluster.second.spawn_kvorum_up("--join", cluster.tokens[0])  # repeat the original command
     cluster.second.wait_for_line("n2 is ready")
     assert "Flags were ignored" in cluster.second.output
     assert read_text_or_empty(cluster.second.member_dir.config_file) == before
@@ -247,14 +248,14 @@ def test_rerunning_up_restarts_same_member(cluster: ThreeMemberCluster) -> None:
 
 
 def test_machine_with_missing_data_rejoins_as_new_member(cluster: ThreeMemberCluster) -> None:
-    """It says so, and joins again as a new member when it is told to."""
+    """The machine reports the missing data, and rejoins only when given a join token."""
     with cluster.first.make_client() as client:
         old_id = next(member.id for member in client.cluster.members() if member.name == "n3")
     cluster.third.stop(signal.SIGKILL)
     shutil.rmtree(cluster.third.member_dir.data_dir)
     assert "This member's data is missing" in cluster.third.expect_up_failure()
     token = cluster.first.run_ctl("member", "token").strip()
-    # Who names the member that was here means the same.
+    # Passing the machine's previous member to --replace is redundant but allowed.
     cluster.third.up("--join", token, "--replace", "n3")
     assert "The data of n3 is missing from this machine" in cluster.third.output
     with cluster.first.make_client() as client:
@@ -267,7 +268,7 @@ def test_machine_with_missing_data_rejoins_as_new_member(cluster: ThreeMemberClu
 
 
 def test_first_member_refuses_to_start_with_missing_data(machines: SimulatedHostFactory) -> None:
-    """It would also have no users, and let anybody in."""
+    """An empty member would have no users, so it would accept unauthenticated clients."""
     first = machines("n1")
     first.up()
     first.stop()
@@ -280,7 +281,7 @@ def test_first_member_refuses_to_start_with_missing_data(machines: SimulatedHost
 
 
 def test_cluster_works_without_tls(machines: SimulatedHostFactory) -> None:
-    """Users are checked all the same."""
+    """Authentication is still required without TLS."""
     first, second = machines("n1"), machines("n2")
     second.up("--join", first.up("--no-tls"))
     assert second.run_ctl("put", "a", "b") == "OK\n"
@@ -293,7 +294,7 @@ def test_cluster_works_without_tls(machines: SimulatedHostFactory) -> None:
 
 
 def test_startup_failure_prints_reason(machines: SimulatedHostFactory) -> None:
-    """Its log is in a file, which nobody looks at who has just typed a command."""
+    """The log goes to a file, so the reason must also appear on the terminal."""
     first = machines("n1")
     first.up()
     first.stop()
@@ -314,7 +315,9 @@ def test_member_keeps_running_when_output_pipe_is_closed(machines: SimulatedHost
         machine.process = get_fork_server().spawn(command, BASE_ENV, terminal)
     log = Path(machine.member_dir.log_file)
     wait_for(
-        lambda: log.exists() and "notified init" in log.read_text(), "it", timeout=TIMEOUT_SECONDS
+        lambda: log.exists() and "notified init" in log.read_text(),
+        "startup",
+        timeout=TIMEOUT_SECONDS,
     )
     machine.stop()
     assert machine.process.returncode == -signal.SIGTERM

@@ -1,5 +1,5 @@
-"""``embed.join`` in real web servers with two workers each, through rolling deployments under load.
-The deployments require ``--long``. Run with ``-s`` to see the figures."""
+"""Test ``embed.join`` in real web servers with two workers each, during rolling deployments under
+load. The deployments require ``--long``. Run with ``-s`` to see the measurements."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from tests.harness.wait import wait_for
 TIMEOUT_SECONDS = 180
 SERVER_ARGUMENTS = {
     "gunicorn": "-k gevent --workers 2 --timeout 180 --no-control-socket --bind 127.0.0.1:{port}"
-    " webapp:wsgi()",
+    " webapp:create_wsgi_app()",
     "uvicorn": "--workers 2 --timeout-worker-healthcheck 180 --no-access-log --port {port}"
-    " --factory webapp:asgi",
+    " --factory webapp:create_asgi_app",
 }
 
 
@@ -109,7 +109,7 @@ def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerInstan
 
 @contextmanager
 def generate_write_load(instances: list[WebServerInstance]) -> Iterator[dict[str, float]]:
-    """Write through all instances. Yields when each write was acknowledged."""
+    """Write continuously through all instances, and yield a dict of acknowledgment times by key."""
     acknowledged: dict[str, float] = {}
     stop_event = threading.Event()
 
@@ -154,7 +154,7 @@ def test_member_survives_gunicorn_binary_upgrade(
             timeout=TIMEOUT_SECONDS,
         )
         send_signal([master], signal.SIGTERM)
-        wait_for(lambda: not any(map(is_running, old_workers)), "the end of the old workers")
+        wait_for(lambda: not any(map(is_running, old_workers)), "the old workers to exit")
         assert instance.put("/afterwards")
     assert set(acknowledged) <= instance.fetch_keys()
     assert "restarting" not in instance.log.read_text()

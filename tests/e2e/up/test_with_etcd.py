@@ -1,4 +1,4 @@
-"""A cluster of ``kvorum up`` takes in a member of etcd, and that one lets others join."""
+"""An etcd member can join a ``kvorum up`` cluster, and other machines can then join through it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""A web application that writes the key in its URL, as in docs/join.md: ``create_wsgi_app`` for gunicorn, and
-``create_asgi_app`` for uvicorn. The variable JOIN has the arguments of ``embed.join`` as JSON."""
+"""A web application, based on docs/join.md, that writes the request path as a key.
+
+Use ``create_wsgi_app`` for gunicorn and ``create_asgi_app`` for uvicorn. The JOIN environment
+variable holds the arguments of ``embed.join`` as JSON.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""One copy of a program that writes all the time, with ``embed.join`` or with PySyncObj.
+"""A test application that writes continuously, using either ``embed.join`` or PySyncObj.
 
-Its argument is a JSON object with the arguments of ``embed.join``. It prints ``ready``, and ``ack
-KEY TIME`` for each acknowledged write. After SIGUSR1, it prints ``keys`` with all keys that exist.
+It takes the library name and a JSON object with the arguments of ``embed.join``. It prints
+``ready``, then ``ack KEY TIME`` for each acknowledged write. On SIGUSR1, it prints ``keys``
+followed by all existing keys.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def run_with_kvorum(settings: dict[str, Any]) -> None:
 
 
 def run_with_pysyncobj(settings: dict[str, Any]) -> None:
-    """Use its default timeouts, and a journal, without which it keeps nothing on disk."""
+    """Run PySyncObj with its default timeouts. Enable the journal so that it persists its data."""
     library, batteries = import_module("pysyncobj"), import_module("pysyncobj.batteries")
     directory, own_address = settings["data_dir"], settings["address"]
     os.makedirs(directory, exist_ok=True)

@@ -1,6 +1,6 @@
-"""Upgrades from an earlier release to this one and back, each installed from its wheels.
+"""Upgrade from an earlier release to this one and back. Both are installed from wheels.
 
-`make upgrade` builds the wheels and runs these tests. Use ``-s`` to see the figures.
+`make upgrade` builds the wheels and runs these tests. Use ``-s`` to see the measurements.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class InstalledRelease(NamedTuple):
 
     version: str
     package_dir: Path
-    """The folder that replaces PyPI, with the wheels and their dependencies."""
+    """A directory with the wheels and their dependencies, used instead of PyPI."""
     venv: Path
 
     @property
@@ -59,7 +59,7 @@ class InstalledRelease(NamedTuple):
         run_command(sys.executable, "-m", "pip", f"--python={self.venv}", *arguments)
 
     def install(self, release: InstalledRelease, *options: str) -> None:
-        """Install a release into this environment, by its name as users do."""
+        """Install a release into this environment by package name, as a user would."""
         source = ("--no-index", f"--find-links={release.package_dir}")
         self.run_pip("install", *source, *options, f"kvorum[server,backup]=={release.version}")
 
@@ -102,7 +102,7 @@ def releases(
         install_release(Path(path).resolve(), tmp_path_factory.mktemp("v")) for path in wheel_dirs
     )
     assert old.read_installed_files() != new.read_installed_files(), (
-        "both folders contain the same code"
+        "both directories contain the same code"
     )
     return old, new
 
@@ -152,7 +152,7 @@ def connect_client(*members: MemberProcess, user: str = "root") -> Client:
 
 
 def create_initial_state(member: MemberProcess) -> None:
-    """Create what must survive besides the keys: users, a lease and a compaction."""
+    """Create users, a lease and a compaction, all of which must survive an upgrade."""
     with Client(member.endpoint) as db:
         db.put("compacted", "first")
         db.cluster.compact(db.put("compacted", "second"))
@@ -168,7 +168,7 @@ def create_initial_state(member: MemberProcess) -> None:
 def check_contents(
     member: MemberProcess, release: InstalledRelease, written: dict[str, int]
 ) -> None:
-    """Check that one member has these keys and everything that `create_initial_state` created."""
+    """Check that a member has the written keys and everything from `create_initial_state`."""
     with connect_client(member) as db, connect_client(member, user="ada") as ada:
         stored = {entry.key: entry for entry in ada.range(prefix="load/")}
         assert {key: stored[key].mod_revision for key in written.keys() & stored.keys()} == written
@@ -207,14 +207,13 @@ def rolling_upgrade(
 ) -> None:
     """Move the members from one release to another, one at a time.
 
-    The first is a follower that stays down until the other release must send it a snapshot. The
-    second is stopped while it leads. Each of them leads once it is back.
+    The first member is a follower that stays down until it needs a snapshot from the other release.
+    The second is stopped while it is the leader. Each member is made leader after it restarts.
     """
     first, second, third = cluster
     with connect_client(*cluster) as db:
-        transfer_leadership(
-            db, third
-        )  # the others may have sent a snapshot, and then keep their log for a while
+        # The others may still retain their log after sending a snapshot.
+        transfer_leadership(db, third)
         for member in cluster:
             if member is second:
                 transfer_leadership(db, second)

@@ -1,4 +1,4 @@
-"""The client's calls are tried on each kind of server."""
+"""Fixtures that run the client tests against Kvorum and each etcd version."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def server(store: MemberProcess) -> MemberProcess:  # noqa: F811
 
 @pytest.fixture
 def db(server: MemberProcess) -> Iterator[Client]:
-    """A client that has keys of its own."""
+    """A client with its own key namespace."""
     with Client(server.endpoint) as client:
         yield client.namespace(f"{uuid4()}/")
 
 
 @pytest.fixture
 def revoke_lease(db: Client) -> Callable[[int], None]:
-    """Ends a lease behind its holder's back."""
+    """A function that revokes a lease without notifying its owner."""
 
     def send_revoke(lease_id: int) -> None:
         db._transport.run(db._view.call(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id)))

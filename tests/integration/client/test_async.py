@@ -1,4 +1,5 @@
-"""The async form: the same names, and bodies that are cancelled when what they need is lost."""
+"""The async client has the same API as the blocking client, and cancels a ``with`` block whose lock
+is lost."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ Scenario = Callable[[AsyncClient], Awaitable[None]]
 def run_scenario(
     request: pytest.FixtureRequest, server: MemberProcess
 ) -> Callable[[Scenario], None]:
-    """Runs a story on either loop, with a client that has keys of its own."""
+    """A function that runs a scenario on asyncio or uvloop, with a client in its own namespace."""
 
     async def run_with_client(scenario: Scenario) -> None:
         async with AsyncClient(f"127.0.0.1:{server.client_port}") as db:
@@ -70,10 +71,10 @@ def test_with_block_is_canceled_when_lock_is_lost(run_scenario: Callable[[Scenar
         events: list[str] = []
 
         async def lose_lock() -> None:
-            async with db.lock("l", on_lost=lambda: events.append("told")) as lock:
+            async with db.lock("l", on_lost=lambda: events.append("notified")) as lock:
                 assert await db.commit(Put("a", ""), when=lock)
                 try:
-                    await db.delete(lock.key)  # the loss may be known before the answer is here
+                    await db.delete(lock.key)  # the loss may be detected before the response
                     await asyncio.sleep(20)
                 except asyncio.CancelledError:
                     events.append("cancelled")
@@ -81,7 +82,7 @@ def test_with_block_is_canceled_when_lock_is_lost(run_scenario: Callable[[Scenar
 
         with pytest.raises(LeaseLost):
             await lose_lock()
-        assert sorted(events) == ["cancelled", "told"]
+        assert sorted(events) == ["cancelled", "notified"]
         async with db.lead("l", value="x", timeout=1) as lead:
             assert lead.held
 
@@ -159,7 +160,7 @@ def test_canceled_waiter_leaves_lock_queue(run_scenario: Callable[[Scenario], No
 def test_canceled_transactions_do_not_crash_server(
     run_scenario: Callable[[Scenario], None],
 ) -> None:
-    """As those do that only read, of an etcd before 3.5.6, if it is told of the cancellation."""
+    """Canceling a read-only transaction on the server crashes etcd before 3.5.6."""
 
     async def scenario(db: AsyncClient) -> None:
         await db.put_many((str(number), "x" * 1000) for number in range(500))
@@ -174,7 +175,7 @@ def test_canceled_transactions_do_not_crash_server(
 
 async def wait_for_held_lock(db: AsyncClient) -> None:
     async with db.lock("l"):
-        raise AssertionError("it was not free")
+        raise AssertionError("acquired a lock that was already held")
 
 
 def test_closing_watch_ends_iteration(run_scenario: Callable[[Scenario], None]) -> None:

@@ -1,4 +1,4 @@
-"""Connection errors name the server and say what is wrong, in both forms of the client."""
+"""Connection errors name the server and the cause, in both the blocking and async clients."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def http_endpoint() -> Iterator[str]:
 
 
 def iter_connection_errors(db: Client) -> Iterator[str]:
-    """Locks use the async form's connections."""
+    """Yield the error messages from a blocking connection and an async one, which locks use."""
     for call in (db.revision, db.lock("a").acquire):
         with pytest.raises(Unavailable) as caught:
             call()
@@ -54,7 +54,7 @@ def test_error_identifies_non_etcd_server(http_endpoint: str) -> None:
 
 def test_error_identifies_unresponsive_server(kvorum_factory: Factory) -> None:
     with kvorum_factory.member() as member, Client(member.endpoint, timeout=30) as db:
-        with db.lease():  # both forms are now connected
+        with db.lease():  # open both a blocking and an async connection
             db.revision()
         member.pause()
         with Client(member.endpoint) as fresh_client:
@@ -66,9 +66,9 @@ def test_error_identifies_unresponsive_server(kvorum_factory: Factory) -> None:
 
 def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) -> None:
     def send_ctrl_c() -> None:
-        if PORTABLE_MODE:  # as on Windows, this does not end a system call
+        if PORTABLE_MODE:  # like Ctrl-C on Windows, this does not interrupt system calls
             _thread.interrupt_main()
-        elif GEVENT_ACTIVE:  # from outside, or it would only interrupt this greenlet
+        elif GEVENT_ACTIVE:  # signal from another process, or only this greenlet is interrupted
             subprocess.run(["sh", "-c", f"sleep 0.1; kill -INT {os.getpid()}"], check=True)
         else:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
@@ -86,7 +86,7 @@ def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) 
 def test_unresponsive_address_leaves_time_for_next_address(
     shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on Windows with ``localhost``, if the server does not listen on IPv6."""
+    """This happens on Windows with ``localhost`` when the server does not listen on IPv6."""
     # Linux ignores further attempts to connect while a listener's queue is full.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
         addresses = [listener.getsockname(), ("127.0.0.1", shared_server_kvorum.client_port)]
@@ -103,7 +103,7 @@ def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> Non
         started_at = time.monotonic()
         with pytest.raises(Unavailable, match=r"cannot connect to http://127\.0\.0\.1:1: "):
             db.lock("a", timeout=0).acquire()
-        assert time.monotonic() - started_at < 1.9  # less than one connection may take
+        assert time.monotonic() - started_at < 1.9  # less than one connect timeout
     with kvorum_factory.member() as member, Client("127.0.0.1:1", member.endpoint) as db:
         assert db.lock("a", timeout=0).acquire().held
 
@@ -111,7 +111,7 @@ def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> Non
 def test_lock_that_expired_during_suspend_raises_on_exit(
     kvorum_factory: Factory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after the machine was suspended: the time is up, but no timer has noticed it."""
+    """Simulate a machine suspend: the lease has expired, but no timer has fired yet."""
 
     async def hold_lock_past_expiry(endpoint: str) -> None:
         async with AsyncClient(endpoint) as db, db.lock("a", ttl=60):

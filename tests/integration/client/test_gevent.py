@@ -1,4 +1,4 @@
-"""What only matters under gevent. ``make test-gevent`` runs other client tests under it."""
+"""Tests specific to gevent. ``make test-gevent`` also runs other client tests under gevent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.harness.ports import free_port
 def cluster_url(
     module_members: MemberFactory, kvorum: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
-    """A server that refuses connections, followed by one with TLS."""
+    """A URL that lists a closed port, followed by a TLS server."""
     ca, port = CertificateAuthority(tmp_path_factory.mktemp("tls")), free_port()
     pair = ca.issue("server")
     member: MemberProcess = module_members(kvorum).add_tls_listener(
@@ -83,7 +83,7 @@ sys.exit("the signal was lost")
 
 
 def test_monkey_patching_works_after_client_is_created(cluster_url: str) -> None:
-    """gunicorn applies them in each worker, after the application may have been loaded."""
+    """gunicorn patches each worker, possibly after the application has been loaded."""
     script = f"""
 db = Client(URL)
 db.put("early", "")

@@ -1,4 +1,4 @@
-"""Leases, locks and leaderships in the blocking form."""
+"""Leases, locks and elections with the blocking client."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_lock_has_one_holder_at_a_time(db: Client) -> None:
         started_at = time.monotonic()
         with pytest.raises(TimeoutError), db.lock("nightly", timeout=0.2):
             pass
-        # If a call is still running, the server ends it, by a clock that counts milliseconds.
+        # The server may time out the call first, and its clock has only millisecond precision.
         assert time.monotonic() - started_at >= 0.2 - 0.002 - CLOCK_TOLERANCE_SECONDS
         assert db.commit(Put("last", "done"), when=lock)
     assert not lock.held
@@ -59,7 +59,7 @@ def test_threads_acquire_lock_one_at_a_time(db: Client) -> None:
 
 
 def break_held_lock(db: Client, error: Exception | None = None) -> None:
-    """Have somebody delete a lock's key while its body runs."""
+    """Delete a lock's key while the lock is held, and then raise `error` if provided."""
     lost = threading.Event()
     with db.lock("breakable", on_lost=lost.set) as lock:
         db.delete(lock.key)
@@ -82,7 +82,7 @@ def test_exception_in_with_block_takes_precedence_over_lock_loss(db: Client) -> 
 def test_held_lease_is_renewed_past_its_ttl(db: Client) -> None:
     with db.lease(ttl=1) as lease:
         db.put("a", "", lease=lease)
-        time.sleep(lease.ttl + 1)  # a lease that nobody renews is gone by then
+        time.sleep(lease.ttl + 1)  # long enough for an unrenewed lease to expire
         assert lease.held
         assert db.get("a") is not None
     assert db.get("a") is None
@@ -118,7 +118,7 @@ def test_announced_value_changes_only_through_update(db: Client, server: MemberP
         db.delete("service")
         assert changes.wait(10).entry is None
         assert changes.wait(10).entry == db.get("service")
-        with Client(server.endpoint) as other:  # that does not know
+        with Client(server.endpoint) as other:  # does not know that the key is announced
             other.put(db._view.namespace.to_server_key("service"), "load 4")
         overwritten, restored = changes.wait(10).entry, changes.wait(10).entry
         assert overwritten is not None
@@ -144,7 +144,7 @@ def test_etcdctl_waits_in_same_lock_queue(
 
 
 def test_lock_object_is_shareable_and_reusable(db: Client) -> None:
-    """That threads share, and that can be taken again."""
+    """Threads can share one lock object and acquire it repeatedly."""
     shared = db.lock("shared")
     holders: list[int] = []
     tokens: list[int] = []
@@ -175,7 +175,7 @@ def test_lock_object_is_shareable_and_reusable(db: Client) -> None:
 def test_reacquiring_held_lock_raises_instead_of_deadlocking(
     db: Client, server: MemberProcess
 ) -> None:
-    """Whichever client it asks by."""
+    """The deadlock is detected even if the second attempt uses a different client."""
     mutex = db.lock("own")
     with mutex, Client(server.endpoint) as other:
         with pytest.raises(WaitTimeout):
@@ -209,7 +209,7 @@ def test_acquired_lock_survives_garbage_collection(db: Client, server: MemberPro
             lock = other.namespace(db._view.namespace.prefix).lock("kept").acquire()
             gc.collect()
             assert changes.wait(20).entry is not None
-            with pytest.raises(TimeoutError):  # the client looks every second whom it is kept for
+            with pytest.raises(TimeoutError):  # abandoned locks are detected every second
                 changes.wait(2.5)
             assert lock.held
         assert changes.wait(20).entry is None

@@ -1,4 +1,4 @@
-"""Reading and writing keys, on each server that there is."""
+"""Read and write keys against Kvorum and each etcd version."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_ambiguous_arguments_are_rejected(db: Client) -> None:
 
 
 def test_very_long_timeout_does_not_overflow(server: MemberProcess) -> None:
-    """The system counts milliseconds in 32 bits, and begins anew after them."""
+    """The OS stores timeouts as 32-bit millisecond counts, which can wrap around."""
     with Client(server.endpoint, timeout=2**32 / 1000 + 1) as db:
         db.revision()
         [[connection]] = db._transport._idle.values()
@@ -127,7 +127,7 @@ def test_very_long_timeout_does_not_overflow(server: MemberProcess) -> None:
 def test_namespace_sees_only_its_own_keys(db: Client) -> None:
     inner = db.namespace("in/")
     db.put("in", "outside")
-    db.put("in0", "outside")  # comes right after all that begin with in/
+    db.put("in0", "outside")  # sorts directly after all keys with the prefix in/
     inner.put("a", "1")
     assert [entry.key for entry in inner.range()] == ["a"]
     assert [entry.key for entry in inner.range(start="", end=None)] == ["a"]
@@ -166,7 +166,7 @@ def test_revoked_shared_lease_is_replaced(db: Client, revoke_lease: Callable[[in
     with db.lease(ttl=60) as other:
         db.put("b", "", lease=other)
         db.put("c", "", lease=other.id)
-    assert db.count() == 1  # b and c went with their lease
+    assert db.count() == 1  # b and c were deleted with their lease
     with pytest.raises(LeaseLost):
         db.put("b", "", lease=other)
     with pytest.raises(LeaseLost):
@@ -220,7 +220,7 @@ WRITE_CALLS: dict[str, Callable[[Client, bool], object]] = {
 def test_write_with_unknown_outcome_is_resent_only_with_retry(
     db: Client, monkeypatch: pytest.MonkeyPatch, write: str, code: Code
 ) -> None:
-    """Without a leader, servers answer writes with DEADLINE_EXCEEDED, and may still do them."""
+    """Without a leader, a server may return DEADLINE_EXCEEDED for a write and still apply it."""
     dropped: list[str] = []
     max_dropped = 1
     original_call = Connection.call
@@ -229,7 +229,7 @@ def test_write_with_unknown_outcome_is_resent_only_with_retry(
         response = original_call(connection, send)
         if len(dropped) < max_dropped:
             dropped.append(send.path)
-            raise RpcError(code, "the answer is lost")
+            raise RpcError(code, "the response was lost")
         return response
 
     db.put("k", "")

@@ -1,4 +1,4 @@
-"""Values that are models: the same in everything that reads or writes."""
+"""Typed values work the same way in every read and write operation."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_invalid_value_does_not_end_watch_or_mirror(db: Client) -> None:
 
 def test_put_accepts_only_declared_type(db: Client) -> None:
     users = db.typed(DataclassUser)
-    with pytest.raises(TypeError, match="Plain"):
+    with pytest.raises(TypeError, match="DataclassUser"):
         users.put("ada", "text")
     with pytest.raises(TypeError, match="text or bytes"):
         db.put("ada", DataclassUser("Ada"))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The methods of locks that users of redis-py and kazoo expect."""
+"""Lock methods that users of redis-py and kazoo expect."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""The tests that releases run on other systems pass here, and `support.portable` does hide Linux
-from the client."""
+"""Run the release tests for other operating systems, and check that `tests.harness.portable` really
+hides Linux-specific features from the client."""
 
 from __future__ import annotations
 

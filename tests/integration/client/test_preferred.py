@@ -1,4 +1,4 @@
-"""A client of `embed.join` prefers the member that runs beside its program."""
+"""A client from `embed.join` prefers its application's local member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client is told when it is made, and what it says when that cannot be meant."""
+"""Client settings, and the errors for invalid settings and arguments."""
 
 from __future__ import annotations
 
@@ -68,81 +68,90 @@ def enter_resource(make_resource: Callable[[Client], ManagedResource[Any]]) -> N
 
 
 INVALID_CALLS: dict[str, tuple[Callable[[], object], str]] = {
-    "a port on its own": (lambda: Client("localhost", 2379), "text, such as 'localhost:2379'"),  # type: ignore[arg-type]
+    "separate port": (lambda: Client("localhost", 2379), "text, such as 'localhost:2379'"),  # type: ignore[arg-type]
     "a number as a value": (lambda: Client("a:1").put("a", 1), "must be text or bytes"),  # type: ignore[arg-type]
     "a number as a key": (lambda: Client("a:1").get(1), "must be text or bytes"),  # type: ignore[call-overload]
     "an unknown setting": (lambda: Client("etcd://a:1/?ttl=2"), "in the URL: ttl"),
-    "a time to live as text": (lambda: Client("a:1").put("a", "", ttl="5"), "must be a whole"),  # type: ignore[arg-type]
-    "no time to live": (lambda: Put("a", "", ttl=0), "ttl must be at least 1, not 0"),
-    "half a second": (
+    "string ttl": (lambda: Client("a:1").put("a", "", ttl="5"), "must be a whole"),  # type: ignore[arg-type]
+    "zero ttl": (lambda: Put("a", "", ttl=0), "ttl must be at least 1, not 0"),
+    "fractional ttl": (
         lambda: enter_resource(lambda db: db.lease(ttl=0.5)),
         "must be a whole number",
     ),  # type: ignore[arg-type]
-    "a lease's name": (lambda: Client("a:1").put("a", "", lease="l"), "lease= accepts a lease"),  # type: ignore[arg-type]
+    "string lease": (lambda: Client("a:1").put("a", "", lease="l"), "lease= accepts a lease"),  # type: ignore[arg-type]
     "a revision as text": (lambda: Client("a:1").get("a", revision="7"), "must be a whole"),  # type: ignore[call-overload]
     "a revision below 0": (lambda: Client("a:1").get("a", revision=-1), "must be at least 0"),
-    "a default that is no value": (lambda: Client("a:1").get("a", default=0), "must be text"),  # type: ignore[call-overload]
+    "numeric default": (lambda: Client("a:1").get("a", default=0), "must be text"),  # type: ignore[call-overload]
     "a limit as text": (lambda: next(Client("a:1").range(limit="9")), "must be a whole number"),  # type: ignore[call-overload]
-    "a start as text": (lambda: Client("a:1").watch(after="7"), "must be a whole number"),  # type: ignore[call-overload]
-    "a difference of times": (lambda: Client("a:1", timeout=timedelta(1)), "must be a number"),  # type: ignore[arg-type]
-    "a time in words": (lambda: Client("etcd://a:1/?timeout=long"), "must be a number"),
-    "a wait as text": (
+    "string after": (lambda: Client("a:1").watch(after="7"), "must be a whole number"),  # type: ignore[call-overload]
+    "timedelta timeout": (lambda: Client("a:1", timeout=timedelta(1)), "must be a number"),  # type: ignore[arg-type]
+    "bad URL timeout": (lambda: Client("etcd://a:1/?timeout=long"), "must be a number"),
+    "string timeout": (
         lambda: enter_resource(lambda db: db.lock("a", timeout="5")),
         "timeout must be a num",
     ),  # type: ignore[arg-type]
-    "a leader's number": (lambda: enter_resource(lambda db: db.lead("a", value=1)), "must be text"),  # type: ignore[arg-type]
-    "the name of a function": (
+    "numeric leader value": (
+        lambda: enter_resource(lambda db: db.lead("a", value=1)),
+        "must be text",
+    ),  # type: ignore[arg-type]
+    "string callback": (
         lambda: Client("a:1").lock("a", on_lost="stop"),  # type: ignore[arg-type]
         "on_lost must be a function",
     ),
-    "a lock for ever": (
+    "NaN timeout": (
         lambda: enter_resource(lambda db: db.lock("a", timeout=nan)),
         "timeout must be 0 or",
     ),
-    "a wait into the past": (
+    "negative timeout": (
         lambda: enter_resource(lambda db: db.lock("a", timeout=-1)),
         "timeout must be",
     ),
-    "a wait for a place": (
+    "negative semaphore timeout": (
         lambda: enter_resource(lambda db: Semaphore(db, "a", 1).take(timeout=-1)),  # type: ignore[arg-type, return-value]
         "timeout must be 0 or more",
     ),
-    "no end": (lambda: Client("a:1").with_options(timeout=inf), "timeout must be above 0"),
-    "aeons": (lambda: Client("a:1", timeout=2**70), "timeout must be .* less than 292 years"),
-    "a long life": (lambda: Client("a:1").put("a", "", ttl=2**70), "ttl must be at most 92"),
-    "a long number": (lambda: Client("a:1").put("a", "", lease=2**70), "lease must be at most 92"),
-    "a far revision": (lambda: Client("a:1").get("a", revision=2**63), "must be at most 92"),
-    "a far start": (lambda: Client("a:1").watch(after=2**63 - 1), "after must be at most 92.*806"),
-    "a far condition": (lambda: Key("a").version == 2**63, "version must be at most 92"),
-    "a far member": (
+    "infinite timeout": (
+        lambda: Client("a:1").with_options(timeout=inf),
+        "timeout must be above 0",
+    ),
+    "huge timeout": (
+        lambda: Client("a:1", timeout=2**70),
+        "timeout must be .* less than 292 years",
+    ),
+    "huge ttl": (lambda: Client("a:1").put("a", "", ttl=2**70), "ttl must be at most 92"),
+    "huge lease ID": (lambda: Client("a:1").put("a", "", lease=2**70), "lease must be at most 92"),
+    "huge revision": (lambda: Client("a:1").get("a", revision=2**63), "must be at most 92"),
+    "huge after": (lambda: Client("a:1").watch(after=2**63 - 1), "after must be at most 92.*806"),
+    "huge version": (lambda: Key("a").version == 2**63, "version must be at most 92"),
+    "huge member ID": (
         lambda: Client("a:1").cluster.defragment(2**64),
         "member must be at most 184",
     ),
-    "a watch of None": (lambda: Client("a:1").watch(None), "pass a key"),  # type: ignore[call-overload]
-    "a prefix of None": (lambda: Client("a:1").count(prefix=None), "pass a key"),  # type: ignore[call-overload]
-    "a range from None": (lambda: Client("a:1").range(start=None), "pass a key"),  # type: ignore[call-overload]
+    "None as watch key": (lambda: Client("a:1").watch(None), "pass a key"),  # type: ignore[call-overload]
+    "None as prefix": (lambda: Client("a:1").count(prefix=None), "pass a key"),  # type: ignore[call-overload]
+    "None as range start": (lambda: Client("a:1").range(start=None), "pass a key"),  # type: ignore[call-overload]
     "text as a pair": (lambda: Client("a:1").put_many(["xy"]), r"expected a \(key, value\) pair"),  # type: ignore[list-item]
     "a list of dictionaries": (
         lambda: Client("a:1").put_many([{"a": "1", "b": "2"}]),  # type: ignore[list-item]
         r"expected a \(key, value\) pair",
     ),
     "text as jobs": (lambda: Queue(Client("a:1"), "a").put_many("xy"), "must be a list"),
-    "a queue of None": (lambda: Queue(Client("a:1"), None), "must be text, not NoneType"),  # type: ignore[arg-type]
-    "a barrier's bytes": (lambda: Barrier(Client("a:1"), b"b", 2), "must be text, not bytes"),  # type: ignore[arg-type]
-    "a semaphore of None": (lambda: Semaphore(Client("a:1"), None, 2), "must be text"),  # type: ignore[arg-type]
-    "a lock of None": (lambda: ReadWriteLock(Client("a:1"), None), "must be text"),  # type: ignore[arg-type]
+    "None as queue name": (lambda: Queue(Client("a:1"), None), "must be text, not NoneType"),  # type: ignore[arg-type]
+    "bytes barrier name": (lambda: Barrier(Client("a:1"), b"b", 2), "must be text, not bytes"),  # type: ignore[arg-type]
+    "None as semaphore name": (lambda: Semaphore(Client("a:1"), None, 2), "must be text"),  # type: ignore[arg-type]
+    "None as lock name": (lambda: ReadWriteLock(Client("a:1"), None), "must be text"),  # type: ignore[arg-type]
     "keys without values": (
         lambda: Client("a:1").put_many(["a"]),
         r"expected a \(key, value\) pair",
     ),  # type: ignore[list-item]
-    "nothing otherwise": (lambda: Client("a:1").commit(otherwise=None), "must be a Put"),  # type: ignore[arg-type]
+    "None as otherwise": (lambda: Client("a:1").commit(otherwise=None), "must be a Put"),  # type: ignore[arg-type]
     "a number in a condition": (lambda: Key(1), "must be text or bytes"),  # type: ignore[arg-type]
     "no new password": (lambda: Client("a:1").auth.change_password("a", None), "must be text"),  # type: ignore[arg-type]
     "a password as bytes": (lambda: Client("a:1", password=b"secret"), "must be text"),  # type: ignore[arg-type]
-    "a member's name": (lambda: Client("a:1").cluster.defragment("m1"), "must be a whole"),  # type: ignore[arg-type]
+    "string member ID": (lambda: Client("a:1").cluster.defragment("m1"), "must be a whole"),  # type: ignore[arg-type]
     "a list of peer URLs": (lambda: Client("a:1").cluster.add_member(["a"]), "must be text"),  # type: ignore[arg-type]
     "a file as a context": (lambda: Client("https://a:1", tls="ca"), "must be an ssl.SSL"),  # type: ignore[arg-type]
-    "a wrong port": (lambda: Client("http://ada:secret@a:b"), "host:port"),
+    "invalid port": (lambda: Client("http://ada:secret@a:b"), "host:port"),
     "a missing file": (lambda: Client("https://a:1", cacert="/missing"), "/missing"),
 }
 
@@ -161,7 +170,7 @@ def test_member_id_can_be_any_uint64() -> None:
 
 
 def test_snapshot_overwrites_only_regular_files(tmp_path: Path) -> None:
-    """Not that of a device. No server is asked: there is none."""
+    """A pipe or device is rejected before the client contacts any server."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with Client("127.0.0.1:1") as db, pytest.raises(FileExistsError, match="not a regular file"):

@@ -1,4 +1,4 @@
-"""Transactions: writes that are known, and writes that depend on what was read."""
+"""Conditional commits and read-modify-write transactions."""
 
 from __future__ import annotations
 

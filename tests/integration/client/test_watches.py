@@ -1,4 +1,4 @@
-"""Watches, mirrors and leaders in the blocking form, while all goes well."""
+"""Watches, mirrors and election observers with the blocking client, on a healthy server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_watch_outside_with_block_starts_on_first_iteration(db: Client) -> None:
     seen = threading.Event()
 
     def write_until_seen() -> None:
-        while not seen.wait(0.1):  # nothing tells when the watch has started
+        while not seen.wait(0.1):  # there is no way to know when the watch has started
             db.put("a", "after")
 
     writer = threading.Thread(target=write_until_seen)
@@ -54,7 +54,7 @@ def test_watch_resumes_from_saved_revision(db: Client) -> None:
         partial_rev = changes.revision
         assert next(changes).key == "c"
         complete_rev = changes.revision
-        assert partial_rev == complete_rev - 1  # half a transaction does not count
+        assert partial_rev == complete_rev - 1  # a partly read transaction is not counted
     with db.watch(after=partial_rev) as resumed:
         assert [next(resumed).key for _ in range(3)] == ["b", "c", "d"]
     with db.watch(after=complete_rev) as resumed:
@@ -118,10 +118,10 @@ def test_mirror_tracks_changes(db: Client) -> None:
         next(iterator)
         db.delete(prefix="flag/")
         flags.wait(timeout=5)
-        assert [key for key, _ in iterator] == list("12345")  # still the revision it began with
+        assert [key for key, _ in iterator] == list("12345")  # still iterates over the old revision
         assert not flags
         db.put("elsewhere", "")
-        flags.wait(timeout=5)  # nothing comes of that, so the server is asked
+        flags.wait(timeout=5)  # no event arrives, so the mirror queries the server
         assert flags.age < 5
     assert [change.key for change in events] == ["5", *"012345"]
 

@@ -1,4 +1,4 @@
-"""What a server sees of the client."""
+"""Check what the server receives when the client cancels a transaction."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.common.pb import etcdserverpb as pb
 
 @asynccontextmanager
 async def serve_kv_methods(**methods: GrpcMethod) -> AsyncIterator[str]:
-    """The address of a server with these methods of the service for keys."""
+    """Start a gRPC server with these KV service methods, and yield its address."""
     server = GrpcServer({f"/etcdserverpb.KV/{name}": method for name, method in methods.items()})
     listener = socket.create_server(("127.0.0.1", 0))
     await server.listen(listener)
@@ -27,7 +27,7 @@ async def serve_kv_methods(**methods: GrpcMethod) -> AsyncIterator[str]:
 
 
 def test_canceled_transaction_is_not_canceled_on_server() -> None:
-    """Also the first call on a connection."""
+    """Covers both the first call on a connection and a later one."""
 
     async def scenario() -> None:
         arrived: asyncio.Queue[ServerCall] = asyncio.Queue()
@@ -52,7 +52,7 @@ def test_canceled_transaction_is_not_canceled_on_server() -> None:
                 commit_task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await commit_task
-                await db.get("a")  # on the same connection: the server reads this later
+                await db.get("a")  # same connection, so any cancellation would arrive first
                 assert not cancellations
                 pending_call.reply(pb.TxnResponse().SerializeToString())
 

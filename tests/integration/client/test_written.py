@@ -1,4 +1,4 @@
-"""The blocking form is written from the async one."""
+"""The blocking client is generated from the async client."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ GENERATOR_PATH = ROOT / "tools" / "blocking.py"
 
 
 def test_generated_blocking_client_is_up_to_date() -> None:
-    """After a change of that, `make blocking` writes it anew."""
+    """Run `make blocking` after changing the async client."""
     for path, text in runpy.run_path(str(GENERATOR_PATH))["written"]().items():
         assert path.read_text() == text, path

@@ -1,7 +1,7 @@
-"""An exception, a signal, a cancellation or a fork at any step of starting, running and stopping a
-member: afterwards its port and its files are free, and nothing is left of it in this process.
+"""Inject an exception, signal, cancellation or fork at each line of a member's lifecycle, and check
+that its port, files and threads are released.
 
-Each step costs a start, so by default only a sample runs. ``--long`` runs all of them.
+Each line needs a new member, so only a sample runs by default. ``--long`` runs all of them.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ class SourceLine(NamedTuple):
 
 
 class InjectedError(Exception):
-    """Raised on purpose."""
+    """An error that the test raises deliberately."""
 
 
 class MemberResources:
-    """The data directory and the port that all members of a test use, one after the other."""
+    """The data directory and port that a test's members reuse."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -86,11 +86,10 @@ class MemberResources:
 
 @pytest.fixture
 def resources(tmp_path: Path) -> Iterator[MemberResources]:
-    """After the test, no acknowledged write is lost, and no thread or descriptor is left."""
+    """Provide the resources, then check for lost writes and for leaked threads and descriptors."""
     resources = MemberResources(tmp_path)
-    run_member_in_with_block(
-        resources
-    )  # what a process does only once, such as imports, is not a step
+    # Warm up, so that one-time work such as imports is not traced.
+    run_member_in_with_block(resources)
     gc.collect()
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
     gc.freeze()  # so that collections do not have to scan all of pytest
@@ -104,7 +103,7 @@ def resources(tmp_path: Path) -> Iterator[MemberResources]:
             leaked = threading.active_count() - threads, len(os.listdir("/proc/self/fd")) - files
             if max(leaked) <= 0:
                 break
-            assert time.monotonic() < deadline, f"threads and descriptors left: {leaked}"
+            assert time.monotonic() < deadline, f"leaked threads and descriptors: {leaked}"
             time.sleep(0.05)
     finally:
         reset_gc_freeze()
@@ -142,7 +141,8 @@ async def run_member_on_event_loop(resources: MemberResources) -> None:
 
 @contextmanager
 def trace_lines(on_line: Callable[[SourceLine], object], *, this_thread: bool) -> Iterator[None]:
-    """Call a function before each line of `TRACED_FILES`, in this thread or else in all new threads."""
+    """Call `on_line` before each line of `TRACED_FILES`, in either this thread or all new
+    threads."""
 
     def on_trace_event(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
@@ -173,7 +173,7 @@ def collect_executed_lines(
 def run_once_at_line(
     target: SourceLine, action: Callable[[], object]
 ) -> Callable[[SourceLine], None]:
-    """Return a function for `trace_lines` that acts before a line runs for the first time."""
+    """Return a `trace_lines` callback that calls `action` just before `target` first runs."""
     pending = [action]
 
     def on_line(line: SourceLine) -> None:
@@ -188,12 +188,14 @@ def raise_error(error: type[BaseException]) -> None:
 
 
 def interrupt_twice(calls: int) -> None:
-    """Raise KeyboardInterrupt, and again when a function is entered for the ``calls``-th time.
-    Python switches off a trace function that raises, so the second one comes from a profiler."""
+    """Raise KeyboardInterrupt now, and again after `calls` function calls.
+
+    Python disables a trace function that raises, so a profile hook raises the second interrupt.
+    """
     entered = count(1)
 
     def on_profile_event(frame: FrameType, event: str, _: object) -> None:
-        # An exception at the entry of `stop`, or when `run` is resumed, prevents the whole call.
+        # An exception on entering `stop` or resuming `run` would skip the cleanup entirely.
         code = frame.f_code
         is_interruptible = code.co_filename == blocking.__file__ and code.co_name not in (
             "run",
@@ -229,8 +231,11 @@ def test_ctrl_c_at_any_caller_line_releases_resources(
 
 
 def is_bare_try(line: SourceLine) -> bool:
-    """Whether this is a bare ``try``. It has no instructions, so a signal cannot arrive there, and
-    only a trace function can raise an exception outside all enclosing ``try`` blocks."""
+    """Return whether the line is just ``try:``.
+
+    Such a line has no instructions, so a real signal cannot arrive there. An exception from the
+    trace function would bypass all enclosing ``try`` blocks.
+    """
     return Path(line.file).read_text().splitlines()[line.number - 1].strip() == "try:"
 
 
@@ -238,7 +243,7 @@ def is_bare_try(line: SourceLine) -> bool:
 def test_ctrl_c_at_any_member_line_releases_resources(
     resources: MemberResources, times: int, sampler: StepSampler
 ) -> None:
-    """Real signals. The member's thread waits until the caller has received each of them."""
+    """Send real signals, pausing the member's thread until the caller has received each one."""
     received, finished = threading.Semaphore(0), threading.Event()
     is_inside = False
 
@@ -251,7 +256,7 @@ def test_ctrl_c_at_any_member_line_releases_resources(
         for _ in range(times):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
             assert received.acquire(timeout=TIMEOUT_SECONDS)
-            time.sleep(0.002)  # a signal during an interrupt's first steps is the other test's job
+            time.sleep(0.002)  # the previous test covers back-to-back interrupts
         finished.set()
 
     def start_and_stop(resources: MemberResources) -> None:
@@ -301,7 +306,7 @@ def test_error_at_any_startup_line_releases_resources(
 
 
 def call_after_iterations(iterations: int, action: Callable[[], object], times: int = 1) -> None:
-    """Act in ``times`` consecutive turns of the event loop, after ``iterations`` others."""
+    """Skip `iterations` event loop iterations, then call `action` in each of the next `times`."""
     if iterations <= 0:
         action()
     if iterations + times > 1:
@@ -311,7 +316,7 @@ def call_after_iterations(iterations: int, action: Callable[[], object], times: 
 def run_with_action_at_line(
     resources: MemberResources, line: SourceLine, action: Callable[[asyncio.Task[Any]], object]
 ) -> None:
-    """Run a member on this thread's loop, and act on the program's task when it reaches a line."""
+    """Run a member on this thread's event loop, and call `action` with the main task at `line`."""
     tasks = []
 
     async def main() -> None:
@@ -350,7 +355,7 @@ def test_cancellation_at_any_line_releases_resources(
 def test_loop_shutdown_at_any_line_releases_resources(
     resources: MemberResources, sampler: StepSampler
 ) -> None:
-    """This is what a second Ctrl-C does to `asyncio.run`."""
+    """Simulate the effect of a second Ctrl-C on `asyncio.run`."""
     for line in sampler(collect_async_lines(resources)):
         with suppress(KeyboardInterrupt):
             run_with_action_at_line(
@@ -378,7 +383,7 @@ def test_fork_at_any_line_leaks_nothing_to_child(
     def fork_in_thread() -> None:
         fork_threads.append(threading.Thread(target=fork_idle_child))
         fork_threads[-1].start()
-        fork_threads[-1].join(0.2)  # at some lines, forks have to wait
+        fork_threads[-1].join(0.2)  # at some lines, the fork blocks until the member continues
 
     for line in sampler(
         collect_executed_lines(resources, run_member_in_with_block, this_thread=this_thread)

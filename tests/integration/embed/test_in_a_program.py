@@ -1,4 +1,4 @@
-"""What a program does to its embedded member: it forks, exits, patches Python, or sees it fail."""
+"""Test an embedded member when it fails, or when its application forks, exits or patches Python."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def run_script(script: str, directory: Path) -> str:
 
 
 def simulate_full_disk(directory: Path) -> None:
-    """Make the next write to the log fail."""
+    """Make the next WAL write fail with ENOSPC."""
     with open("/dev/full", "wb") as full:
         for link in Path("/proc/self/fd").iterdir():
             if link.resolve().match(f"{directory}/data/member/wal/*.wal"):
@@ -152,7 +152,7 @@ threading.Thread(target=late).start()
 
 
 def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path) -> None:
-    """Three members with connections to each other, a client and a sidecar."""
+    """Fork a process that has three connected members, a client connection and a sidecar."""
     script = """
 from kvorum import AsyncClient
 from kvorum.common.helpers import Helper
@@ -238,7 +238,7 @@ except Exception as error:
 def test_deleting_data_dir_stops_member(tmp_path: Path) -> None:
     failures = SimpleQueue[BaseException]()
     member = embed.start(on_fatal=failures.put, **make_settings(tmp_path))
-    # In one step, because the member may be creating a file.
+    # Rename first to make the removal atomic, because the member may be creating a file.
     shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"))
     assert "was deleted or moved while the member was running" in str(
         failures.get(timeout=TIMEOUT_SECONDS)
@@ -250,7 +250,8 @@ def test_deleting_data_dir_stops_member(tmp_path: Path) -> None:
 @pytest.mark.parametrize("files", ["snap/*.mdb", "wal/*.wal"])
 def test_stop_reports_deleted_files(tmp_path: Path, files: str) -> None:
     with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
-        db.cluster.defragment(db.cluster.members()[0].id)  # replacing the database is not a loss
+        # Replacing the file must not count as deletion.
+        db.cluster.defragment(db.cluster.members()[0].id)
     member = embed.start(**make_settings(tmp_path))
     for path in tmp_path.glob(f"data/member/{files}"):
         path.unlink()

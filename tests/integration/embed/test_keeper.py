@@ -1,4 +1,4 @@
-"""What a program that has called `embed.join` does to a member's process that hangs."""
+"""Test how `embed.join` kills a hung member process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.embed.orders import JoinOptions, get_pid_namespace
 def test_process_is_killed_only_in_same_pid_namespace(
     monkeypatch: pytest.MonkeyPatch, is_visible: bool
 ) -> None:
-    """In another container, the same ID belongs to an unrelated process."""
+    """In another container, the same PID belongs to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
     monkeypatch.setattr(joined, "STOP_TIMEOUT_SECONDS", 0)

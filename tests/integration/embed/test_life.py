@@ -1,4 +1,4 @@
-"""The life of a member: started, stopped, started again, and what can end it."""
+"""Test a member's lifecycle: starting, stopping, restarting and fatal errors."""
 
 from __future__ import annotations
 
@@ -87,18 +87,18 @@ async def test_restart_preserves_all_state(tmp_path: Path) -> None:
 
 @async_test
 async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None:
-    """It is noticed by a read or a put, whichever comes first, and made anew by the next start."""
+    """Either a read or a put detects the corruption, and the next start rebuilds the index."""
     config = make_member_config(tmp_path)
     index = Path(config.snap_dir) / "index.mdb"
     for rpc, version in ((RANGE, 2), (PUT, 5)):
         async with run_member_with_config(config) as (_, client):
             await client.put(b"key")
             revision = await client.put(b"key")
-            await client.call(COMPACT, revision=revision, physical=True)  # the index is written
+            await client.call(COMPACT, revision=revision, physical=True)  # flushes the index
         async with run_member_with_config(config) as (member, client):
             data = index.read_bytes()
             assert b"key" + bytes(6) in data
-            # A start would check such a small index, so it is damaged while the member runs.
+            # Startup would verify an index this small, so corrupt it while the member is running.
             with index.open("r+b") as file:
                 file.write(data.replace(b"key" + bytes(6), b"key" + bytes(5) + b"\1"))
             assert (await client.expect_error(rpc, key=b"key"))[0] is not Code.OK
@@ -106,23 +106,23 @@ async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None
             assert isinstance(failure, CorruptIndexFileError)
             assert not index.exists()
         async with run_member_with_config(config) as (_, client):
-            # The put was in the log, and is applied now.
+            # The failed put reached the WAL, so the restart has applied it.
             assert (await client.call(RANGE, key=b"key")).kvs[0].version == version
 
 
 async def commit_and_wait_for_snapshot(member: Member) -> None:
-    """The database is committed, and the snapshot that this set off is safe."""
+    """Commit the database and wait until the snapshot that this triggers is durable."""
     server, loop = member.server, asyncio.get_running_loop()
     await server.state.backend.commit()
     async with asyncio.timeout(10):
-        for _ in range(4):  # the file, its record, and what comes before and after them
+        for _ in range(4):  # the snapshot file, its WAL record, and the steps before and after
             done: asyncio.Future[Any] = loop.create_future()
             server.consensus.writer.submit(lambda: None, done.set_result)
             await done
 
 
 async def read_visible_state(client: MemberClient) -> list[Any]:
-    """All that a client can see, but for what counts terms and entries."""
+    """Return all state that is visible to a client, except Raft terms and indexes."""
     old = await client.call(RANGE, **ALL_KEYS, revision=250)
     current = await client.call(RANGE, **ALL_KEYS)
     lease = await client.call(LEASE_TTL, ID=7, keys=True)
@@ -136,7 +136,7 @@ async def read_visible_state(client: MemberClient) -> list[Any]:
         (lease.grantedTTL, list(lease.keys)),
         list((await client.call(ALARM)).alarms),
         list((await client.call(MEMBER_LIST)).members),
-        # That of a compaction is kept in memory alone, with the compaction before it.
+        # Skip the hash at the compaction revision, which is only cached in memory.
         [hashes[0].hash, hashes[2].hash],
         (await client.call(STATUS)).storageVersion,
     ]
@@ -173,7 +173,7 @@ async def test_acknowledged_writes_survive_stop_under_load(tmp_path: Path) -> No
         response = await client.call(RANGE, **ALL_KEYS, keys_only=True)
         present = {kv.key for kv in response.kvs}
     assert acknowledged <= present
-    assert len(present - acknowledged) <= len(writers)  # those that were under way
+    assert len(present - acknowledged) <= len(writers)  # writes that were in flight
 
 
 @async_test
@@ -185,7 +185,7 @@ async def test_member_object_can_be_restarted(tmp_path: Path) -> None:
         assert await client.put(b"k") == round_ + 2
         await client.close()
         await member.stop()
-        await member.stop()  # once more is nothing
+        await member.stop()  # a second stop is a no-op
 
 
 # Stopping
@@ -216,7 +216,7 @@ async def test_open_streams_end_when_member_stops(
 async def test_pending_requests_fail_when_member_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their entries cannot be written in time; they hear that the server stopped."""
+    """Requests whose entries cannot be written in time fail with "server stopped"."""
     monkeypatch.setattr(listeners, "DRAIN_TIMEOUT_SECONDS", 0.05)
     config = make_member_config(tmp_path)
     member, client = await start_member_and_client(config)
@@ -229,7 +229,7 @@ async def test_pending_requests_fail_when_member_stops(
         pending.append(
             asyncio.ensure_future(client.expect_error(COMPACT, revision=2, physical=True))
         )
-        await client.call(RANGE, key=b"k", serializable=True)  # by now they have arrived
+        await client.call(RANGE, key=b"k", serializable=True)  # ensures that the requests arrived
         await member.stop()
     finally:
         failpoint.disable("walBeforeSync")
@@ -257,11 +257,11 @@ async def test_stop_drains_in_flight_requests(tmp_path: Path) -> None:
     await client.close()
 
 
-# Starts that fail
+# Startup failures
 
 
 async def assert_start_fails(config: ServerConfig, error_type: type[Exception]) -> str:
-    """What a start raises; twice, since nothing may be left open after the first."""
+    """Return the startup error message. Start twice, to check that nothing was left open."""
     messages = []
     for _ in range(2):
         with pytest.raises(error_type) as caught:
@@ -277,7 +277,7 @@ async def test_start_fails_if_address_is_in_use(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", config.listen_client_urls[0].port)):
         text = await assert_start_fails(config, StartError)
     assert text == f"listen {config.listen_client_urls[0]}: Address already in use"
-    assert glob_files(config.data_dir, "*") == []  # that came first
+    assert glob_files(config.data_dir, "*") == []  # the port is bound before any file is created
     async with run_member_with_config(config) as (_, client):
         assert await client.put(b"k") == 2
 
@@ -290,7 +290,7 @@ async def test_start_fails_if_data_dir_is_unusable(tmp_path: Path) -> None:
 
 
 async def assert_port_is_free(config: ServerConfig) -> None:
-    """Nobody listens any more."""
+    """Check that nothing is listening on the client port."""
     with socket.create_server(("127.0.0.1", config.listen_client_urls[0].port)):
         pass
 
@@ -304,8 +304,8 @@ async def test_start_fails_if_data_dir_is_locked(tmp_path: Path) -> None:
 
 @async_test
 async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
-    """Found after log and database were opened, when the parts are put together. The log has all
-    that is needed for another database."""
+    """The bad record is only found after the WAL and database are open, while the server is being
+    built. The WAL has all the entries needed to rebuild the database."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
@@ -319,13 +319,12 @@ async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
 async def test_start_fails_if_entry_cannot_be_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Found in the replay, when the threads are running already."""
+    """The error occurs during WAL replay, when the threads are already running."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
-        monkeypatch.setattr(
-            member.server.state.backend, "take_pending_writes", list
-        )  # nothing more comes to disk
+        # Discard later writes.
+        monkeypatch.setattr(member.server.state.backend, "take_pending_writes", list)
         await client.put(b"replayed")
 
     def failing_put(*_: Any) -> None:
@@ -358,14 +357,14 @@ async def test_lost_publish_request_is_retried(
         assert (await client.call(MEMBER_LIST)).members[0].name == "m"
 
 
-# Ends that were not asked for
+# Fatal errors
 
 
 @async_test
 async def test_wal_sync_failure_stops_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the log's thread syncs."""
+    """Disable `AioFileSyncer` so that the failing sync runs in the WAL thread."""
     monkeypatch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
     config = make_member_config(tmp_path, unsafe_no_fsync=False)
     member, client = await start_member_and_client(config)
@@ -387,7 +386,7 @@ async def test_wal_sync_failure_stops_member(
     for rpc in (PUT, DELETE_RANGE, RANGE):
         assert await client.expect_error(rpc, key=b"k") == to_grpc_status(errors.Stopped)
     await client.close()
-    await member.stop()  # what is wrong was told already
+    await member.stop()  # does not raise, because the failure was already reported
     async with run_member_with_config(config) as (_, client):
         assert (await client.call(RANGE, key=b"before")).count == 1
 
@@ -404,7 +403,7 @@ async def test_database_write_failure_stops_member(
 
     assert await client.put(b"k") == 2
     monkeypatch.setattr(member.server.state.backend.database, "write", failing_write)
-    with suppress(RpcError):  # its answer may come just before the end
+    with suppress(RpcError):  # the response races with the failure
         await client.put(b"l")
     async with asyncio.timeout(10):
         failure = await member.wait_fatal()
@@ -434,7 +433,7 @@ async def test_stop_raises_if_final_commit_fails(
     with pytest.raises(CommitError, match="No space left on device"):
         await member.stop()
     await assert_port_is_free(config)
-    async with run_member_with_config(config) as (_, client):  # and the log has it all
+    async with run_member_with_config(config) as (_, client):  # the write is recovered from the WAL
         assert (await client.call(RANGE, key=b"k")).count == 1
 
 
@@ -454,7 +453,7 @@ async def test_exception_during_apply_stops_member(
             assert str(await member.wait_fatal()) == "a bug"
 
 
-# Snapshots and the database's commits
+# Snapshots and database commits
 
 
 @async_test
@@ -476,8 +475,8 @@ async def test_exception_in_peer_handler_does_not_stop_member(
 async def test_snapshot_never_gets_ahead_of_committed_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A defragmentation reports a change of the file's size while the next commit is under way;
-    a snapshot beyond the database would make the next start refuse it."""
+    """Defragmentation reports a new file size while the next commit is in progress. That must not
+    trigger a snapshot, because startup rejects a database that is behind the snapshot."""
     async with run_embedded_member(tmp_path, backend_batch_interval=60.0) as (member, client):
         server, backend = member.server, member.server.state.backend
         seen: list[Index] = []
@@ -503,7 +502,7 @@ async def test_snapshot_never_gets_ahead_of_committed_database(
 
 @async_test
 async def test_snapshots_limit_entries_loaded_on_restart(tmp_path: Path) -> None:
-    # Commits, and so snapshots, come only where the test waits for them.
+    # The long batch interval ensures that only the test triggers commits, and thus snapshots.
     config = make_member_config(
         tmp_path, snapshot_count=100, snapshot_catchup_entries=10, backend_batch_interval=60.0
     )
@@ -534,7 +533,7 @@ async def test_two_members_in_one_process_are_independent(tmp_path: Path) -> Non
             assert (await b.call(RANGE, **ALL_KEYS)).count == 1
             assert first.telemetry.mvcc.puts.read() == 100
             assert second.telemetry.mvcc.puts.read() == 1
-        assert await a.put(b"k") == 102  # the other one's end is not this one's
+        assert await a.put(b"k") == 102  # stopping the second member does not affect the first
         assert not first.server.failure.done()
 
 
@@ -542,7 +541,7 @@ async def test_two_members_in_one_process_are_independent(tmp_path: Path) -> Non
 async def test_member_serves_on_unix_socket(tmp_path: Path) -> None:
     path = str(tmp_path / "s")
     config = make_member_config(tmp_path, listen_client_urls=parse_urls(f"unix://{path}"))
-    for _ in range(2):  # what the first leaves there is no obstacle
+    for _ in range(2):  # the socket file from the first run must not block the second
         async with Member(config):
             channel = GrpcChannel("localhost", 0, path=path)
             message = await channel.unary(PUT.path, pb.PutRequest(key=b"k").SerializeToString())
@@ -551,7 +550,7 @@ async def test_member_serves_on_unix_socket(tmp_path: Path) -> None:
 
 
 async def get_http_status(port: int, path: str) -> int:
-    """The status of a GET; 0 if there is no answer that is one."""
+    """Return the status of a GET request, or 0 if there is no valid response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
     try:

@@ -1,4 +1,4 @@
-"""Members in programs: in a script without a loop, three at once, with a program's own logging."""
+"""Test `embed.run` in a synchronous script, `embed.Cluster`, and forwarding to Python logging."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ def test_run_raises_if_member_cannot_start(tmp_path: Path) -> None:
         pytest.raises(StartError, match="Address already in use"),
         embed.run(data_dir=tmp_path / "b", listen_client_urls=first.client_url),
     ):
-        raise AssertionError("it has started")
+        raise AssertionError("the second member should not have started")
 
 
 def test_run_can_be_interrupted_while_waiting_for_quorum(tmp_path: Path) -> None:
-    """With two members wanted and one there, the start would take for ever."""
+    """Only one of the two members exists, so startup would wait forever."""
     peer_url = f"http://127.0.0.1:{free_port()}"
     script = f"""
 import os, signal, socket, threading
@@ -60,7 +60,7 @@ other = socket.create_server(("127.0.0.1", 0))
 cluster = "a={peer_url},b=http://127.0.0.1:%d" % other.getsockname()[1]
 
 def interrupt():
-    # Not during the imports: Python may lose the signal there, and protobuf's C module may crash.
+    # Wait for the imports: a signal during them may be lost, or crash protobuf's C module.
     other.accept()[0].close()
     other.close()
     os.kill(os.getpid(), signal.SIGINT)

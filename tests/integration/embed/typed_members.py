@@ -1,5 +1,7 @@
-"""What type checkers see of `kvorum.embed`. `make check` reads this file: an "ignore" that is not
-needed, since a mistake passes, is an error there."""
+"""Static type checks for `kvorum.embed`, run by `make check`.
+
+Unused ignore comments are errors, so the check fails if one of these mistakes goes undetected.
+"""
 
 from __future__ import annotations
 

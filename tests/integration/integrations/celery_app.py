@@ -1,4 +1,4 @@
-"""The application that test_celery_processes.py runs, with a folder as its broker."""
+"""The Celery application for test_celery_processes.py. It uses a directory as its broker."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.integrations.celery import Once
 
 
 class Channel(filesystem.Channel):
-    """Moves complete messages into the queue. Otherwise, a worker could read half of one."""
+    """Moves messages into the queue atomically, so that a worker never reads a partial message."""
 
     def _put(self, *args: Any, **kwargs: Any) -> None:
         super()._put(*args, **kwargs)
@@ -39,7 +39,7 @@ app.conf.update(
         "data_folder_out": str(outbox),
         "polling_interval": 0.05,
     },
-    result_expires=None,  # or Celery adds an entry
+    result_expires=None,  # otherwise Celery schedules its own cleanup entry
     worker_enable_remote_control=False,
     worker_prefetch_multiplier=0,
     **json.loads(os.environ["SETTINGS"]),
@@ -67,7 +67,8 @@ def deduplicated_task(self: Any, entry: str) -> None:
 
 
 def freeze_if_trap_set(mode: str, body: Any) -> None:
-    """Stop this process between recording and sending, if the test has set a trap."""
+    """Suspend this process between recording and sending a run, if the test has created a trap
+    file."""
     if body[0][0].startswith(mode):
         with suppress(FileNotFoundError):
             os.rename(f"trap-{mode}", f"trapped-{os.getpid()}")

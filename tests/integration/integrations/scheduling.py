@@ -1,4 +1,4 @@
-"""A scheduler that logs the start and the end of each run. Arguments: its kind, a URL, the log."""
+"""A scheduler process that logs the start and end of each run. Arguments: KIND URL LOG_FILE."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ THREAD_STATE = threading.local()
 
 
 def capture_scheduled_time(record: logging.LogRecord) -> bool:
-    """APScheduler does not pass the scheduled time to a job, but logs it in the job's thread."""
+    """Capture the scheduled time, which APScheduler logs in the job's thread but does not pass to
+    it."""
     if record.msg.startswith("Running job"):
         THREAD_STATE.run = f"{record.args[0].id} {round(record.args[-1].timestamp())}"
     return record.levelno > logging.INFO
@@ -43,9 +44,8 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    Session._discover_endpoints = (
-        lambda *_: ()
-    )  # or the client would bypass the routes that the test breaks
+    # Disable discovery, which would bypass the test's proxies.
+    Session._discover_endpoints = lambda *_: ()
     LOG_FD = os.open(sys.argv[3], os.O_WRONLY | os.O_APPEND)
     logging.getLogger("apscheduler.executors.default").addFilter(capture_scheduled_time)
     logging.getLogger("apscheduler.executors.default").setLevel(logging.INFO)

@@ -1,4 +1,4 @@
-"""Real schedulers share a job store. test_apscheduler_chaos.py kills them in the long run."""
+"""Test real schedulers that share a job store. See test_apscheduler_chaos.py for the long tests."""
 
 from __future__ import annotations
 
@@ -292,7 +292,7 @@ def test_job_update_does_not_repeat_claimed_run(fleet: SchedulerFleet) -> None:
     assert scheduler.get_job("a").next_run_time == due + 2 * HOUR
 
 
-# --- what is stored -----------------------------------------------------------------------------
+# --- serialization ------------------------------------------------------------------------------
 
 BERLIN = {"timezone": "Europe/Berlin"}
 TRIGGERS = [
@@ -320,7 +320,7 @@ def test_triggers_survive_serialization(fleet: SchedulerFleet) -> None:
         fleet.start_scheduler(paused=True, zone="America/Lima"),
     )
     for trigger in TRIGGERS:
-        job = scheduler.add_job(record_call, trigger, kwargs={"what": {"a": [1, None]}})
+        job = scheduler.add_job(record_call, trigger, kwargs={"value": {"a": [1, None]}})
         loaded = other.get_job(job.id)
         assert list_fire_times(loaded.trigger) == list_fire_times(trigger)
         assert (loaded.next_run_time, loaded.kwargs) == (job.next_run_time, job.kwargs)
@@ -350,7 +350,15 @@ def test_malicious_stored_jobs_are_skipped(
 ) -> None:
     fleet.start_scheduler(paused=True).add_job(record_call, args=["true"], id="good")
     good = fleet.db.get("jobs/good", default="").json()
-    paths = ("os.system", "system", "wait_for", "Fleet", "CALLS.append", "note.__call__", "")
+    paths = (
+        "os.system",
+        "system",
+        "wait_for",
+        "SchedulerFleet",
+        "CALLS.append",
+        "record_call.__call__",
+        "",
+    )
     refs = ["os:system", "this:s", __name__, *(f"{__name__}:{path}" for path in paths)]
     changes = [
         *({"func": ref} for ref in refs),
@@ -380,9 +388,9 @@ def test_malicious_stored_jobs_are_skipped(
 
 
 def test_single_functions_can_be_allowed(fleet: SchedulerFleet) -> None:
-    scheduler = fleet.start_scheduler(allow=[f"{__name__}:note"])
+    scheduler = fleet.start_scheduler(allow=[f"{__name__}:record_call"])
     scheduler.add_job(record_call)
-    with pytest.raises(ValueError, match="hold is not allowed"):
+    with pytest.raises(ValueError, match="record_and_block is not allowed"):
         scheduler.add_job(record_and_block)
     wait_for(lambda: bool(CALLS), "a run")
 
@@ -394,9 +402,8 @@ def test_single_functions_can_be_allowed(fleet: SchedulerFleet) -> None:
 def test_isolated_scheduler_at_least_once_runs_are_taken_over(
     fleet: SchedulerFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        Session, "_discover_endpoints", lambda *_: ()
-    )  # or it would bypass the broken route
+    # Discovery would bypass the proxy.
+    monkeypatch.setattr(Session, "_discover_endpoints", lambda *_: ())
     with FlakyProxy(int(fleet.endpoint.rpartition(":")[2]), 0) as proxy:
         isolated = fleet.start_scheduler(
             endpoint=f"127.0.0.1:{proxy.port}", timeout=1, ttl=2, at_least_once=["r*"]
@@ -406,7 +413,7 @@ def test_isolated_scheduler_at_least_once_runs_are_taken_over(
         wait_for(lambda: len(CALLS) == 3, "runs")
         fleet.start_scheduler().remove_job("removed")
         proxy.is_down = True
-        wait_for(lambda: len(CALLS) > 3, "a repetition")
+        wait_for(lambda: len(CALLS) > 3, "a repeated run")
         UNBLOCK_JOBS.set()
         fleet.wait_until_empty()
         assert CALLS[3:] == ["repeated"]

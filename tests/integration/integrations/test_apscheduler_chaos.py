@@ -1,5 +1,5 @@
-"""10,000 runs in each mode, while schedulers are killed, paused and isolated, and servers are
-killed. It takes four minutes for each kind of server, and only runs with --long."""
+"""Execute 10,000 runs in each delivery mode while killing, pausing and isolating schedulers and
+killing servers. Takes four minutes per server type, and only runs with --long."""
 
 from __future__ import annotations
 
@@ -23,19 +23,25 @@ from tests.harness.rough_way import FlakyProxy
 from tests.harness.wait import wait_for
 
 JOBS_PER_MODE, DURATION_SECONDS = 50, 200
-"""Each mode has this many jobs, and each job is due once per second."""
+"""Each job is due once per second for the whole duration."""
 FAULT_SECONDS = 5
-"""Seconds that a pause or an isolation lasts: longer than the schedulers' leases."""
+"""How long each fault lasts. Must exceed the schedulers' lease TTL."""
 
 pytestmark = pytest.mark.etcd
 
 
 class SchedulerProcess:
-    """A scheduler's process, with its own routes to the servers."""
+    """A scheduler process that reaches each server through its own proxy."""
 
     def __init__(self, kind: str, proxies: list[FlakyProxy], log: Path) -> None:
         url = f"etcd://{','.join(f'127.0.0.1:{proxy.port}' for proxy in proxies)}/?timeout=3"
-        self.command = [sys.executable, Path(__file__).with_name("scheduling.py"), kind, url, log]
+        self.command = [
+            sys.executable,
+            Path(__file__).with_name("apscheduler_process.py"),
+            kind,
+            url,
+            log,
+        ]
         self.proxies = proxies
         self.process = subprocess.Popen(self.command)
 
@@ -55,7 +61,7 @@ class SchedulerProcess:
         self.process.send_signal(signal.SIGCONT)
 
     def isolate(self) -> None:
-        """Requests that are under way still arrive, but their responses are lost."""
+        """Cut the network. In-flight requests still arrive, but their responses are lost."""
         for proxy in self.proxies:
             proxy.is_down = True
         time.sleep(FAULT_SECONDS)
@@ -72,7 +78,7 @@ def add_jobs(db: Client, start_time: int) -> None:
         "seconds": 1,
         "end_date": format_iso_time(start_time + DURATION_SECONDS - 0.5),
     }
-    job = {"func": "__main__:work", "args": [], "kwargs": {}, "name": "work", "trigger": trigger}
+    job = {"func": "__main__:run_job", "args": [], "kwargs": {}, "name": "work", "trigger": trigger}
     job |= {"executor": "default", "misfire_grace_time": None, "coalesce": False}
     for mode, n in product(("most", "least"), range(JOBS_PER_MODE)):
         due = format_iso_time(start_time + 0.98 * n / JOBS_PER_MODE - 0.49)

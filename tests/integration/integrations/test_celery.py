@@ -1,4 +1,5 @@
-"""Celery's scheduler in this process, with a broker in memory: due times, entries and outages."""
+"""Test the Celery beat scheduler in-process with an in-memory broker: due times, entries,
+outages."""
 
 from __future__ import annotations
 
@@ -77,13 +78,13 @@ def test_due_times_follow_daylight_saving_changes(rule: Any, start: str, expecte
     ("zone", "start"),
     [
         ("America/New_York", "2026-10-31T00:00Z"),
-        ("America/Santiago", "2026-04-04T00:00Z"),  # at midnight
-        ("Australia/Lord_Howe", "2026-04-03T12:00Z"),  # by half an hour
-        ("Antarctica/Troll", "2026-10-24T00:00Z"),  # by two hours
+        ("America/Santiago", "2026-04-04T00:00Z"),  # clocks change at midnight
+        ("Australia/Lord_Howe", "2026-04-03T12:00Z"),  # clocks change by half an hour
+        ("Antarctica/Troll", "2026-10-24T00:00Z"),  # clocks change by two hours
     ],
 )
 def test_crontab_due_times_match_brute_force_scan(zone: str, start: str) -> None:
-    """Wherever the search starts, it finds the same due times."""
+    """The due times must not depend on where the search starts."""
     minutes = range(parse_time_ms(start), parse_time_ms(start) + 3 * 86_400_000, 60_000)
     for cron in crontab("*/20"), crontab("10,40", "0-2,23"), crontab(45, "*", "sun,mon"):
         plan, due = make_plan(cron, timezone=zone), []
@@ -137,7 +138,7 @@ class BeatHarness:
         self._messages: list[Any] = []
 
     def create_app(self, broker: str = "memory://", **entries: dict[str, Any]) -> Celery:
-        """With settings as Django has them."""
+        """Create a Celery app that is configured with Django-style settings."""
         app = Celery(set_as_current=False, broker=broker)
         settings = SimpleNamespace(CELERY_KVORUM_URL=self.url, CELERY_BEAT_SCHEDULE=entries)
         app.config_from_object(settings, namespace="CELERY")
@@ -169,7 +170,8 @@ class BeatHarness:
         }
 
     def assert_stopped(self, task: str) -> None:
-        """The entry ``clock`` tells how much time has passed."""
+        """Check that `task` is no longer sent, using runs of the ``clock`` entry to measure
+        time."""
         self.wait_for_runs("clock")
         count = len(self.get_sent_messages(task))
         self.wait_for_runs("clock", 4)
@@ -213,7 +215,7 @@ def test_entry_changes_apply_while_beat_runs(harness: BeatHarness) -> None:
     harness.entries.enable("fixed")
     harness.wait_for_runs("fixed")
     assert max(harness.get_run_intervals("fixed")) > 150, (
-        "runs of a disabled entry are not caught up"
+        "runs skipped while disabled must not be sent"
     )
     harness.entries["fixed"] = make_frequent_entry("override")
     harness.assert_stopped("fixed")
@@ -324,7 +326,7 @@ def test_invalid_setting_is_named_in_startup_error(harness: BeatHarness) -> None
 
 
 def test_rolling_deployment_follows_leader_config(harness: BeatHarness) -> None:
-    """The leader's configuration applies, and runs are not missed while an entry is removed."""
+    """Only the leader's entries run, and a restored entry does not catch up on skipped runs."""
     harness.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
     new = {"clock": make_frequent_entry("clock"), "new": make_frequent_entry("new")}
     leader = harness.start_beat(harness.create_app(**new))
@@ -407,8 +409,8 @@ def test_custom_schedule_controls_when_runs_are_due(harness: BeatHarness) -> Non
 
 
 def test_due_custom_schedule_run_survives_leader_change(harness: BeatHarness) -> None:
-    """The leader that hears its only yes cannot reach the broker."""
-    results = iter([False, False, True])  # the first call only validates it
+    """The schedule reports that it is due only once, to a leader that cannot reach the broker."""
+    results = iter([False, False, True])  # the first call only validates the schedule
 
     class DueOnceSchedule(BaseSchedule):
         def is_due(self, _: datetime) -> Any:
@@ -469,7 +471,7 @@ def test_lost_responses_neither_duplicate_nor_drop_runs(
 
 
 def test_former_leader_cannot_record_runs(harness: BeatHarness) -> None:
-    """It has not noticed the loss yet, and nobody else has recorded the run."""
+    """The scheduler still believes that it is the leader, and no other has recorded the run."""
     results = []
 
     def commit_after_losing_leadership(commit: Callable[[], Any]) -> Any:
@@ -510,7 +512,7 @@ def test_shutdown_sends_recorded_run(harness: BeatHarness) -> None:
 
 
 class FlaskStyleTask(Task):
-    """As in Flask's documentation, it does not call super()."""
+    """Overrides ``__call__`` without calling super(), as in Flask's documentation."""
 
     calls = 0
 
@@ -556,7 +558,7 @@ def test_once_task_ignores_duplicate_deliveries(
         first = pool.submit(deliver_task, "a")
         assert started.wait(60)
         second = pool.submit(deliver_task, "a")
-        wait_for(lambda: blocking_task._db.count(prefix="done/") == 2, "the repetition to wait")
+        wait_for(lambda: blocking_task._db.count(prefix="done/") == 2, "the duplicate to wait")
         finish.set()
         assert (first.result(), second.result(), len(runs)) == ("ran", "Ignore", 1)
         assert [deliver_task("b", KeyError()), deliver_task("b")] == ["KeyError", "Ignore"]

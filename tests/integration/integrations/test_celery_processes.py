@@ -1,4 +1,4 @@
-"""Real beat processes, a real worker and a real broker, with faults between recording a run and
+"""Run real beat processes, a worker and a broker, and inject faults between recording a run and
 sending it."""
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class BeatProcess:
 
 
 class CeleryDeployment:
-    """Machines that run beat, and a worker."""
+    """Several beat processes and one worker."""
 
     def __init__(
         self, stack: ExitStack, directory: Path, servers: list[MemberProcess], **conf: Any
@@ -91,7 +91,7 @@ class CeleryDeployment:
         return process
 
     def list_candidates(self) -> list[str]:
-        """The keys of the leader and the standbys, in order."""
+        """Return the election keys of the leader and the standbys, in order."""
         entries = sorted(self.db.range(prefix="leader/"), key=lambda entry: entry.create_revision)
         return [entry.key for entry in entries]
 
@@ -108,7 +108,7 @@ class CeleryDeployment:
         return beat
 
     def inject_fault(self, kind: str, mode: str) -> None:
-        """Cause a fault in the window, and return once it is over."""
+        """Inject a fault between recording and sending a run, and wait for recovery."""
         self.wait_for_candidates()
         beat = self.freeze_leader(mode)
         leader, standbys = self.list_candidates()[0], beat.count_log_messages("Standing by")
@@ -135,7 +135,7 @@ class CeleryDeployment:
         )
 
     def get_last_due_times(self) -> dict[str, int]:
-        """The due time of each entry's last run, in milliseconds."""
+        """Return the due time of each entry's last run, in milliseconds."""
         return {entry.key: entry.json()["due"] for entry in self.db.namespace("runs/").range()}
 
     def wait_for_runs(self) -> None:
@@ -182,7 +182,8 @@ class CeleryDeployment:
         return {mode: RunCounts(*counts) for mode, counts in totals.items()}
 
     def count_dropped_duplicates(self) -> int:
-        """Check that `Once` ran each of its runs once, and return how many it dropped."""
+        """Check that `Once` executed each run exactly once, and return how many duplicates it
+        dropped."""
         entries = self.conf["beat_schedule"]
         sent = [
             run[2] for run in self.read_log_rows("received") if entries[run[0]]["task"] == "once"
@@ -206,7 +207,7 @@ def run_deployment(
     interval: float,
     ttl: int,
 ) -> Iterator[CeleryDeployment]:
-    """Both modes catch up on every run, so that only the faults can lose one."""
+    """Start a deployment. Both modes catch up on overdue runs, so only a fault can lose a run."""
     schedule = {
         f"{mode}-{number}": {
             "task": "once" if mode == "least" and number == 0 else "plain",
@@ -221,7 +222,7 @@ def run_deployment(
             stack, directory, servers, beat_schedule=schedule, kvorum_ttl=ttl
         )
         deployment.beats += [BeatProcess(deployment, number) for number in range(beats)]
-        deployment.wait_for_runs()  # every entry has run, so the count has a start
+        deployment.wait_for_runs()  # counting starts at each entry's first run
         yield deployment
 
 

@@ -59,7 +59,7 @@ def key() -> str:
 
 @pytest.fixture(params=["kvorum", pytest.param("new_etcd", marks=pytest.mark.etcd)])
 def server(request: pytest.FixtureRequest) -> Path:
-    """The program, for tests that need servers of their own."""
+    """The server executable, for tests that start their own servers."""
     return request.getfixturevalue(request.param)
 
 
@@ -128,7 +128,8 @@ def test_watches_match_python_etcd3(etcd: etcd3.Etcd3Client, key: str) -> None:
 def test_watch_callbacks_run_serially_and_survive_exceptions(
     etcd: etcd3.Etcd3Client, key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """They never overlap, continue after an exception, and their threads end with the watch."""
+    """Callbacks never overlap, keep running after an exception, and their threads end with the
+    watch."""
     seen: SimpleQueue[tuple[bytes, bool, threading.Thread]] = SimpleQueue()
     barrier = threading.Barrier(2)
 
@@ -280,12 +281,12 @@ def test_single_endpoint_client_fails_over(members: MemberFactory, server: Path)
         )
         etcd.put("k0", "")
         assert next(changes).key == b"k0"
-        # While it is paused, the watches still seem to be connected, but miss these writes.
+        # While the member is paused, its watches appear connected but miss these writes.
         cluster[0].process.send_signal(signal.SIGSTOP)
         for name in "k1", "k2":
             wait_for(partial(try_create_key, other, name), "a new leader")
         cluster[0].kill()
-        etcd.get("k0")  # a write would be in doubt if the end of the connection arrives after it
+        etcd.get("k0")  # reconnect with a read, since a write could have an unknown outcome
         etcd.put("k3", "")
         assert [event.key for event in islice(changes, 3)] == [b"k1", b"k2", b"k3"]
         assert [received.get(timeout=TIMEOUT_SECONDS).key for _ in range(4)] == [
@@ -351,10 +352,10 @@ def test_apscheduler_builtin_etcd_job_store_works(
 
     first = create_scheduler()
     first.start(paused=True)
-    first.add_job("etcd3_jobs:job", args=["once"], id="once")
-    first.add_job("etcd3_jobs:job", "interval", ["often"], id="often", seconds=0.1)
+    first.add_job("etcd3_jobs:record_run", args=["once"], id="once")
+    first.add_job("etcd3_jobs:record_run", "interval", ["often"], id="often", seconds=0.1)
     with pytest.raises(ConflictingIdError):
-        first.add_job("etcd3_jobs:job", args=["again"], id="once")
+        first.add_job("etcd3_jobs:record_run", args=["again"], id="once")
     with pytest.raises(JobLookupError):
         first.remove_job("unknown")
     first.shutdown()

@@ -1,7 +1,7 @@
-"""Differential tests: each schedule has the same runs as with Celery's own scheduler or
-APScheduler's memory store, or is rejected when it is added.
+"""Differential tests against Celery's built-in scheduler and APScheduler's memory store.
 
-Schedules run for days on a simulated clock. Executors, serializers and task classes run for real.
+Each schedule must produce the same runs, or be rejected when it is added. Schedules run for days on
+a simulated clock, with real executors, serializers and task classes.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def noop() -> None: ...
 
 
 def load_unnamed_zone(zone: str) -> ZoneInfo:
-    """Return what tzlocal makes of an /etc/localtime that is a copy, as in many containers."""
+    """Load a zone as tzlocal does when /etc/localtime is not a symlink, as in many containers."""
     with (files("pytz") / "zoneinfo" / zone).open("rb") as file:
         return ZoneInfo.from_file(file, key="local")
 
@@ -79,7 +79,7 @@ def url(shared_server_kvorum: MemberProcess) -> str:
 
 START_TIMESTAMP = datetime(2030, 5, 30, 7, 7, tzinfo=UTC).timestamp()
 TICK_SECONDS = 300
-"""Seconds per tick. Celery's intervals drift by up to one tick, so these are multiples of it."""
+"""Celery's intervals drift by up to one tick, so all intervals here are multiples of the tick."""
 
 
 class WeekdayCrontab(crontab):
@@ -125,7 +125,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.fixture
 def local_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A local time zone that only has rules, and no name."""
+    """Set a local time zone that has rules but no name."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
         time.tzset()
@@ -244,7 +244,7 @@ def build_triggers(zone: Any) -> dict[str, Any]:
         "cron": CronTrigger(hour=2, minute=30, **start),
         "calendar": CalendarIntervalTrigger(days=2, hour=3, **start),
         "or": OrTrigger([CronTrigger(hour=1, **start), CronTrigger(day=27, hour=9, **start)]),
-        # After the first run, APScheduler itself hangs unless the parts agree every time.
+        # After the first run, APScheduler itself hangs unless the combined triggers always agree.
         "and": AndTrigger([CronTrigger(hour=4, **start), CronTrigger(day="*", hour=4, **start)]),
         "custom": CustomIntervalTrigger(days=1, **start),
     }
@@ -316,7 +316,7 @@ async def append_to_file_async(path: str) -> None:
 
 
 class FireAndForgetExecutor(BaseExecutor):
-    """Like one that passes jobs on to another system, it has no events to report."""
+    """Reports no events, like an executor that hands jobs to another system."""
 
     def _do_submit_job(self, job: Any, _: object) -> None:
         job.func(*job.args)
@@ -344,7 +344,7 @@ JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
         False,
     ),
 }
-"""The executor, the function, its further arguments, and whether the job can be stored."""
+"""The executor, the function, its extra arguments, and whether the job can be stored."""
 
 
 @pytest.mark.slow

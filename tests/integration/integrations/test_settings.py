@@ -54,7 +54,7 @@ def test_only_valid_values_are_applied(db: Client, model: Any) -> None:
             assert isinstance(updates.get(timeout=TIMEOUT_SECONDS), InvalidValue)
             assert settings.value == model(size=1)
         db.put("apple", "another key")
-        db.put("app", '{"size": 1}')  # the same settings again are no change
+        db.put("app", '{"size": 1}')  # identical settings do not trigger on_change
         db.put("app", '{"size": 2}')
         assert updates.get(timeout=TIMEOUT_SECONDS) == settings.value == model(size=2)
 

@@ -1,4 +1,4 @@
-"""What can be tested without PyTorch. `make torch` runs the rest, which is in with_torch.py."""
+"""Tests that do not need PyTorch. `make torch` runs the rest, in torch_rendezvous_tests.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.harness.project import ROOT
 
 
 def test_entry_point_imports_no_extra_modules() -> None:
-    """PyTorch loads and calls it in every job, while PyTorch itself is still being imported."""
+    """PyTorch calls the entry point in every job, while PyTorch itself is still being imported."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     module, name = project["entry-points"]["torchrun.handlers"]["kvorum"].split(":")
     script = (

@@ -66,8 +66,10 @@ def db(server: MemberProcess, job: str) -> Iterator[Client]:
 
 @pytest.fixture
 def node(server: MemberProcess, job: str, members: MemberFactory) -> Iterator[NodeFactory]:
-    """Creates a handler as torchrun does. Ranks follow the order of creation. Depends on
-    ``members``, so that heartbeats stop before the test's own servers do."""
+    """Return a factory that creates handlers as torchrun does, ranked in order of creation.
+
+    Depends on ``members`` so that heartbeats stop before the test's own servers do.
+    """
     handlers = []
 
     def create_handler(
@@ -179,7 +181,7 @@ def test_nodes_stay_in_the_job_through_a_long_outage(
     with ThreadPoolExecutor() as pool:
         server.kill()
         waiting = pool.submit(stores[0].wait, ["late"], timedelta(seconds=3))
-        time.sleep(4)  # longer than that timeout, and than PyTorch waits for a heartbeat
+        time.sleep(4)  # exceeds both the wait timeout and PyTorch's heartbeat timeout
         server.start()
         restarted_at = time.time()
         stores[1].set("late", "1")
@@ -218,7 +220,7 @@ def test_new_job_does_not_see_old_job_store(node: NodeFactory, db: Client) -> No
     old = node()
     old.next_rendezvous().store.add("n", 1)
     old.shutdown()
-    db.delete("state")  # it can expire first
+    db.delete("state")  # the state may expire before the store's keys
     assert node().next_rendezvous().store.add("n", 1) == 1
 
 
@@ -267,7 +269,8 @@ def test_backend_supports_tls_and_auth(
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
-    """With TORCH_PYTHON, this Python has PyTorch's modules but not its scripts."""
+    """Put a torchrun script on PATH, since TORCH_PYTHON provides PyTorch's modules but no
+    scripts."""
     script = tmp_path / "torchrun"
     script.write_text(f"#!{sys.executable}\nfrom torch.distributed.run import main\nmain()\n")
     script.chmod(0o755)
@@ -288,7 +291,7 @@ def test_documentation_examples_run(
     )
 
 
-# Added to each step of the page's script: report progress, and go slowly until the test is done.
+# Inserted into the documented training loop to report progress and slow it down during the test.
 PROGRESS_SNIPPET = """\
     if step % 10 == 1:
         with open("progress", "a") as file:
@@ -300,7 +303,7 @@ PROGRESS_SNIPPET = """\
 
 
 class TrainingJob:
-    """Nodes with two workers each, which run the page's script."""
+    """Runs the documented training script on nodes with two workers each."""
 
     def __init__(
         self, directory: Path, environment: dict[str, str], servers: list[MemberProcess]
@@ -388,7 +391,7 @@ def test_training_survives_loss_of_worker_server_and_rank_0_node(
         wait_for_leader(servers).kill()
         training.kill_node(workers[0][1])
         training.add_node()
-        training.wait_for_new_workers("the loss of the leading server and of rank 0's node")
+        training.wait_for_new_workers("the loss of the leader and of rank 0's node")
         (tmp_path / "hurry").touch()
         codes = [node.wait(120) for node in training.nodes.values()]
     assert codes == [0, 0], training.read_output()

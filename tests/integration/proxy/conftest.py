@@ -1,4 +1,4 @@
-"""A member with a proxy in front of it, for the tests of a module that do not disturb them."""
+"""A module-scoped member and proxy, shared by the tests that do not disrupt them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def proxy(module_members: MemberFactory, member: MemberProcess) -> MemberProcess
 
 @pytest.fixture(autouse=True)
 def proxy_log_check(members: MemberFactory, module_members: MemberFactory) -> Iterator[None]:
-    """Exceptions in background tasks and forgotten coroutines show only in the log."""
+    """Check the proxy logs, the only place where task errors and unawaited coroutines appear."""
     yield
     for process in (*members.members, *module_members.members):
         if isinstance(process, ProxyProcess):

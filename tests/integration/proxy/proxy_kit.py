@@ -1,4 +1,4 @@
-"""Gateways and proxies as real processes, and a client that never retries or reconnects."""
+"""Runs gateways and proxies as subprocesses. Includes a client that never retries or reconnects."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _READY_MESSAGES: Final = ("ready to proxy client requests", "started gRPC proxy"
 
 
 class ProxyProcess(MemberProcess):
-    """A ``kvorum gateway`` or ``kvorum grpc-proxy``. Its name is the command."""
+    """A ``kvorum gateway`` or ``kvorum grpc-proxy`` process. `name` selects the subcommand."""
 
     def build_command(self) -> list[str]:
         return [
@@ -37,7 +37,7 @@ class ProxyProcess(MemberProcess):
 
     def _is_healthy(self) -> bool:
         if not self.running:
-            raise MemberExitedError(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
+            raise MemberExitedError(f"{self.name} exited with {self.exit_code}:\n{self.log_tail()}")
         return any(line in self.log_text() for line in _READY_MESSAGES)
 
 
@@ -66,7 +66,7 @@ def start_grpc_proxy(
 
 
 def get_startup_error(members: MemberFactory, command: str, *flags: str) -> str:
-    """Return the error of a command that refuses to start. Only the usage may follow it."""
+    """Return the error line of a command that fails to start. Only usage text may follow it."""
     process = create_proxy_process(members, command, *flags)
     process.spawn()
     assert process.wait_exit() not in (0, None)
@@ -98,7 +98,7 @@ def count_grpc_calls(member: MemberProcess, method: str) -> float:
 
 
 def read_peak_memory_mib(server: MemberProcess) -> int:
-    """Return the most memory that a process has used so far, in MiB."""
+    """Return the peak memory use of a process, in MiB."""
     assert server.process is not None
     status = Path(f"/proc/{server.process.pid}/status").read_text()
     return int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) >> 10
@@ -115,7 +115,7 @@ async def wait_for_watcher_count(member: MemberProcess, count: int) -> None:
 
 
 class RpcClient(GrpcChannel):
-    """A connection. ``await caller("Put", key=b"a")`` makes a call, or raises RpcError."""
+    """A gRPC connection. ``await client("Put", key=b"a")`` makes a call, or raises `RpcError`."""
 
     def __init__(self, server: MemberProcess, **options: Any) -> None:
         super().__init__("127.0.0.1", server.client_port, **options)
@@ -171,7 +171,8 @@ class WatchStream:
 
 
 async def enable_auth(server: MemberProcess) -> None:
-    """Create root, and the users a and b, who may use only the key with their name."""
+    """Enable auth with the users root, a and b. Users a and b can access only the key of their
+    name."""
     async with RpcClient(server) as client:
         for name in ("root", "a", "b"):
             await client("UserAdd", name=name, password="secret")

@@ -121,7 +121,7 @@ async def test_users_do_not_share_cached_reads(members: MemberFactory) -> None:
 async def test_huge_token_does_not_disrupt_other_clients(
     member: MemberProcess, proxy: MemberProcess
 ) -> None:
-    """Some of these fit into the proxy's limit for headers, but would exceed the member's."""
+    """Some of these tokens fit the proxy's header size limit, but would exceed the member's."""
     async with RpcClient(proxy) as client:
         stream = await client.watch(b"undisturbed")
         assert await stream.collect_revisions(await client.put(b"undisturbed"))
@@ -131,7 +131,7 @@ async def test_huge_token_does_not_disrupt_other_clients(
                 with suppress(RpcError):
                     await attacker("Range", key=b"a")
         assert await stream.collect_revisions(await client.put(b"undisturbed"))
-        assert count_grpc_calls(member, "Watch") == before, "the feed had to reconnect"
+        assert count_grpc_calls(member, "Watch") == before, "the upstream watch had to reconnect"
 
 
 @async_test
@@ -159,7 +159,7 @@ async def test_lease_renewals_are_coalesced_and_sent_only_on_request(
         )
         await streams[0].close_send()
         assert await streams[0].recv() is None
-        # The other streams stay open, but nobody asks any more.
+        # The other streams stay open but send no more renewals, so the lease must expire.
         expiry = await client.watch(b"leased")
         revision = await client.put(b"leased", lease=lease)
         assert await expiry.collect_revisions(revision + 1) == [revision, revision + 1]

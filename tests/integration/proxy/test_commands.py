@@ -1,4 +1,4 @@
-"""The flags of the proxy: member lists, TLS, plain HTTP, and how both commands start and stop."""
+"""Tests for proxy and gateway flags: member lists, TLS, HTTP endpoints, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -101,7 +101,10 @@ async def test_member_list_returns_advertised_or_registered_urls(
     a, b = (
         start_grpc_proxy(members, [member], *flags, f"--advertise-client-url={n}:1") for n in "ab"
     )
-    await eventually(lambda: all("registered" in process.log_text() for process in (a, b)), "both")
+    await eventually(
+        lambda: all("registered" in process.log_text() for process in (a, b)),
+        "registration of both proxies",
+    )
     async with RpcClient(member) as client:
         await client.put(b"proxies/other", b"[]")
         assert await list_client_urls(a) == ["a:1", "b:1"]
@@ -117,7 +120,7 @@ async def test_member_list_returns_advertised_or_registered_urls(
 
 @async_test
 async def test_auto_sync_switches_to_advertised_endpoint(members: MemberFactory) -> None:
-    """The proxy moves to the advertised address, closes the old one, and skips its own."""
+    """The proxy closes the old connection, and skips its own address among the advertised URLs."""
     proxy, member, old_port = (
         create_proxy_process(members, "grpc-proxy"),
         members(KVORUM_BINARY),

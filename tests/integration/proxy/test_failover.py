@@ -1,5 +1,5 @@
-"""A member fails under load: no acknowledged write is lost or applied twice, and no event is missed
-or repeated. `--long` runs all cases, with more load."""
+"""When a member fails under load, no acknowledged write is lost or applied twice, and no event is
+missed or repeated. `--long` runs all cases, with more load."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ DEFAULT_CASES = {("grpc-proxy", "leader", "SIGKILL"), ("gateway", "follower", "S
 async def assign_raft_role(
     cluster: list[MemberProcess], upstream: MemberProcess, role: str
 ) -> None:
-    """Make the member in use the leader, or a follower."""
+    """Transfer leadership so that `upstream` has the given role."""
     other = next(member for member in cluster if member is not upstream)
     await asyncio.to_thread(move_leader, cluster, upstream if role == "leader" else other)
 
 
 class FailoverWorkload:
-    """Writers that never repeat a key, and the events that a watcher has seen."""
+    """Writes unique keys, and records the acknowledged writes and the watch events."""
 
     def __init__(self) -> None:
         self.acknowledged: dict[bytes, int] = {}
@@ -192,7 +192,7 @@ async def test_watch_creation_survives_member_failure(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_watch_streams_survive_quorum_loss(members: MemberFactory) -> None:
-    """A watch that was opened again would find its revision compacted."""
+    """If the proxy reopened the watch, its start revision would already be compacted."""
     survivor, *others = start_three_members(members)
     async with RpcClient(start_grpc_proxy(members, [survivor])) as client:
         quiet = await client.watch(b"quiet")

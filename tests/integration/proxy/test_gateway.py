@@ -1,4 +1,4 @@
-"""`kvorum gateway`, in front of TCP servers that say who they are."""
+"""Tests for `kvorum gateway`, using TCP backends that identify themselves by their port."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ sys.exit(proxies.main(sys.argv[2:]))
 async def start_echo_server(
     port: int = 0, tls: ssl.SSLContext | None = None
 ) -> tuple[asyncio.Server, int]:
-    """Start a server that waits for the end of the request, and responds with its port and it."""
+    """Start a server that reads until EOF, then responds with its port followed by the request."""
     port = port or free_port()
 
     async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -97,7 +97,7 @@ async def test_round_robin_skips_failed_member(members: MemberFactory) -> None:
     assert gateway.log_text().count("deactivated endpoint") == 1
     second.close()
     assert await count_connections_by_port(gateway, 1) == {a: 1}, (
-        "an avoided member is better than none"
+        "inactive members are the last resort"
     )
     first.close()
     with suppress(ConnectionResetError):
@@ -214,7 +214,7 @@ async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_pat
     for flag, expected_ports in (
         (f"--trusted-ca-file={trusted.ca_file}", ports[:1]),
         ("--insecure-discovery", ports),
-        ("--endpoints=localhost:9", [9]),  # the system's CAs have signed none of them
+        ("--endpoints=localhost:9", [9]),  # no certificate is signed by a system CA
     ):
         entries = (await start_gateway_with_srv(members, records, flag)).log_entries()
         [ready] = [entry for entry in entries if entry["msg"].startswith("ready")]
@@ -226,7 +226,7 @@ async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_pat
 def test_endpoint_equal_to_listen_address_is_rejected(
     members: MemberFactory, command: str, host: str
 ) -> None:
-    """CVE-2020-15114: it would connect to itself until it runs out of file descriptors."""
+    """CVE-2020-15114: the proxy would connect to itself until it ran out of file descriptors."""
     port = free_port()
     flags = f"--listen-addr=127.0.0.1:{port}", f"--endpoints=127.0.0.1:9,{host}:{port}"
     assert f"{host}:{port} is the same as --listen-addr" in get_startup_error(
@@ -236,6 +236,6 @@ def test_endpoint_equal_to_listen_address_is_rejected(
 
 def test_other_hosts_may_have_the_same_port(members: MemberFactory) -> None:
     gateway = create_proxy_process(members, "gateway")
-    hosts = "127.0.0.2", "[fe80::1%nowhere]"  # the second one fails to resolve, without DNS
+    hosts = "127.0.0.2", "[fe80::1%nowhere]"  # the second fails to resolve, with no DNS query
     gateway.flags += [f"--endpoints={host}:{gateway.client_port}" for host in hosts]
     gateway.start()

@@ -1,4 +1,4 @@
-"""No client of the proxy can block the others, or use up what they share."""
+"""No client of the proxy can block other clients or exhaust shared resources."""
 
 from __future__ import annotations
 
@@ -45,10 +45,8 @@ async def test_watches_can_exceed_member_stream_limit(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> None:
-    """Even while the proxy ends more watches than a connection may reset."""
-    member = start_single_member(
-        members
-    )  # the shared one sends each watch five progress notices per second
+    """This holds even while the proxy cancels more watches than the stream reset limit allows."""
+    member = start_single_member(members)  # the shared member sends frequent progress events
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(member) as direct, RpcClient(proxy) as waiter:
         first, second = [(await direct("LeaseGrant", TTL=300)).ID for _ in range(2)]
@@ -60,7 +58,7 @@ async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> 
             stream = await leaving.open_watch_stream()
             for index in range(3000):
                 stream.send(create_request={"key": b"many/%d" % index})
-            await wait_for_watcher_count(member, 3003)  # two of them belong to the waiting call
+            await wait_for_watcher_count(member, 3003)  # two belong to the pending Lock call
         lock_call.cancel()
         assert [event.type for event in (await queue.receive()).events] == [1]
 
@@ -87,7 +85,7 @@ async def test_password_guessing_does_not_block_logins(members: MemberFactory) -
 @pytest.mark.slow
 @async_test
 async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory) -> None:
-    """The member reads one of them at a time from their connection."""
+    """The member reads expensive writes from a connection one at a time."""
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(member) as direct, RpcClient(proxy) as attacker, RpcClient(proxy) as other:

@@ -1,4 +1,4 @@
-"""Watches through the proxy are merged, but each behaves as if a member served it."""
+"""The proxy coalesces watches, but each one behaves as if a member served it directly."""
 
 from __future__ import annotations
 
@@ -156,7 +156,9 @@ async def test_progress_request_reports_revision_after_pending_events(
         for _ in range(20):
             revision = await writer.put(b"p1")
             stream.send(progress_request={})
-            assert await stream.collect_revisions(revision) == [revision], "the event comes first"
+            assert await stream.collect_revisions(revision) == [revision], (
+                "the event must come first"
+            )
             assert (await stream.receive()).header.revision == revision
         await stream.create_watch(b"p3", start_revision=revision + 1000)
         stream.send(progress_request={})
@@ -240,7 +242,7 @@ async def test_each_watcher_needs_permission(members: MemberFactory) -> None:
 @pytest.mark.slow
 @async_test
 async def test_invalid_token_on_upstream_reconnect_ends_stream(members: MemberFactory) -> None:
-    """The call ends with a status after which clients log in again and resume."""
+    """The call ends with a status that makes clients log in again and resume."""
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     await enable_auth(proxy)
@@ -270,7 +272,7 @@ async def test_slow_client_catches_up(members: MemberFactory) -> None:
         for _ in range(60):
             written.append(await writer.put(b"big", bytes(200_000)))
             assert await fast_stream.collect_revisions(written[-1]) == written[-1:]
-        assert read_peak_memory_mib(proxy) < before + 50, "120 MB are unread"
+        assert read_peak_memory_mib(proxy) < before + 50, "must not buffer the unread 120 MB"
         for stream in stalled[:2]:
             stream.call.rpc.resume_reading()
             assert await stream.collect_revisions(written[-1]) == written
@@ -294,9 +296,7 @@ async def test_disconnect_with_many_watches_does_not_disrupt_other_clients(
     members: MemberFactory,
 ) -> None:
     """A member closes a connection that resets more than 2,000 calls at once."""
-    member = start_single_member(
-        members
-    )  # the shared one sends each watch five progress notices per second
+    member = start_single_member(members)  # the shared member sends frequent progress events
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(proxy) as staying:
         await staying.watch(b"staying")
@@ -307,7 +307,7 @@ async def test_disconnect_with_many_watches_does_not_disrupt_other_clients(
             await wait_for_watcher_count(member, 2601)
             before = count_grpc_calls(member, "Watch")
         await wait_for_watcher_count(member, 1)
-        assert count_grpc_calls(member, "Watch") == before, "the remaining feed had to reconnect"
+        assert count_grpc_calls(member, "Watch") == before, "the upstream watch had to reconnect"
 
 
 @pytest.mark.slow
@@ -330,7 +330,7 @@ async def test_disconnect_with_many_observe_calls_does_not_disrupt_other_clients
         await wait_for_watcher_count(member, 1)
         written = await staying.put(b"still here")
         assert await stream.collect_revisions(written) == [written]
-        assert count_grpc_calls(member, "Watch") == before, "the remaining feed had to reconnect"
+        assert count_grpc_calls(member, "Watch") == before, "the upstream watch had to reconnect"
 
 
 @pytest.mark.slow

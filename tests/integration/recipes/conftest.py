@@ -1,4 +1,4 @@
-"""Each recipe is tried on each kind of server, in both forms."""
+"""Fixtures that run the blocking and async recipes against Kvorum, etcd 3.5 and etcd 3.7."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def db(store: MemberProcess) -> Iterator[Client]:  # noqa: F811
 
 @pytest.fixture
 def name() -> str:
-    """Of a lock, barrier or queue that no other test has."""
+    """A unique name for the test's lock, barrier or queue."""
     return f"test/{uuid4()}"

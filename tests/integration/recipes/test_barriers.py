@@ -1,4 +1,4 @@
-"""Barriers: all are let go together, or none."""
+"""A barrier releases all parties together, or none of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROUNDS = 3
 
 
 def test_parties_are_released_together(store: MemberProcess, name: str) -> None:
-    """Nobody is a round ahead of one who is still in the one before."""
+    """No party enters the next round until all parties have arrived in the current one."""
     arrived = [0] * ROUNDS
 
     def run_rounds(db: Client, _: int) -> list[int]:
@@ -42,7 +42,7 @@ def test_parties_are_released_together_async(store: MemberProcess, name: str) ->
 
 
 def test_extra_parties_wait_for_next_round(store: MemberProcess, name: str) -> None:
-    """They are for the next round."""
+    """Six callers pass a barrier for two parties in three rounds."""
 
     def wait_at_barrier(db: Client, _: int) -> int:
         return Barrier(db, name, parties=2).wait(timeout=30)
@@ -65,10 +65,10 @@ def test_wait_times_out_without_enough_parties(db: Client, name: str) -> None:
 
 
 def test_party_rejoins_after_its_key_is_deleted(db: Client, name: str) -> None:
-    """The party arrives again."""
+    """The waiting party registers again, and is released when the second one arrives."""
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(Barrier(db, name, parties=2).wait)
-        wait_for(lambda: db.count(prefix=f"{name}/") == 1, "somebody at the barrier")
+        wait_for(lambda: db.count(prefix=f"{name}/") == 1, "party at the barrier")
         db.delete(prefix=f"{name}/")
         assert {Barrier(db, name, parties=2).wait(timeout=30), waiter.result()} == {0, 1}
 

@@ -1,4 +1,4 @@
-"""Counters and rate limiters: nothing is counted twice, and nothing is left out."""
+"""Counters and rate limiters count every call exactly once."""
 
 from __future__ import annotations
 

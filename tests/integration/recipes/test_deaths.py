@@ -1,4 +1,4 @@
-"""What a process had when it was killed goes to others, once its lease has ended."""
+"""The resources of a killed process become available to others when its leases expire."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_killed_process_releases_lock_job_and_barrier_slot(
         process.kill()
     with lock.write(timeout=20), queue.take(timeout=20) as job:
         assert (job.text, job.attempt) == ("mail", 2)
-    while db.count(prefix=f"{name}/barrier/"):  # it has a lease of its own
+    while db.count(prefix=f"{name}/barrier/"):  # the barrier key has a separate lease
         pass
-    with pytest.raises(TimeoutError):  # the dead one does not count
+    with pytest.raises(TimeoutError):  # the killed party must not count
         Barrier(db, f"{name}/barrier", parties=2).wait(timeout=0.2)

@@ -117,7 +117,7 @@ def test_calls_wait_for_server_restart(member: Member, caplog: pytest.LogCapture
 
 
 def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureFixture) -> None:
-    """They line up again, and are not notified of a loss, because they held nothing."""
+    """Waiters rejoin the queue. `on_lost` is not called, because they had acquired nothing."""
     loss_notices: list[None] = []
     options: dict[str, Any] = {
         "ttl": 1,
@@ -155,7 +155,7 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
 def test_barrier_party_detects_missed_release(
     db: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is released and its key is deleted, both before it looks. It must not arrive again."""
+    """The party is released and its key is deleted before it next checks. It must not rejoin."""
     send = db._transport._send
 
     def release_and_delete(request: SendStep) -> Any:
@@ -176,8 +176,10 @@ def test_barrier_party_detects_missed_release(
 
 
 class ResponseDropper:
-    """Loses the response to a client's transaction with this number. If ``delay_request``, the request is
-    held back too, and arrives when `deliver_delayed_request` is called."""
+    """Drops the response to the client's transaction number `txn_index`, counting from 0.
+
+    With `delay_request`, the request is also held back until `deliver_delayed_request` is called.
+    """
 
     def __init__(self, db: Client, txn_index: int, *, delay_request: bool) -> None:
         self.has_dropped = False
@@ -201,7 +203,7 @@ class ResponseDropper:
 
     def deliver_delayed_request(self) -> None:
         if self._delayed_request is not None:
-            with suppress(RpcError):  # its lease may have ended
+            with suppress(RpcError):  # the request's lease may be gone
                 self._send(self._delayed_request)
 
 

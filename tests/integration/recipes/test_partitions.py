@@ -1,4 +1,4 @@
-"""Partitions: each has one owner, shares are even, and few of them move."""
+"""Each partition has one owner. Rebalancing spreads partitions evenly and moves few of them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from tests.harness.member import MemberProcess
 
 
 def rebalance_all(assignments: list[PartitionAssignment]) -> list[set[int]]:
-    """One round releases the excess, because the newest worker comes last, and takes it."""
+    """Rebalance each worker once, and return the partition numbers that each one owns.
+
+    One pass is enough, because the newest worker goes last and acquires what the others released.
+    """
     return [
         {partition.number for partition in assignment.rebalance(timeout=0)}
         for assignment in assignments

@@ -1,4 +1,4 @@
-"""Queues: each job is done, in order, by one worker at a time."""
+"""A queue delivers every job, in order, to one worker at a time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STOP_JOB = "stop"
 
 
 def test_each_job_is_processed_once(store: MemberProcess, db: Client, name: str) -> None:
-    """Some jobs arrive while the workers wait. A lost wake-up ends in a timeout."""
+    """Some jobs arrive while the workers are waiting, so a missed wakeup would cause a timeout."""
     queue = Queue(db, name)
 
     def run_worker(db: Client, _: int) -> list[str]:
@@ -66,7 +66,7 @@ def test_each_job_is_processed_once_async(store: MemberProcess, name: str) -> No
 
 
 def test_jobs_are_taken_in_fifo_order(store: MemberProcess, db: Client, name: str) -> None:
-    """Whichever client puts them."""
+    """The order holds even if different clients add the jobs."""
     with Client(store.endpoint) as other:
         for client, job in zip([db, other] * 5, JOBS[:10], strict=True):
             Queue(client, name).put(job)
@@ -87,7 +87,7 @@ def test_put_many_splits_jobs_across_transactions(kvorum_factory: Factory) -> No
 
 
 def test_failed_job_is_redelivered(db: Client, name: str) -> None:
-    """To one who waits for it."""
+    """A worker that is already waiting receives the job."""
     queue = Queue(db, name)
     queue.put('{"to": "ada"}')
     taken, others_waiting = threading.Event(), threading.Event()
@@ -116,7 +116,7 @@ def test_failed_job_is_redelivered(db: Client, name: str) -> None:
 
 
 def test_worker_that_lost_its_claim_is_fenced(db: Client, name: str) -> None:
-    """Its claim was lost, and another has done the job."""
+    """Another worker completes the job after the first worker's claim is deleted."""
     queue = Queue(db, name)
     queue.put("mail")
 

@@ -1,4 +1,4 @@
-"""Read-write locks: who may be in together, who comes first, what a loss does."""
+"""Tests for read-write locks: mutual exclusion, fairness and lost locks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROUNDS = 4
 
 
 class ExclusionChecker:
-    """What the lock is for: it fails if a writer is not alone."""
+    """A critical section that fails if a writer overlaps with any other holder."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
@@ -87,7 +87,7 @@ def test_readers_share_lock(store: MemberProcess, name: str) -> None:
 
 
 def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
-    """A reader waits for the writer that waits for a reader."""
+    """A new reader queues behind a waiting writer, even though only a reader holds the lock."""
     lock = ReadWriteLock(db, name)
     order = []
 
@@ -98,11 +98,11 @@ def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
     with ThreadPoolExecutor(2) as pool:
         with lock.read():
             writer = pool.submit(acquire_and_record, "write")
-            wait_for(lambda: db.count(prefix=f"{name}/write/") == 1, "writer in the line")
+            wait_for(lambda: db.count(prefix=f"{name}/write/") == 1, "queued writer")
             with pytest.raises(WaitTimeout), lock.read(timeout=0):
                 raise AssertionError
             reader = pool.submit(acquire_and_record, "read")
-            wait_for(lambda: db.count(prefix=f"{name}/read/") == 2, "reader in the line")
+            wait_for(lambda: db.count(prefix=f"{name}/read/") == 2, "queued reader")
             assert order == []
         writer.result()
         reader.result()
@@ -111,7 +111,7 @@ def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
 
 
 def test_lock_respects_keys_of_etcd_go_recipe(db: Client, name: str) -> None:
-    """With a key as its recipe makes them, named after the time."""
+    """etcd's Go recipe names its keys after a timestamp."""
     lock = ReadWriteLock(db, name)
     db.put(f"{name}/read/1766224800000000000", "")
     with pytest.raises(WaitTimeout), lock.write(timeout=0):
@@ -133,7 +133,7 @@ def test_timed_out_waiter_leaves_queue(db: Client, name: str) -> None:
 
 
 def test_writer_that_lost_lock_is_fenced(db: Client, name: str) -> None:
-    """Somebody took its place away, as an end of its lease would do."""
+    """Deleting the writer's key simulates the expiry of its lease."""
     with ReadWriteLock(db, name).write() as claim:
         assert db.commit(Put(f"{name}.data", "1", lease=claim.lease), when=claim.entry)
         db.delete(claim.entry.key)
@@ -142,7 +142,7 @@ def test_writer_that_lost_lock_is_fenced(db: Client, name: str) -> None:
 
 
 def test_waiter_requeues_after_its_key_is_deleted(db: Client, name: str) -> None:
-    """The writer lines up again."""
+    """The writer creates a new key, and still acquires the lock."""
     lock = ReadWriteLock(db, name)
 
     def acquire_write_lock() -> bool:
@@ -152,14 +152,14 @@ def test_waiter_requeues_after_its_key_is_deleted(db: Client, name: str) -> None
     with ThreadPoolExecutor(1) as pool:
         with lock.read():
             writer = pool.submit(acquire_write_lock)
-            wait_for(lambda: db.count(prefix=f"{name}/write/") == 1, "writer in the line")
+            wait_for(lambda: db.count(prefix=f"{name}/write/") == 1, "queued writer")
             db.delete(prefix=f"{name}/write/")
         assert writer.result()
 
 
 @async_test
 async def test_canceled_waiter_leaves_queue(store: MemberProcess, name: str) -> None:
-    """It gives its place back, and others go on."""
+    """The waiter's key is deleted, so that it cannot block others."""
     async with AsyncClient(store.endpoint) as db:
         lock = AsyncReadWriteLock(db, name)
         async with lock.write():

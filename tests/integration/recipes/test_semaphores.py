@@ -1,4 +1,4 @@
-"""Semaphores: how many are in together, and who comes next."""
+"""Tests for semaphores: the limit on concurrent holders, and fairness."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ PERMITS = 3
 
 
 def test_number_of_holders_equals_permits(store: MemberProcess, name: str) -> None:
-    """All places are taken at the same time, and never more."""
+    """All permits can be held at the same time, but never more."""
     free = threading.Semaphore(PERMITS)
     holders_barrier = threading.Barrier(PERMITS, timeout=30)
-    # Without this one, the last visits could all be one visitor's, who then waits for others.
+    # Without this barrier, one worker could fall a round behind and wait forever for other holders.
     round_barrier = threading.Barrier(2 * PERMITS, timeout=30)
 
     def acquire_twice(db: Client, _: int) -> None:
@@ -52,10 +52,10 @@ def test_permits_are_granted_in_fifo_order(db: Client, name: str) -> None:
                 pool.submit(acquire_and_record, number)
                 wait_for(
                     lambda expected=3 + number: db.count(prefix=f"{name}/") == expected,
-                    "one in the line",
+                    "queued waiter",
                 )
             assert order == []
-        wait_for(lambda: db.count(prefix=f"{name}/") == 1, "end of both")
+        wait_for(lambda: db.count(prefix=f"{name}/") == 1, "release by both waiters")
     assert order == [0, 1]
 
 

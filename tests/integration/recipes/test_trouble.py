@@ -1,6 +1,6 @@
-"""All recipes keep their promises while members are killed, paused and isolated.
+"""All recipes keep their guarantees while members are killed, paused and isolated.
 
-This takes a few seconds. For a serious run, pass ``--promise-seconds 600 -s``.
+This takes a few seconds. For a thorough run, pass ``--promise-seconds 600 -s``.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from kvorum.testing import Cluster, Factory, Member, MemberError
 
 TTL_SECONDS = 2
 CLIENT_TIMEOUT_SECONDS = 1.5
-"""The clients' timeout in seconds. Like the leases, it is shorter than some of the outages."""
+"""The client timeout. Like the lease TTL, it is shorter than some of the outages."""
 SEMAPHORE_PERMITS = 2
 PARTITION_COUNT = 5
 RATE_LIMIT, RATE_PERIOD_SECONDS = 3, 2.0
 RECOVERY_TIMEOUT_SECONDS = 120
-"""Seconds in which all workers must finish after the last fault, even on a busy machine."""
+"""Time allowed for all workers to finish after the last fault, even on a busy machine."""
 
 FAULTS = {
     "kill": (Member.kill, Member.restart),
@@ -48,8 +48,10 @@ FAULTS = {
 
 @dataclass
 class OwnershipInterval:
-    """A time in which a worker believed that it held something. If the worker got Lost, the time
-    ends when ``held`` was last true."""
+    """An interval during which a worker believed that it owned a resource.
+
+    If the worker got `LeaseLost`, the interval ends at the last time `held` was true.
+    """
 
     resource: str
     start: float
@@ -58,7 +60,10 @@ class OwnershipInterval:
 
 
 class RecipeWorkload:
-    """Each public method is one round of a worker's loop. They handle Lost, and no other error."""
+    """Recipe operations, each of which is one round of a worker's loop.
+
+    The operations tolerate `LeaseLost`. Any unexpected error fails the test.
+    """
 
     def __init__(self) -> None:
         self.stopping = threading.Event()
@@ -70,7 +75,7 @@ class RecipeWorkload:
         self._job_ids = count()
 
     def _simulate_work(self, claims: dict[str, Claim], intervals: list[OwnershipInterval]) -> None:
-        """Work for a moment, and sometimes for longer than a lease lives."""
+        """Hold the claims briefly, or occasionally for longer than the lease TTL."""
         start = monotonic()
         deadline = start + (2 * TTL_SECONDS if random.random() < 0.04 else random.uniform(0, 0.4))
         by_resource = {resource: OwnershipInterval(resource, start, start) for resource in claims}
@@ -99,7 +104,7 @@ class RecipeWorkload:
             with context as claim:
                 self._simulate_work({resource: claim}, intervals)
                 end = monotonic()
-            intervals[0].end = end  # without Lost, all of the time counts, whatever ``held`` said
+            intervals[0].end = end  # no `LeaseLost`, so the entire block counts
 
     def use_semaphore(self, db: Client) -> None:
         self._acquire_and_work(
@@ -118,7 +123,7 @@ class RecipeWorkload:
         self.jobs.append(job)
 
     def consume_job(self, db: Client) -> None:
-        # Only the timeout, which lets the worker see that the test is over, causes these errors.
+        # The timeout lets the worker notice the end of the test. Only it can cause these errors.
         with (
             suppress(WaitTimeout, Unavailable),
             self._record_intervals() as intervals,
@@ -131,7 +136,7 @@ class RecipeWorkload:
         self.counter_values.append(Counter(db, "counter").add())
 
     def try_rate_limiter(self, db: Client) -> None:
-        """Without waiting, because a short call shows precisely when it was counted."""
+        """Request a permit without waiting. A short call shows precisely when it was counted."""
         start = monotonic()
         with suppress(WaitTimeout, Unavailable):
             RateLimiter(db, "rate", RATE_LIMIT, per=RATE_PERIOD_SECONDS).wait(timeout=0)
@@ -159,8 +164,11 @@ class RecipeWorkload:
                     break
 
     def start_worker(self, step: Callable[[Client], None], cluster: Cluster) -> Future[int]:
-        """Start a worker, which does one more round after the trouble. The result is the number of
-        rounds. The thread is a daemon, so that a worker that hangs fails the test."""
+        """Start a worker, and return a future for the number of rounds it completes.
+
+        The worker runs one more round after the faults end. Its thread is a daemon, so that a hung
+        worker fails the test instead of blocking exit.
+        """
         result: Future[int] = Future()
         db = Client(*random.sample(cluster.endpoints, 3), timeout=CLIENT_TIMEOUT_SECONDS)
         db.with_options(timeout=30).revision()
@@ -183,8 +191,10 @@ class RecipeWorkload:
 
 
 def inject_faults(cluster: Cluster, seconds: float, rng: random.Random) -> Tally[str]:
-    """Cause each kind of fault at least once: in one member, or in a majority, which is an outage.
-    The sleeps are the durations of the faults and of the calm between them."""
+    """Inject each kind of fault at least once, into one member or a majority (an outage).
+
+    The sleeps set the duration of each fault and of the pause between faults.
+    """
     fault_counts: Tally[str] = Tally()
     end, sleep = monotonic() + seconds, threading.Event().wait
     for name in cycle(FAULTS):
@@ -219,7 +229,7 @@ def check_holder_limits(intervals: list[OwnershipInterval]) -> None:
 
 
 def check_rate_limit(permits: list[tuple[float, float]]) -> None:
-    """Each call was counted at some moment between its start and its end."""
+    """Check the rate limit, given that each call was counted between its start and end times."""
     for first, _ in permits:
         assert (
             sum(first <= start and end < first + RATE_PERIOD_SECONDS for start, end in permits)
@@ -281,7 +291,7 @@ def test_recipes_keep_guarantees_under_faults(
     check_rate_limit(workload.permits)
     assert sorted(workload.counter_values) == list(range(1, total + 1))
     assert sorted(workload.job_runs) == sorted(workload.jobs)
-    # A job runs again only if its worker got Lost.
+    # A job runs again only if its worker got `LeaseLost`.
     assert {
         job: runs for job, runs in workload.job_runs.items() if sum(not r.lost for r in runs) > 1
     } == {}

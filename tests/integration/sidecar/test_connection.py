@@ -1,4 +1,4 @@
-"""The connection between a member's two processes."""
+"""The IPC connection between a member's server and sidecar processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.harness.embedded import async_test
 
 
 class ConnectionPair:
-    """Both ends, and what the far one was told."""
+    """Both ends of a connection, and the notifications that the remote end has received."""
 
     def __init__(self) -> None:
         self.notifications: list[Any] = []
@@ -73,7 +73,7 @@ async def test_handler_errors_reach_caller() -> None:
     with pytest.raises(EtcdError, match="something of its own") as raised:
         await pair.local.request("refuse", False)
     assert raised.value.code == Code.DATA_LOSS
-    # A fault in one function ends neither the connection nor the process.
+    # An exception in a handler neither closes the connection nor stops the process.
     with pytest.raises(EtcdError, match="internal error: ZeroDivisionError"):
         await pair.local.request("fail")
     pair.local.notify("fail")

@@ -1,4 +1,4 @@
-"""The life of the sidecar process: it starts when it is needed, and its end harms nobody."""
+"""The sidecar process starts on demand, and the member keeps working if it dies."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.integration.sidecar.insight.insight_kit import call_insight
 
 
 def get_child_pids() -> set[int]:
-    """The processes that this one has started, and that have not ended."""
+    """Return the PIDs of this process's running children."""
     pids = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
     return {int(pid) for pid in pids if read_proc_stat(int(pid))[:1] not in ([], ["Z"])}
 
@@ -36,19 +36,19 @@ async def test_sidecar_starts_on_first_request_and_stops_with_member(tmp_path: P
         assert get_child_pids() <= before
         assert (await call_insight(client, "Tree")).keys == 1
         [pid] = get_child_pids() - before
-        assert read_proc_stat(pid)[16] == "10"  # its priority
-        assert os.getpgid(pid) != os.getpgid(0)  # out of reach of Ctrl-C
+        assert read_proc_stat(pid)[16] == "10"  # the nice value
+        assert os.getpgid(pid) != os.getpgid(0)  # so that Ctrl-C does not reach the sidecar
         autogroup = Path(f"/proc/{pid}/autogroup")
         if os.access(autogroup, os.R_OK) and os.getsid(pid) == pid:
-            os.kill(pid, signal.SIGPROF)  # as after its first second of CPU time
+            os.kill(pid, signal.SIGPROF)  # normally sent after one second of CPU time
             await poll_until(lambda: autogroup.read_text().endswith("nice 10\n"))
-        # What has happened before it was started is known.
+        # The sidecar also knows about events from before it started.
         texts = [event.text for event in (await call_insight(client, "Events")).events]
         assert "m became leader" in texts
         os.kill(pid, signal.SIGKILL)
         await poll_until(lambda: pid not in get_child_pids())
         await client.put(b"/app/b", b"2")
-        # Whoever asks now waits for the next one, which knows the same.
+        # The next request waits for a new sidecar, which has the same history.
         assert (await call_insight(client, "Tree")).keys == 2
         assert "m became leader" in [
             event.text for event in (await call_insight(client, "Events")).events
@@ -61,7 +61,7 @@ async def test_sidecar_starts_on_first_request_and_stops_with_member(tmp_path: P
 
 @async_test
 async def test_sidecar_reopens_replaced_database(tmp_path: Path) -> None:
-    """Another file, of which the sidecar's LMDB knows nothing."""
+    """Defragmentation creates a new file, while the sidecar still has the old file open."""
     async with Member(make_member_config(tmp_path)) as member:
         client = MemberClient(member.config)
         for round_ in range(3):
@@ -72,7 +72,7 @@ async def test_sidecar_reopens_replaced_database(tmp_path: Path) -> None:
 
 
 class UnresponsiveSidecar:
-    """A sidecar that is there and does nothing."""
+    """A fake sidecar that connects but never reads or responds."""
 
     def __init__(self) -> None:
         self.killed = asyncio.Event()
@@ -112,7 +112,7 @@ async def test_unresponsive_sidecar_is_killed(tmp_path: Path) -> None:
         await client.put(b"a")
         sidecar.tick()
         assert unresponsive.killed.is_set()
-        assert await get_sidecar_insight(member)  # another one takes its place
+        assert await get_sidecar_insight(member)  # a new sidecar is started
 
 
 @async_test
@@ -139,7 +139,7 @@ async def test_lost_reports_do_not_cause_wrong_responses(tmp_path: Path) -> None
     async with run_embedded_member(tmp_path) as (member, client):
         await client.put(b"a")
         insight = await get_sidecar_insight(member)
-        member.server.reporter.take_report()  # nobody gets this one
+        member.server.reporter.take_report()  # discard a report
         lost = await client.put(b"b")
         member.server.reporter.take_report()
         reported = await client.put(b"c")

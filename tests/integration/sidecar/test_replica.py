@@ -1,4 +1,4 @@
-"""A store that another process writes, read from its files: the same answers as from the member."""
+"""Reading a member's files from another process returns the same data as the member does."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_reads_are_correct_while_member_writes_indexes_and_compacts(member: Memb
     model: dict[bytes, bytes] = {}
     snapshots: dict[int, dict[bytes, bytes]] = {}
     for iteration in range(12):
-        # So much that the index is written, and that its writes and the replica meet.
+        # Write enough to trigger index flushes that overlap with the reads.
         for _ in range(8):
             batch = {b"/%d" % rng.randrange(3000): rng.randbytes(3) for _ in range(1000)}
             db.put_many(batch.items())
@@ -95,7 +95,7 @@ def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
     with Client(member.endpoint) as db:
         revision = max(db.put("a", bytes(1 << 20)) for _ in range(30))
     wait_for_revision(reader := open_readonly_store(member), revision)
-    reader._index_version = -1  # read everything again
+    reader._index_version = -1  # force a full reload
     tracemalloc.start()
     try:
         reader.refresh()

@@ -1,4 +1,4 @@
-"""The fixtures under test, also where this checkout is not installed with them."""
+"""Import the fixtures under test, so that they work even if the plugin is not installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each method of a member promises, as clients see it."""
+"""Check each fault injection method of a test member from a client's point of view."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.harness.binaries import EtcdBinaries
 from tests.harness.rpc import ALARM, MEMBER_LIST, PUT, RANGE, WATCH_PATH, BidiStream, GrpcClient
 
 SHORT_TIMEOUT_SECONDS = 0.3
-"""Seconds in which a member that can answer does."""
+"""Long enough for a healthy member to respond."""
 
 
 def put_value(member: Member, value: str) -> None:
@@ -24,14 +24,14 @@ def put_value(member: Member, value: str) -> None:
 
 
 def get_value(member: Member, *, stale: bool = False) -> str:
-    """What the member has; ``stale``: without asking the others."""
+    """Read the test key from ``member``. With ``stale``, use a serializable read."""
     with GrpcClient(member.endpoint) as client:
         response = client.wait_connected().call(RANGE, key=b"k", serializable=stale)
         return "".join(kv.value.decode() for kv in response.kvs)
 
 
 def try_put(client: GrpcClient, timeout: float = SHORT_TIMEOUT_SECONDS) -> str:
-    """How a put ends."""
+    """Send a put and return its gRPC status code."""
     request = pb.PutRequest(key=b"k", value=b"lost").SerializeToString()
     return client.call_raw(PUT.path, request, timeout=timeout).code
 
@@ -58,10 +58,10 @@ def test_data_survives_kill_and_restart(kvorum: Member) -> None:
     put_value(kvorum, "1")
     kvorum.kill()
     assert is_refusing_connections(kvorum)
-    kvorum.kill()  # which changes nothing
+    kvorum.kill()  # killing a stopped member does nothing
     kvorum.restart()
     assert get_value(kvorum) == "1"
-    kvorum.restart()  # one that runs
+    kvorum.restart()  # a running member can be restarted too
     assert get_value(kvorum) == "1"
 
 
@@ -106,7 +106,7 @@ def test_compact_discards_history(kvorum: Member) -> None:
     put_value(kvorum, "1")
     put_value(kvorum, "2")
     kvorum.compact()
-    kvorum.compact()  # there is nothing more to forget
+    kvorum.compact()  # nothing is left to compact
     responses: queue.Queue[pb.WatchResponse] = queue.Queue()
     with GrpcClient(kvorum.endpoint) as client:
         stream: BidiStream = client.open_stream(WATCH_PATH)
@@ -145,7 +145,7 @@ def test_isolated_leader_is_replaced(kvorum_cluster: Cluster) -> None:
         assert get_value(old_leader, stale=True) == "1"
         old_leader.heal()
         assert get_value(old_leader, stale=True) == "2"
-        old_leader.isolate()  # once more, over new connections
+        old_leader.isolate()  # isolation also applies to the new connections
         put_value(new_leader, "3")
         assert get_value(old_leader, stale=True) == "2"
 
@@ -191,7 +191,7 @@ def test_cluster_recovers_from_lost_majority(kvorum_cluster: Cluster) -> None:
         member.kill()
     with pytest.raises(MemberError, match="a majority of the members is unavailable"):
         kvorum_cluster.leader()
-    first.restart()  # which cannot wait for the others
+    first.restart()  # must return without waiting for a quorum
     with pytest.raises(MemberError, match="m1 is waiting for a majority"):
         first.compact()
     second.restart()
@@ -221,7 +221,7 @@ def test_invalid_operations_raise_errors(kvorum: Member, kvorum_factory: Factory
 
 
 def test_factory_applies_settings(kvorum_factory: Factory) -> None:
-    """A store that is full, as its operators know it."""
+    """A small quota produces the usual "database space exceeded" error and alarm."""
     with (
         kvorum_factory.member(quota_backend_bytes=1 << 20) as member,
         GrpcClient(member.endpoint) as client,

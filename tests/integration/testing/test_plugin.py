@@ -1,4 +1,4 @@
-"""The plugin as its users have it: found by pytest itself, in a folder without configuration."""
+"""Run the plugin the way users do: discovered by pytest in a directory with no configuration."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAMPLES_DIR = Path(__file__).parent / "programs"
 def run_sample_tests(
     project: TempUserProject, *samples: str, arguments: tuple[str, ...] = ()
 ) -> str:
-    """What pytest says of some of the programs."""
+    """Copy sample test modules into the project, run pytest and return its output."""
     for sample in samples:
         shutil.copy(SAMPLES_DIR / f"{sample}.py", project.directory / f"test_{sample}.py")
     return project.run_pytest(*arguments)
@@ -27,21 +27,30 @@ def run_sample_tests(
 
 @pytest.mark.slow
 def test_every_test_gets_empty_store(project: TempUserProject) -> None:
-    """With any loop or none, and in each process of xdist. And what `make check` reads of the types
-    is true."""
-    output = run_sample_tests(project, "stores", "loops", "typed", arguments=("-n2",))
+    """The fixtures work with any event loop or none, and in every xdist worker.
+
+    This also checks that their type annotations match their runtime behavior.
+    """
+    output = run_sample_tests(
+        project, "store_isolation", "event_loop_scopes", "fixture_typing", arguments=("-n2",)
+    )
     assert parse_pytest_summary(output) == "10 passed", output
     assert list(project.temp_dir.glob("kvorum-*")) == []
 
 
 @pytest.mark.slow
 def test_members_do_not_outlive_killed_pytest(project: TempUserProject) -> None:
-    """Not even when pytest has no time to end anything, and a fork of it goes on. Before that, next
-    to nothing is imported for a test that wants no etcd."""
+    """Members exit even if pytest cannot clean up and a forked child of pytest keeps running.
+
+    The same run first checks that the plugin imports almost nothing if its fixtures are unused.
+    """
     output = run_sample_tests(
-        project, "nothing", "killed", arguments=("test_nothing.py", "test_killed.py")
+        project,
+        "lazy_imports",
+        "killed_pytest_run",
+        arguments=("test_lazy_imports.py", "test_killed_pytest_run.py"),
     )
-    assert "test_nothing.py::test_nothing PASSED" in output, output
+    assert "test_lazy_imports.py::test_plugin_imports_few_modules PASSED" in output, output
     child_pid, *pids = map(int, (project.directory / "pids").read_text().split())
     try:
         assert len(pids) == 4
@@ -53,4 +62,4 @@ def test_members_do_not_outlive_killed_pytest(project: TempUserProject) -> None:
 
 
 def wait_for_process_exit(pid: int) -> None:
-    wait_for(lambda: read_proc_stat(pid)[:1] in ([], ["Z"]), f"end of process {pid}", timeout=30)
+    wait_for(lambda: read_proc_stat(pid)[:1] in ([], ["Z"]), f"exit of process {pid}", timeout=30)

@@ -1,4 +1,4 @@
-"""Requests that no client library would send: what a server must refuse, or just put up with."""
+"""Requests that no client library would send, which a server must either reject or tolerate."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.interop.differential.steps import RequestStep, StepKind
 
 _UNARY_RPCS = [RANGE, PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_TTL]
 
-# Bytes that are no protobuf message at all, for any message type.
+# Byte strings that are invalid for every protobuf message type.
 _INVALID_PROTOBUFS = {
     "length beyond the end": b"\x0a\x64abc",
     "varint without an end": b"\x18" + b"\xff" * 12,
@@ -32,10 +32,10 @@ _INVALID_PROTOBUFS = {
     "length of 2^31": b"\x0a\x80\x80\x80\x80\x08",
 }
 
-# Odd, but right: key "k00" in some roundabout form, for Range and Put alike.
+# Unusual but valid encodings of the key "k00". They work for both Range and Put.
 _NONCANONICAL_PROTOBUFS = [
     b"\x0a\x03k00\xa2\x1f\x03xyz",  # an unknown field
-    b"\x0a\x01a\x0a\x03k00",  # the key twice: the last one counts
+    b"\x0a\x01a\x0a\x03k00",  # a repeated key field: the last value wins
     b"\x8a\x00\x03k00",  # a tag longer than needed
     b"\x0a\x83\x00k00",  # a length longer than needed
     b"\xa3\x1f\xa4\x1f\x0a\x03k00",  # an unknown group
@@ -75,7 +75,8 @@ def _make_noncanonical_protobuf_step(model: StoreModel) -> RequestStep:
 
 
 def _make_wrong_wire_type_step(model: StoreModel) -> RequestStep:
-    """The key as a number: an unknown field to newer servers, so the key is missing."""
+    """Encode the key as a varint. Newer servers skip it as an unknown field, so the key is
+    missing."""
     rpc = model.rng.choice([RANGE, PUT, DELETE_RANGE])
     return RequestStep(
         StepKind.CALL,
@@ -114,7 +115,7 @@ def _make_malformed_keep_alive_step(model: StoreModel) -> RequestStep:
 
 
 def make_oversized_step(model: StoreModel) -> RequestStep:
-    """Above the limit for a request (1.5 MiB), or above what the transport takes (+ 512 KiB)."""
+    """Return a step that exceeds the request limit (1.5 MiB) or the transport limit (2 MiB)."""
     size = model.rng.choice([1_600_000, 1_900_000, 2_100_000, 3_000_000])
     if model.percent_chance(25):
         request = pb.RangeRequest(key=b"x" * size)

@@ -1,12 +1,12 @@
-"""Are two servers' replies to one step the same? Normalised as little as possible.
+"""Compare two servers' responses to a step, with as little normalization as possible.
 
-Left out of every comparison: cluster id, member id and raft term in headers. Of unordered answers
-(all leases, a lease's keys) the order. Of remaining lease times a few seconds.
+The comparison ignores the cluster ID, member ID and Raft term in headers, the order of unordered
+lists (all leases, or a lease's keys), and small differences in a lease's remaining TTL.
 
-Sorting: both releases sort with Go's unstable sort. Equal elements keep key order in up to 6
-elements in 3.5 (Go 1.16), and in up to 12 in newer ones. So for an answer out of more pairs,
-sorted by something else than the key, runs of equal elements are put into key order first; and of
-the last run of an answer that the limit cut off, only the compared field counts.
+Both etcd releases use Go's unstable sort. Ties stay in key order for up to 6 elements in 3.5 (Go
+1.16), and for up to 12 in newer releases. If a larger result is sorted by anything but the key,
+each run of ties is therefore sorted by key before the comparison. If the limit truncated the
+result, only the sort field of the last run is compared.
 """
 
 from __future__ import annotations
@@ -45,16 +45,20 @@ _SORT_FIELDS = {
 
 
 class _NormalizationOptions(NamedTuple):
-    """``upgrade``: turn an old reply into the new release's; ``max_stable``: see above."""
+    """How to normalize a response.
+
+    ``upgrade`` converts a 3.5 response to the 3.7 equivalent. ``max_stable`` is the largest result
+    that the server sorts stably.
+    """
 
     upgrade: bool
     max_stable: int
 
 
 class ResponseComparator:
-    """Compares replies of an old (reference) and a new server.
+    """Compares the responses of the reference server (old) and the server under test (new).
 
-    ``newer``: the new server follows 3.7, so the differences of that release apply.
+    If ``newer`` is set, the server under test behaves like 3.7, so the known differences apply.
     """
 
     def __init__(self, *, newer: bool) -> None:
@@ -86,7 +90,7 @@ class ResponseComparator:
     def normalize_reply(
         self, step: RequestStep, reply: RpcResult, *, old_side: bool = False
     ) -> Any:
-        """A form that is equal for equal answers."""
+        """Return a canonical form of ``reply`` that compares equal for equivalent responses."""
         if not reply.ok:
             prefixes = (
                 text for text in differences.PARSE_ERROR_PREFIXES if reply.details.startswith(text)
@@ -124,7 +128,7 @@ class ResponseComparator:
 
 
 def _matches_expected(reply: RpcResult, expected: RpcResult | None) -> bool:
-    """A reply against the literal one the step carries, which has no header."""
+    """Return whether ``reply`` matches a step's expected reply, ignoring the header."""
     assert expected is not None
     if reply.ok and expected.ok:
         response = pb.WatchResponse.FromString(reply.body)
@@ -156,7 +160,7 @@ def _normalize_ttl_response(response: Any) -> None:
     del response.keys[:]
     response.keys.extend(keys)
     if 0 <= response.grantedTTL - response.TTL <= _TTL_TOLERANCE * 100:
-        response.TTL = response.grantedTTL  # both ran for about as long
+        response.TTL = response.grantedTTL  # the elapsed time differs slightly between servers
 
 
 def _normalize_range_response(request: Any, response: Any, options: _NormalizationOptions) -> None:
@@ -164,7 +168,8 @@ def _normalize_range_response(request: Any, response: Any, options: _Normalizati
         differences.drop_keys_only_leases(request, response)
     sort_field = _SORT_FIELDS.get(request.sort_target)
     hidden = sort_field == "value" and request.keys_only
-    # What a limit cut off, or a sort by unseen values, can only be put right on both sides.
+    # Normalizing a truncated result, or a keys-only result sorted by value, loses information. Both
+    # sides must then use the same threshold.
     max_stable = _MAX_STABLE_SORT_OLD if response.more or hidden else options.max_stable
     if sort_field is None or response.count <= max_stable or not response.kvs:
         return
@@ -184,7 +189,7 @@ def _normalize_range_response(request: Any, response: Any, options: _Normalizati
 
 
 def _normalize_keys_only_value_sort(response: Any) -> None:
-    """Sorted by values that are not shown: ties cannot be told, so compare as a set."""
+    """Discard the order of a keys-only result sorted by value, because ties cannot be detected."""
     ordered = [] if response.more else sorted(response.kvs, key=lambda kv: kv.key)
     _replace_kvs(response, ordered)
 
@@ -210,18 +215,19 @@ def _normalize_txn_response(request: Any, response: Any, options: _Normalization
 
 
 def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
-    """What differs between the same watch stream on both servers; clears what was compared."""
+    """Return the differences between the two servers' watch streams, and clear the compared
+    events."""
     diffs = []
     records = [_filter_comparable_watches(session.records) for session in (old, new)]
     if len(records[0]) != len(records[1]):
-        diffs.append(f"{len(records[0])} watches against {len(records[1])}")
+        diffs.append(f"{len(records[0])} watches vs. {len(records[1])}")
     for number, (left, right) in enumerate(zip(*records, strict=False)):
         if left.events != right.events:
             diffs.append(
                 f"watch {number} {left.request}: {_describe_first_difference(left.events, right.events)}"
             )
         if left.closed != right.closed:
-            diffs.append(f"watch {number} {left.request}: {left.closed} against {right.closed}")
+            diffs.append(f"watch {number} {left.request}: {left.closed} vs. {right.closed}")
         left.events.clear()
         right.events.clear()
     faults = [f"{name}: {session.fault}" for name, session in (("old", old), ("new", new))]
@@ -229,12 +235,12 @@ def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
 
 
 def _filter_comparable_watches(records: list[WatchState]) -> list[WatchState]:
-    """Without negative starts, which only the newer server was asked for."""
+    """Drop watches with a negative start revision, which are only sent to the newer server."""
     return [record for record in records if record.request.start_revision >= 0]
 
 
 def _describe_first_difference(left: list[bytes], right: list[bytes]) -> str:
     for number, (left_event, right_event) in enumerate(zip(left, right, strict=False)):
         if left_event != right_event:
-            return f"event {number}: {left_event!r} against {right_event!r}"
-    return f"{len(left)} events against {len(right)}"
+            return f"event {number}: {left_event!r} vs. {right_event!r}"
+    return f"{len(left)} events vs. {len(right)}"

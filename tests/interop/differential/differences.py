@@ -1,52 +1,55 @@
-"""Where etcd 3.7, and so Kvorum, answers another way than the etcd 3.5 it is compared with.
+"""Known differences between etcd 3.7, which Kvorum follows, and the etcd 3.5 reference server.
 
-Each entry says what differs and why. Nothing here loosens a comparison by more than it names:
-most entries turn the old reply into the one that the new release must give, byte for byte.
+Each entry relaxes the comparison only as far as it describes. Most entries convert the 3.5 response
+to the exact bytes that 3.7 must return.
 
-keys-only lease
-    3.5 shows a pair's lease in a keys_only range. 3.7 leaves it out, unless the range is sorted by
-    value: it answers from the key index, which knows no lease.
-hash revision
-    HashKV has the new field hash_revision since 3.6.
-hash at compaction
-    HashKV at the compact revision fails as compacted in 3.5, and is answered since 3.5.10. Since
-    3.5.5 the hashes of recent compactions are remembered and answer for their revision, with the
-    compact revision before them.
-hash of nothing
-    Where no key lives at a revision, no release can tell which of the compacted history is to go,
-    and HashKV takes in what has not been deleted yet. How far that has come is not to be known.
-sort option
-    3.5 ignores an unknown sort order and crashes on an unknown target; checked since 3.6.
-faults in a txn
-    3.5 looks at all puts first, then at all ranges, and at a put's missing key before its lease;
-    3.7 goes operation by operation, lease first. Only which of several errors differs.
-wrong wire type
-    A known field with the wrong wire type is an error for 3.5's protobuf library, and an unknown
-    field, so skipped, for 3.7's.
-negative watch start
-    3.5 takes it as a revision and may crash; since then it is created and cancelled at once.
-tombstone at the compact revision
-    3.5 deletes it with the compaction, 3.5.16 and later with the next one. Only a watch that
-    starts exactly at the compact revision sees it.
-progress request
-    3.5 answers at once, even while events are due. Fixed in 3.5.8: answered only when every watch
-    of the stream has begun and has all events.
-negative lease
-    3.5 does not find leases with negative ids again after a restart; 3.7 does. So they are revoked
-    before each restart here.
-parse error
-    Not sent: a varint of more than 64 bits, which 3.5 takes and 3.7 refuses.
-    The text after the fixed beginning is the protobuf library's own.
-many keys compared
-    Not sent: a transaction whose compares are of ranges with more than 10,000 keys in all. etcd
-    carries it out, and nobody is served meanwhile; Kvorum refuses it. So what has as many compares
-    as are allowed compares single keys.
+Keys-only lease: 3.5 includes leases in a keys_only range. 3.7 omits them unless the range is sorted
+by value, because it serves the range from the key index, which does not store leases.
 
-Sorting by equal elements is unstable in both; see ``compare.py``.
+Hash revision: HashKV responses have had a hash_revision field since 3.6.
 
-Not sent to either, because both crash: a transaction that deletes a key by an open or inverted
-range and puts the same key with ignore_value or ignore_lease; an alarm request with an unknown
-action.
+Hash at compaction: HashKV at the compact revision fails with "compacted" before 3.5.10. Since
+3.5.5, the server caches the hashes of recent compactions and returns them for those revisions,
+together with the previous compact revision.
+
+Hash of an empty store: if no key exists at a revision, no release can tell which compacted history
+to skip, so HashKV includes whatever has not been deleted yet. The result depends on timing.
+
+Sort option: 3.5 ignores an unknown sort order and crashes on an unknown sort target. Both have been
+validated since 3.6.
+
+Txn error order: 3.5 checks all puts before all ranges, and a put's key before its lease. 3.7 checks
+the operations in order, and the lease first. This only affects which of several errors is returned.
+
+Wrong wire type: the protobuf library in 3.5 rejects a known field with the wrong wire type. The
+library in 3.7 skips it as an unknown field.
+
+Negative watch start: 3.5 treats a negative start as a revision and may crash. Later releases create
+the watch and cancel it immediately.
+
+Tombstone at the compact revision: 3.5 deletes such a tombstone during the compaction, while 3.5.16
+and later keep it until the next compaction. Only a watch that starts exactly at the compact
+revision sees the difference.
+
+Progress request: 3.5 responds immediately, even if events are pending. Since 3.5.8, the server
+responds only when every watch on the stream has started and is synced.
+
+Negative lease: unlike 3.7, 3.5 loses leases with negative IDs when it restarts. The runner
+therefore revokes them before each restart.
+
+Parse error: only the fixed prefix of the message is compared, because the rest comes from the
+protobuf library. Varints of more than 64 bits are never sent, because 3.5 accepts them and 3.7
+rejects them.
+
+Many keys compared: transactions whose comparisons cover more than 10,000 keys in total are never
+sent. etcd executes them, blocking all other requests, while Kvorum rejects them. A transaction with
+the maximum number of comparisons therefore compares only single keys.
+
+Both releases sort ties in an unstable order. See ``response_comparison.py``.
+
+Two requests are never sent because they crash both releases: a transaction that deletes a key with
+an open or inverted range and also puts it with ignore_value or ignore_lease, and an alarm request
+with an unknown action.
 """
 
 from __future__ import annotations
@@ -61,13 +64,13 @@ COMPACTED_ERROR = RpcResult(
     b"", "OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted"
 )
 EMPTY_KEY_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: key is not provided")
-# Unary methods and streams. (The second goes on with a colon since 3.6.)
+# The prefixes for unary and streaming methods. Since 3.6, a colon follows the second prefix.
 PARSE_ERROR_PREFIXES = (
     "grpc: error unmarshalling request: ",
     "grpc: failed to unmarshal the received message",
 )
 
-# The errors that a transaction's operations can give when it is applied.
+# Errors that a transaction's operations can return when they are applied.
 _TXN_APPLY_ERRORS = {
     "etcdserver: key not found",
     "etcdserver: requested lease not found",
@@ -77,26 +80,26 @@ _TXN_APPLY_ERRORS = {
 
 
 def drop_keys_only_leases(request: Any, response: Any) -> None:
-    """keys-only lease: make a 3.5 range response what 3.7 answers."""
+    """Convert a 3.5 range response to the 3.7 equivalent. See "Keys-only lease" above."""
     if request.keys_only and request.sort_target != pb.RangeRequest.VALUE:
         for kv in response.kvs:
             kv.lease = 0
 
 
 def add_hash_revision(request: Any, response: Any) -> None:
-    """hash revision: as above, for HashKV."""
+    """Convert a 3.5 HashKV response to the 3.7 equivalent. See "Hash revision" above."""
     response.hash_revision = request.revision or response.header.revision
 
 
 def has_invalid_sort_order(request: Any) -> bool:
-    """sort option: would 3.7 refuse this range?"""
+    """Return whether 3.7 rejects the request's sort order. See "Sort option" above."""
     return request.sort_order not in pb.RangeRequest.SortOrder.values()
 
 
 def is_txn_error_order_difference(request: Any, old: RpcResult, new: RpcResult) -> bool:
-    """faults in a txn: do both refuse, each with a fault that the request really has?
+    """Return whether both servers rejected a transaction that can fail in more than one way.
 
-    Only excused when the request has two operations that can fail.
+    See "Txn error order" above.
     """
     both_apply_errors = {old.details, new.details} <= _TXN_APPLY_ERRORS
     return (
@@ -119,13 +122,14 @@ def _count_fallible_operations(txn: Any) -> int:
 
 
 class CompactionHashTracker:
-    """hash at compaction: what 3.7 may answer for revisions up to the compact revision.
+    """Tracks the hashes that 3.7 may return for revisions up to the compact revision.
 
-    A newer server remembers the hash at each of its last compactions, until it restarts, from
-    the moment the compaction is really done, which nobody is told of.
+    A newer server caches the hashes of its recent compactions until it restarts. Each hash is
+    cached when its compaction finishes, which clients cannot observe. See "Hash at compaction"
+    above.
 
-    One exception was found by this test: where no key lived, nothing is kept, and then HashKV
-    takes in old history that the compaction's own hash leaves out.
+    Revisions at which the store was empty are an exception: HashKV then includes old history that
+    the compaction's own hash omits.
     """
 
     def __init__(self) -> None:
@@ -133,8 +137,11 @@ class CompactionHashTracker:
         self._hashes: dict[int, tuple[int, int]] = {}
 
     def record_hash(self, request: Any, response: Any) -> None:
-        """Keep an answer given while ``revision`` was not compacted yet; and of one that nobody
-        can know leave out the hash: "hash of nothing", above."""
+        """Record the hash of a revision that has not been compacted yet.
+
+        If the hash depends on timing, clear it in ``response`` instead. See "Hash of an empty
+        store" above.
+        """
         revision = request.revision or response.header.revision
         if revision == response.compact_revision and revision in self._empty_revisions:
             response.hash = 0
@@ -142,19 +149,19 @@ class CompactionHashTracker:
             self._hashes[revision] = (response.hash, response.compact_revision)
 
     def record_key_count(self, request: Any, response: Any) -> None:
-        """Keep in mind at which revisions there was no key at all."""
+        """Record the revision if a count of all keys shows that the store was empty."""
         if request.count_only and request.key == request.range_end == b"\0" and not response.count:
             self._empty_revisions.add(request.revision)
 
     def is_valid_reply(self, request: Any, reply: RpcResult) -> bool:
-        """Is this a right answer for a revision at or below the compact revision?"""
+        """Return whether ``reply`` is valid for a revision at or below the compact revision."""
         if not reply.ok:
             return reply == COMPACTED_ERROR
         response = pb.HashKVResponse.FromString(reply.body)
         if response.hash_revision != request.revision:
             return False
         if response.compact_revision == request.revision:
-            return True  # freshly computed; 3.5 gives nothing to compare it with
+            return True  # not a cached hash, and 3.5 returns none to compare it with
         recorded = self._hashes.get(request.revision)
         return (
             recorded is None

@@ -1,4 +1,4 @@
-"""A seeded source of requests that uses what the reference answered to aim the next ones."""
+"""A seeded request generator that uses the reference server's responses to guide later requests."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ _COMPACTION_INTERVAL_STEPS = 400
 
 
 class RequestGenerator:
-    """Steps come in small lists; ``update_model`` feeds the reference's answers back in between.
+    """Generates steps in small batches.
 
-    The same seed against the same release gives the same steps.
+    Between batches, pass the reference server's responses to ``update_model``. The same seed and
+    the same etcd release always produce the same steps.
     """
 
     def __init__(self, seed: int) -> None:
@@ -43,7 +44,10 @@ class RequestGenerator:
         self._steps_until_large_values = 900
 
     def generate_batch(self, count: int) -> list[RequestStep]:
-        """About ``count`` steps. A compaction begins a list: it must know of every watch."""
+        """Return about ``count`` steps.
+
+        A compaction always comes first in a batch, when the model knows about every open watch.
+        """
         self._steps_until_compaction -= count
         steps: list[RequestStep] = []
         if self._steps_until_compaction <= 0:
@@ -79,7 +83,7 @@ class RequestGenerator:
     def _generate_hash_kv(self) -> list[RequestStep]:
         model = self.model
         revision = 0 if model.percent_chance(40) else model.pick_any_revision()
-        # A negative revision means nothing to HashKV; no two releases agree on it.
+        # HashKV is undefined for negative revisions, and every release handles them differently.
         return [_make_call_step(HASH_KV, pb.HashKVRequest(revision=max(0, revision)))]
 
     def _generate_invalid_compaction(self) -> list[RequestStep]:
@@ -88,7 +92,7 @@ class RequestGenerator:
             [model.compacted, model.compacted - 5, -1, model.revision + 500, 1 << 60]
         )
         if model.compacted == 0:
-            revision = model.revision + 500  # revision 0 would be a good one, once
+            revision = model.revision + 500  # the first compaction at revision 0 would succeed
         return [
             _make_call_step(
                 COMPACT, pb.CompactionRequest(revision=revision, physical=model.percent_chance(50))
@@ -96,7 +100,11 @@ class RequestGenerator:
         ]
 
     def _generate_compaction(self) -> list[RequestStep]:
-        """Wake every watch that may still be catching up, so that none is cancelled by chance."""
+        """Return the steps for a compaction.
+
+        They first trigger an event on every watch that may be catching up, so that timing does not
+        decide whether the watch is canceled.
+        """
         model = self.model
         span = model.revision - model.compacted
         keep = model.rng.choice(
@@ -236,8 +244,11 @@ class RequestGenerator:
         return [RequestStep(StepKind.WATCH_CLOSE, WATCH_PATH, stream=stream)]
 
     def _generate_watch_fragmentation(self) -> list[RequestStep]:
-        """More than one response can hold for watches that catch up, with and without leave
-        to split it; all is deleted again so that full ranges stay small."""
+        """Write more data than fits in one watch response, and watch it with and without
+        fragmentation.
+
+        The keys are deleted afterward to keep full-range reads small.
+        """
         start = self.model.revision + 1
         puts = [
             _make_call_step(

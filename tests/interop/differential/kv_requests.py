@@ -72,7 +72,7 @@ def make_delete_request(model: StoreModel, key: bytes | None = None) -> Any:
 
 
 def make_txn_request(model: StoreModel) -> Any:
-    """A transaction, nested up to two levels below the top, that no etcd crashes on."""
+    """Return a random transaction with up to two levels of nesting that does not crash etcd."""
     if model.percent_chance(1.5):
         return _make_txn_at_op_limit(model)
     txn = _make_nested_txn(model, depth=0, used_keys=None if model.percent_chance(12) else set())
@@ -81,7 +81,7 @@ def make_txn_request(model: StoreModel) -> Any:
 
 
 def _make_nested_txn(model: StoreModel, depth: int, used_keys: set[bytes] | None) -> Any:
-    """``used_keys``: keys written already, to keep writes apart; None lets them clash."""
+    """Return a random transaction whose writes avoid ``used_keys``. None allows duplicate keys."""
     txn = pb.TxnRequest(
         compare=[make_txn_compare(model) for _ in range(model.rng.choice([0, 1, 1, 2, 3]))]
     )
@@ -121,7 +121,7 @@ def _pick_unused_key(model: StoreModel, used_keys: set[bytes] | None) -> bytes:
 
 
 def _make_txn_at_op_limit(model: StoreModel) -> Any:
-    """More operations than allowed, or just as many, on one level or over two."""
+    """Return a flat or nested transaction that is at or just over the operation limit."""
     count = model.rng.choice([MAX_TXN_OPS, MAX_TXN_OPS + 1])
     ops = [pb.RequestOp(request_put=pb.PutRequest(key=b"crowd%03d" % n)) for n in range(count)]
     match model.rng.randrange(3):
@@ -129,7 +129,7 @@ def _make_txn_at_op_limit(model: StoreModel) -> Any:
             return pb.TxnRequest(success=ops)
         case 1:
             comparison = make_txn_compare(model)
-            comparison.ClearField("range_end")  # "many keys compared" in ``differences.py``
+            comparison.ClearField("range_end")  # see "Many keys compared" in known_differences.py
             return pb.TxnRequest(compare=[comparison] * count, failure=ops[:1])
         case _:
             inner = pb.RequestOp(request_txn=pb.TxnRequest(success=ops[:40]))
@@ -155,7 +155,8 @@ def make_txn_compare(model: StoreModel) -> Any:
 
 
 def _set_compare_operand(model: StoreModel, comparison: Any, key: bytes) -> None:
-    """Mostly the field that fits the target, and a value near the real one."""
+    """Set the operand, usually in the field that matches the target and close to the actual
+    value."""
     matches_target = comparison.target in range(5) and model.percent_chance(95)
     name = _COMPARE_FIELDS[comparison.target if matches_target else model.rng.randrange(5)]
     current = model.live_kvs.get(key)
@@ -171,10 +172,10 @@ def _set_compare_operand(model: StoreModel, comparison: Any, key: bytes) -> None
 
 
 def _clear_flags_that_crash_etcd(txn: Any) -> None:
-    """Real servers crash when a put needs a previous pair that the transaction has deleted.
+    """Clear ignore_value and ignore_lease if the transaction deletes an open or inverted range.
 
-    The duplicate check misses that only for open and inverted ranges, so ignore_value and
-    ignore_lease go wherever such a delete is about.
+    etcd crashes if a put needs the previous value of a key that the same transaction has deleted.
+    Its duplicate key check prevents this for all other ranges.
     """
     puts, deletes = _collect_puts_and_deletes(txn)
     if not any(len(d.range_end) > 0 and d.range_end <= d.key for d in deletes):

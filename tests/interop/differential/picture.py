@@ -1,4 +1,4 @@
-"""The generator's picture of the store: good enough to aim requests at what is there."""
+"""An approximate model of the store, which lets the generator target data that exists."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ UNKNOWN_LEASE_IDS = [77, 1 << 50, -77]
 
 @dataclass(slots=True)
 class OpenWatch:
-    """A watch the generator asked for; ``catching_up``: it may still be catching up."""
+    """A watch that the generator created. ``catching_up`` means that it may not be synced yet."""
 
     stream: int
     watch_id: int
@@ -41,7 +41,8 @@ class OpenWatch:
 
 @dataclass(slots=True)
 class StoreModel:
-    """What is believed to be in the store. ``revision`` runs a little ahead or behind."""
+    """The expected contents of the store. ``revision`` may be slightly ahead of or behind the
+    server."""
 
     rng: random.Random
     revision: int = 1
@@ -64,7 +65,8 @@ class StoreModel:
         return self.rng.choice(KEY_POOL)
 
     def pick_range_end(self, key: bytes) -> bytes:
-        """Every form there is: none, prefix, open, ordered, inverted, empty."""
+        """Return a range end for a single key, a prefix, or an open, normal, inverted or empty
+        range."""
         roll = self.rng.random()
         if roll < 0.35:
             return b""
@@ -78,12 +80,12 @@ class StoreModel:
         return min(key, other) if roll < 0.97 else key
 
     def pick_readable_revision(self) -> int:
-        """A revision that can still be read."""
+        """Return a random revision that has not been compacted."""
         low = max(1, self.compacted)
         return self.rng.randint(low, max(low, self.revision))
 
     def pick_any_revision(self) -> int:
-        """Past, present, future, compacted, senseless."""
+        """Return a past, current, future, compacted or invalid revision."""
         choices = [
             self.pick_readable_revision(),
             self.pick_readable_revision(),
@@ -110,7 +112,7 @@ class StoreModel:
         return b"v%d" % self.value_counter
 
     def pick_lease_for_put(self) -> int:
-        """A lease to attach: mostly none, else one that exists, or one that does not."""
+        """Return a lease ID for a put: usually 0, sometimes an existing or unknown lease."""
         roll = self.rng.random()
         if roll < 0.70:
             return 0
@@ -123,7 +125,7 @@ class StoreModel:
 
 
 def get_prefix_range_end(key: bytes) -> bytes:
-    """The first key after all that begin with ``key``, as clients compute it."""
+    """Return the range end for the prefix ``key``, computed the same way as in etcd's clients."""
     for position in range(len(key) - 1, -1, -1):
         if key[position] != 0xFF:
             return key[:position] + bytes([key[position] + 1])

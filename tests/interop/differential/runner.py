@@ -1,4 +1,4 @@
-"""Runs the same steps on two servers side by side and stops at the first difference."""
+"""Run the same steps on two servers and stop at the first difference."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CHECKPOINT_CHUNKS = 20
 
 @dataclass(slots=True)
 class ResponseMismatchError(AssertionError):
-    """The first difference found, with all that is needed to see it again."""
+    """A difference between the two servers, with the details needed to reproduce it."""
 
     position: int
     step: RequestStep | None
@@ -48,7 +48,7 @@ class ResponseMismatchError(AssertionError):
 
 
 class DifferentialRunner:
-    """Two targets in lock step, a chunk of steps at a time."""
+    """Runs two servers in lockstep, one chunk of steps at a time."""
 
     def __init__(self, old: ServerDriver, new: ServerDriver, *, keep_going: bool = False) -> None:
         self._keep_going = keep_going
@@ -62,7 +62,7 @@ class DifferentialRunner:
         self._pool = ThreadPoolExecutor(2)
 
     def run_generated_steps(self, generator: RequestGenerator, count: int) -> None:
-        """``count`` fresh steps."""
+        """Generate and run ``count`` steps."""
         for number in range(-(-count // STEPS_PER_CHUNK)):
             steps = generator.generate_batch(min(STEPS_PER_CHUNK, count - number * STEPS_PER_CHUNK))
             replies = self.run_steps(steps)
@@ -82,7 +82,8 @@ class DifferentialRunner:
         self.compare_watches()
 
     def run_steps(self, steps: Sequence[RequestStep]) -> list[RpcResult]:
-        """The reference's replies; Mismatch if the other server's differ."""
+        """Run ``steps`` on both servers, report any mismatch, and return the reference's
+        replies."""
         first = len(self.executed_steps)
         self.executed_steps.extend(steps)
         old, new = self._pool.map(lambda target: target.run_steps(steps), (self.old, self.new))
@@ -95,7 +96,7 @@ class DifferentialRunner:
     def _report_mismatch(
         self, position: int, step: RequestStep, old: RpcResult, new: RpcResult
     ) -> None:
-        """Stop, or keep the first mismatch of each sort."""
+        """Raise the mismatch or, with ``keep_going``, record the first mismatch of each kind."""
         mismatch = ResponseMismatchError(
             position, step, _format_reply(step, old), _format_reply(step, new)
         )
@@ -105,14 +106,14 @@ class DifferentialRunner:
         self.mismatches.setdefault(signature, mismatch)
 
     def _count_outcome(self, step: RequestStep, reply: RpcResult) -> None:
-        """For the run's own coverage: which methods gave which outcomes."""
+        """Count the outcome by method, for the run's coverage report."""
         name = step.path.rsplit("/", 1)[-1] if step.kind is StepKind.CALL else step.kind.value
         text = reply.details.split(" (", 1)[0] if reply.code != "INTERNAL" else "unparsable"
-        outcome = "not for the reference" if step.new_only else text or reply.code
+        outcome = "not sent to the reference" if step.new_only else text or reply.code
         self.outcomes[f"{name}: {outcome}"] += 1
 
     def compare_watches(self) -> None:
-        """Every watch has what is due to it, and the same on both."""
+        """Wait for all pending watch events, and check that both servers sent the same events."""
         self.run_steps([RequestStep(StepKind.BARRIER)])
         pairs = zip(self.old.all_sessions, self.new.all_sessions, strict=True)
         for old, new in pairs:
@@ -126,7 +127,8 @@ class DifferentialRunner:
                 self.mismatches.setdefault("watches", mismatch)
 
     def run_lease_expiry_steps(self) -> None:
-        """Nothing else is written meanwhile, so the deletions have a known revision."""
+        """Let two leases expire. Nothing else writes meanwhile, so the deletions have known
+        revisions."""
         grants = [pb.LeaseGrantRequest(TTL=ttl, ID=900 + ttl) for ttl in (1, 3)]
         self.run_steps(
             [
@@ -136,7 +138,7 @@ class DifferentialRunner:
         )
 
     def compare_state(self) -> None:
-        """Live pairs, leases and the hash of the whole history."""
+        """Compare the servers' live keys, leases and history hashes."""
         self.run_steps(
             [
                 _make_call_step(RANGE, pb.RangeRequest(key=b"\0", range_end=b"\0")),
@@ -146,14 +148,17 @@ class DifferentialRunner:
         )
 
     def compact_all(self) -> None:
-        """A compaction at the current revision that is done when it returns."""
+        """Compact at the current revision and wait for the compaction to finish."""
         revision = self.old.get_all_keys().header.revision
         self.run_steps(
             [_make_call_step(COMPACT, pb.CompactionRequest(revision=revision, physical=True))]
         )
 
     def restart_servers(self) -> None:
-        """Restart both. See "negative lease" in ``differences.py`` for what goes before."""
+        """Revoke leases with negative IDs, then restart both servers.
+
+        See "Negative lease" in ``known_differences.py``.
+        """
         revokes = [
             pb.LeaseRevokeRequest(ID=lease_id) for lease_id in (*LEASE_IDS, *UNKNOWN_LEASE_IDS)
         ]

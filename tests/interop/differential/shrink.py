@@ -1,4 +1,4 @@
-"""Makes a failing sequence short: pure search, the caller says whether a candidate still fails."""
+"""Minimize a failing sequence. The caller supplies the predicate that tests each candidate."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ T = TypeVar("T")
 def shrink_failing_sequence(
     steps: Sequence[T], fails: Callable[[list[T]], bool], budget: int = 40
 ) -> list[T]:
-    """A shorter sequence that still fails, after at most ``budget`` tries.
+    """Return a shorter sequence that still fails, using at most ``budget`` attempts.
 
-    The last step is the one that showed the failure and always stays. First ever longer tails of
-    the sequence are tried, then ever smaller pieces are left out.
+    The last step exposed the failure, so it is always kept. The search first tries increasingly
+    long suffixes, and then removes progressively smaller chunks.
     """
     predicate = _BudgetedPredicate(fails, budget)
     remaining = _find_short_failing_suffix(list(steps), predicate)
@@ -26,7 +26,7 @@ def shrink_failing_sequence(
 
 
 class _BudgetedPredicate:
-    """Counts the tries; out of budget, nothing fails any more."""
+    """Wraps the failure predicate, and returns False once all attempts are used up."""
 
     def __init__(self, fails: Callable[[list[T]], bool], max_attempts: int) -> None:
         self._fails = fails

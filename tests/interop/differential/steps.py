@@ -1,4 +1,4 @@
-"""One step of a differential run: what is sent, to which method, over which stream."""
+"""The steps of a differential run. Each step has a request, a method and a stream."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.harness.rpc import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH, RpcR
 
 
 class StepKind(Enum):
-    """What a step does. Every kind but CALL is a small procedure of the target's."""
+    """The action that a step performs. CALL is a unary RPC, and the others are short procedures."""
 
     CALL = "call"
     WATCH_CREATE = "watch create"
@@ -28,11 +28,11 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RequestStep:
-    """A request and where it goes.
+    """A request, and the method and stream to send it to.
 
-    ``new_only``: etcd 3.5 must not get it, because it would crash on it or answers in its own way;
-    the reply that newer releases must give is then in ``expected``. The reason is named in
-    ``differences.py``.
+    If ``new_only`` is set, the step is not sent to etcd 3.5, which would crash or respond
+    differently. The value names an entry in ``known_differences.py``, and ``expected`` is the reply
+    that newer releases must return.
     """
 
     kind: StepKind
@@ -50,7 +50,7 @@ class RequestStep:
         return f"{text}\n    bytes: {self.request[:400].hex()}\n    {{{summary}}}"
 
     def parse_request(self) -> Any:
-        """The request as a message, or None if it is not one on purpose."""
+        """Return the decoded request, or None if it is deliberately malformed."""
         message_type = _get_request_type(self)
         try:
             return None if message_type is None else message_type.FromString(self.request)
@@ -59,7 +59,7 @@ class RequestStep:
 
 
 def truncate_quoted_strings(text: str) -> str:
-    """Long strings inside ``text`` cut, so that a report stays readable."""
+    """Truncate long quoted strings in ``text`` to keep reports readable."""
     return re.sub(r'("[^"]{60})[^"]{20,}"', r'\1..."', text)
 
 

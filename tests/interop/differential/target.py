@@ -1,4 +1,4 @@
-"""One server that a differential run talks to, and everything it said."""
+"""Run the steps of a differential test on one server and collect its responses."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from tests.interop.differential.watches import (
 )
 
 KEEP_ALIVE_TIMEOUT_SECONDS = 15.0
-_FATAL_STATUS_CODES = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}  # no answer at all: no use in going on
+_FATAL_STATUS_CODES = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}  # no response, so the run must stop
 
 
 class KeepAliveStream:
-    """A lease keep-alive stream used as request and reply, reopened when it has ended."""
+    """A lease keep-alive stream that handles one request at a time and reopens after an error."""
 
     def __init__(self, client: GrpcClient) -> None:
         self._client = client
@@ -56,10 +56,10 @@ class KeepAliveStream:
 
 
 class ServerDriver:
-    """Runs steps one after the other, keeps each step's reply and all watch sessions.
+    """Runs steps on one server in order, and keeps all of its watch sessions.
 
-    ``newer``: the server follows 3.7. ``calls`` replaces the unary transport, for tests that
-    plant faults.
+    ``newer`` means that the server behaves like 3.7. ``calls`` replaces the function that sends
+    unary requests, so that tests can inject faults.
     """
 
     def __init__(
@@ -93,7 +93,10 @@ class ServerDriver:
         return [self.run_step(step) for step in steps]
 
     def run_step(self, step: RequestStep) -> RpcResult:
-        """A reply with code FAULT when the server broke a promise; all later ones are then, too."""
+        """Run a step and return the reply.
+
+        Once the server has violated a guarantee, this and all later steps return the code FAULT.
+        """
         if self.fault is None:
             try:
                 if step.new_only and not self.newer:
@@ -104,15 +107,18 @@ class ServerDriver:
         return self.fault
 
     def _skip_step(self, step: RequestStep) -> RpcResult:
-        """A step that is not for this server. It has the stream all the same: sessions are paired
-        by the order of their beginnings."""
+        """Skip a step that this server must not receive.
+
+        The watch stream is still opened, because the two servers' sessions are paired in creation
+        order.
+        """
         if step.kind is StepKind.WATCH_CREATE:
             self.get_watch_session(step.stream)
         return RpcResult(b"")
 
     def _run_unary_call(self, step: RequestStep) -> RpcResult:
         if step.path == COMPACT.path:
-            self.wait_for_watch_events()  # or it were chance whether a slow watch is cancelled
+            self.wait_for_watch_events()  # otherwise a slow watch might be canceled
         reply = self._transport(self.client, step)
         if reply.code in _FATAL_STATUS_CODES:
             self.fault = RpcResult(b"", "FAULT", f"{reply.code}: {reply.details}")
@@ -176,7 +182,8 @@ class ServerDriver:
         return self.keep_alive_stream.send_and_receive(step.request)
 
     def _grant_and_revoke_lease(self, step: RequestStep) -> RpcResult:
-        """A grant whose id the server may choose; the lease is gone again afterwards."""
+        """Grant a lease and revoke it. If the server chose the ID, keep only its sign in the
+        reply."""
         granted = self.client.call_raw(LEASE_GRANT.path, step.request)
         if not granted.ok:
             return granted
@@ -187,7 +194,7 @@ class ServerDriver:
         return RpcResult(lease.SerializeToString())
 
     def _grant_lease_and_wait_for_expiry(self, step: RequestStep) -> RpcResult:
-        """Attach keys to a short lease and wait until its end has deleted them."""
+        """Attach keys to a short lease and wait until its expiry deletes them."""
         grant = step.parse_request()
         self.client.call(LEASE_GRANT, TTL=grant.TTL, ID=grant.ID)
         for name in (b"c", b"a", b"b"):
@@ -202,7 +209,7 @@ class ServerDriver:
         return RpcResult(b"")
 
     def wait_for_watch_events(self) -> None:
-        """Wait until every open watch has everything up to the current revision."""
+        """Wait until every open watch has received all events up to the current revision."""
         self._wait_for_history()
         for session in list(self.sessions.values()):
             if session.end_status is None:
@@ -225,11 +232,11 @@ class ServerDriver:
     }
 
     def get_all_keys(self) -> Any:
-        """All live pairs, for the generator's picture of the store and for final checks."""
+        """Read all live keys, for the generator's model and for the final checks."""
         return self.client.call(RANGE, key=b"\0", range_end=b"\0")
 
     def restart(self) -> None:
-        """A clean stop and start on the same folder; watches are cut off."""
+        """Close all watches and restart the server cleanly with the same data directory."""
         self.wait_for_watch_events()
         history = self.history_session.history
         for stream_id in list(self.sessions):

@@ -1,4 +1,4 @@
-"""Random requests to a real etcd and to the server under test: every answer must be the same."""
+"""Send random requests to etcd and to the server under test, and check that the responses match."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from tests.interop.differential.steps import RequestStep
 from tests.interop.differential.target import ServerDriver
 
 DEFAULT_STEP_COUNT = 2_000
-"""Each run draws others. The lies of `test_planted` are all found by the first 1,001."""
+"""Each run generates different steps. 1,001 steps detect every fault in
+`test_mutation_detection`."""
 RANGE_STREAM_PATH = "/etcdserverpb.KV/RangeStream"
 SERVER_FLAGS = ["--snapshot-count=800", "--log-level=warn", "--unsafe-no-fsync"]
 
@@ -77,7 +78,7 @@ def test_random_requests_get_same_responses_as_etcd(
 
 
 def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_count: int) -> None:
-    """Most of the steps, a compaction of everything, a restart of both, the rest."""
+    """Run 90% of the steps, compact and restart both servers, then run the remaining steps."""
     runner.run_generated_steps(generator, step_count * 9 // 10)
     runner.run_lease_expiry_steps()
     runner.compare_state()
@@ -92,7 +93,7 @@ def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_c
 
 
 def check_range_stream(target: ServerDriver, generator: RequestGenerator) -> None:
-    """The streamed range, which 3.5 does not have, gives what the plain range gives."""
+    """Check that RangeStream, which 3.5 lacks, returns the same results as Range."""
     compared = 0
     for _ in range(200):
         request = kv_requests.make_range_request(generator.model)
@@ -109,7 +110,7 @@ def check_range_stream(target: ServerDriver, generator: RequestGenerator) -> Non
 
 
 def merge_range_chunks(chunks: list[bytes]) -> Any:
-    """The chunks of a streamed range as one response."""
+    """Merge the chunks of a streamed range into one response."""
     merged = pb.RangeResponse()
     for chunk in chunks:
         merged.MergeFrom(pb.RangeStreamResponse.FromString(chunk).range_response)
@@ -117,7 +118,7 @@ def merge_range_chunks(chunks: list[bytes]) -> Any:
 
 
 def shrink_and_format_failure(runner: DifferentialRunner, request: pytest.FixtureRequest) -> str:
-    """The shortest sequence found that differs on fresh servers, as text."""
+    """Minimize the failing sequence on fresh servers, and return the remaining steps as text."""
     members: MemberFactory = request.getfixturevalue("members")
     binaries = runner.old.member.binary, runner.new.member.binary
     first = min(mismatch.position for mismatch in runner.mismatches.values())

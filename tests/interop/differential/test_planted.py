@@ -1,4 +1,4 @@
-"""The differential test finds faults: one of each sort is planted between it and a real etcd."""
+"""Check that the differential test detects each kind of fault injected into etcd's responses."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ Mutation = Callable[[Any, Any], bool]
 
 
 class ResponseMutator:
-    """Passes requests on, and changes the answer to the first that ``mutate`` agrees to."""
+    """Forwards requests, and alters the first response for which ``mutate`` returns True."""
 
     def __init__(self, path: str, mutate: Mutation) -> None:
         self.path = path
@@ -79,7 +79,7 @@ def increment_kv_version(request: Any, response: Any) -> bool:
 
 
 def swap_first_two_kvs(request: Any, response: Any) -> bool:
-    """In the default order, two pairs change places."""
+    """Swap the first two results of a range that is sorted by key."""
     if len(response.kvs) < 2 or request.sort_target != pb.RangeRequest.KEY:
         return False
     kvs = [type(kv).FromString(kv.SerializeToString()) for kv in response.kvs]
@@ -150,7 +150,7 @@ RESPONSE_MUTATIONS = [
 def runner_factory(
     module_members: MemberFactory, etcd35: EtcdBinaries
 ) -> Callable[[], DifferentialRunner]:
-    """Makes runners over two fresh real etcds."""
+    """A factory for runners that compare two fresh etcd servers."""
 
     def make_runner(
         configure: Callable[[ServerDriver], None] = lambda target: None, **options: Any
@@ -189,7 +189,7 @@ def test_mutated_response_is_detected(
 
 
 class WatchEventMutator:
-    """Sits in front of one target's watch streams and spoils one response with events."""
+    """Intercepts a server's watch streams and alters the first response that contains events."""
 
     def __init__(self, mutate: Callable[[Any], list[Any]]) -> None:
         self.mutate = mutate
@@ -249,8 +249,8 @@ def test_mutated_watch_event_is_detected(
     mutate: Callable[[Any], list[Any]],
     monkeypatch: Any,
 ) -> None:
-    monkeypatch.setattr(watches, "WAIT_SECONDS", 1.5)  # a lost event is waited for
-    # Watches are compared at checkpoints.
+    monkeypatch.setattr(watches, "WAIT_SECONDS", 1.5)  # a dropped event causes a timeout
+    # Watches are only compared at checkpoints, so make checkpoints frequent.
     monkeypatch.setattr("tests.interop.differential.runner.CHECKPOINT_CHUNKS", 2)
     mutator = WatchEventMutator(mutate)
     runner = runner_factory(mutator.install)

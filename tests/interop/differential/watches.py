@@ -1,8 +1,8 @@
-"""Watch streams as a client sees them, and what each watch must have been sent by now.
+"""Track watch streams on the client side, and check that each watch receives the right events.
 
-What a watch must see is worked out from the member's own full history, which one watch over
-everything delivers. So a test can wait exactly as long as an event is still due, and a missing,
-doubled or foreign event is noticed on each server alone, before the two are compared.
+The expected events are derived from the member's full history, which a watch on all keys delivers.
+A test therefore waits only while events are pending. Missing, duplicate and unexpected events are
+detected on each server separately, before the two servers are compared.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ WAIT_SECONDS = 15.0
 
 
 class WatchViolationError(AssertionError):
-    """A watch broke a promise that every etcd keeps."""
+    """A watch violated a guarantee that every etcd release provides."""
 
 
 @dataclass(slots=True)
 class HistoryEvent:
-    """One event of the full history, as far as other watches' expectations need it."""
+    """An event in the full history, with only the fields needed to match it against watches."""
 
     revision: int
     key: bytes
@@ -33,7 +33,7 @@ class HistoryEvent:
 
 @dataclass(slots=True)
 class WatchState:
-    """One watch: what was asked, and all that came."""
+    """A watch's create request and everything that the watch has received."""
 
     request: Any
     created: Any
@@ -45,8 +45,8 @@ class WatchState:
     expected: int = 0
     scanned: int = 0
     fragment_open: bool = False
-    progress_revision: int = 0  # progress told: nothing up to here is still to come
-    stream_closed: bool = False  # closed together with its stream
+    progress_revision: int = 0  # no more events may arrive at or below this revision
+    stream_closed: bool = False
 
     @property
     def start_revision(self) -> int:
@@ -58,7 +58,7 @@ class WatchState:
 
     @property
     def starts_before_compaction(self) -> bool:
-        """Asked for history that was gone already: the server must cancel it."""
+        """Whether the start revision was already compacted, so the server must cancel the watch."""
         return 0 < self.request.start_revision < self.compacted_at
 
     @property
@@ -78,7 +78,7 @@ class WatchState:
         )
 
     def is_ignored_tombstone(self, revision: int, deleted: bool) -> bool:
-        """See "tombstone at the compact revision" in ``differences.py``."""
+        """See "Tombstone at the compact revision" in ``known_differences.py``."""
         return deleted and self.starts_at_compaction and revision == self.compacted_at
 
     def record_response(self, response: Any) -> None:
@@ -95,32 +95,33 @@ class WatchState:
             return
         if revision < self.last_revision:
             raise WatchViolationError(
-                f"event of revision {revision} after {self.last_revision}: {event}"
+                f"event at revision {revision} after {self.last_revision}: {event}"
             )
         if revision <= self.progress_revision:
             raise WatchViolationError(
-                f"event of {revision} after progress of {self.progress_revision}: {event}"
+                f"event at revision {revision} after progress at {self.progress_revision}: {event}"
             )
         self.events.append(event.SerializeToString(deterministic=True))
         self.received += 1
 
     def _check_response_revisions(self, response: Any) -> None:
-        """One revision is never split over two responses, unless they are fragments."""
+        """Check that only fragments split a revision, and that no event is newer than the
+        header."""
         if not response.events:
             return
         first = response.events[0].kv.mod_revision
         last = response.events[-1].kv.mod_revision
         if first == self.last_revision and not self.fragment_open:
-            raise WatchViolationError(f"revision {first} came in two responses")
+            raise WatchViolationError(f"revision {first} was split across two responses")
         if last > response.header.revision:
             raise WatchViolationError(
-                f"event of {last} under header revision {response.header.revision}"
+                f"event at {last} exceeds header revision {response.header.revision}"
             )
         self.last_revision = max(self.last_revision, last)
         self.fragment_open = response.fragment
 
     def update_expected_count(self, history: list[HistoryEvent]) -> None:
-        """Bring ``expected`` up to the end of ``history``."""
+        """Add the matching events in the unscanned part of ``history`` to ``expected``."""
         if self.starts_before_compaction or self.is_rejected or self.closed is not None:
             return
         for position in range(self.scanned, len(history)):
@@ -143,14 +144,14 @@ def is_key_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 
 
 class WatchSession:
-    """One watch stream and its watches, in the order of their creation."""
+    """A watch stream and its watches, in creation order."""
 
     def __init__(self, client: GrpcClient, *, trust_progress: bool = False) -> None:
         self.changed = threading.Condition()
         self._trust_progress = trust_progress
         self.records: list[WatchState] = []
         self.by_id: dict[int, WatchState] = {}
-        self.replies: list[Any] = []  # created and cancel replies, in order
+        self.replies: list[Any] = []  # responses to create and cancel requests, in order
         self.progress: list[tuple[int, int]] = []
         self.end_status: RpcResult | None = None
         self.fault: str = ""
@@ -178,7 +179,7 @@ class WatchSession:
         elif not response.events and not response.canceled and not response.compact_revision:
             self._on_progress(response)
         elif response.watch_id not in self.by_id:
-            raise WatchViolationError(f"a response for no known watch: {response}")
+            raise WatchViolationError(f"response for an unknown watch: {response}")
         else:
             record = self.by_id[response.watch_id]
             by_compaction = response.compact_revision != 0
@@ -195,7 +196,7 @@ class WatchSession:
 
     def _on_created(self, response: Any) -> None:
         if self._pending_create is None:
-            raise WatchViolationError(f"a created reply that nobody asked for: {response}")
+            raise WatchViolationError(f"unexpected create response: {response}")
         request, compacted_at = self._pending_create
         self._pending_create = None
         record = WatchState(request, response, compacted_at)
@@ -205,12 +206,13 @@ class WatchSession:
             self.by_id[response.watch_id] = record
 
     def create_watch(self, request: Any, compacted_at: int) -> RpcResult:
-        """Create one watch; the created reply, or the status the stream ended with."""
+        """Create a watch. Return the response, or the stream's final status if the stream ends
+        first."""
         with self.changed:
             before = len(self.replies)
             self._pending_create = (request.create_request, compacted_at)
             self._stream.send(request.SerializeToString())
-            return self._wait_for_reply(before, "created reply")
+            return self._wait_for_reply(before, "create response")
 
     def cancel_watch(self, request: Any) -> RpcResult:
         with self.changed:
@@ -219,7 +221,7 @@ class WatchSession:
             self._stream.send(request.SerializeToString())
             if not exists:
                 return RpcResult(b"")
-            reply = self._wait_for_reply(before, "cancel reply")
+            reply = self._wait_for_reply(before, "cancel response")
             self.by_id.pop(request.cancel_request.watch_id)
             return reply
 
@@ -233,7 +235,7 @@ class WatchSession:
         return self.end_status
 
     def send_raw(self, request: bytes) -> RpcResult:
-        """Send bytes that must end the stream, and wait for that."""
+        """Send malformed bytes and wait for the server to end the stream."""
         with self.changed:
             self._stream.send(request)
             self.wait_until(lambda: self.end_status is not None, "end of the stream")
@@ -245,7 +247,7 @@ class WatchSession:
         self._stream.send(request.SerializeToString())
 
     def wait_until(self, condition: Any, description: str) -> None:
-        """Wait under ``changed``, bounded."""
+        """Wait for ``condition``, with a timeout. The caller must hold ``changed``."""
         if not self.changed.wait_for(lambda: bool(self.fault) or condition(), WAIT_SECONDS):
             raise WatchViolationError(f"no {description} within {WAIT_SECONDS:g} s")
         if self.fault:
@@ -254,14 +256,14 @@ class WatchSession:
     def wait_for_expected_events(
         self, history: list[HistoryEvent], watch_id: int | None = None
     ) -> None:
-        """Wait until each watch (or the one with id ``watch_id``) has all that is due to it."""
+        """Wait until every watch, or only ``watch_id``, has received all expected events."""
         with self.changed:
             selected = self.records if watch_id is None else [self.by_id[watch_id]]
             active = [record for record in selected if not record.is_terminated()]
             for record in active:
                 record.update_expected_count(history)
             self.wait_until(
-                lambda: all(record.is_caught_up() for record in active), "due watch events"
+                lambda: all(record.is_caught_up() for record in active), "expected watch events"
             )
             for record in active:
                 self._check_no_extra_events(record)
@@ -284,7 +286,7 @@ class WatchSession:
 
 
 class FullHistoryWatchSession(WatchSession):
-    """The watch over everything, which carries on where an earlier one's ``history`` ends."""
+    """A watch on all keys that resumes at the end of ``history`` and appends to it."""
 
     def __init__(self, client: GrpcClient, history: list[HistoryEvent]) -> None:
         self.history = history
@@ -308,4 +310,4 @@ class FullHistoryWatchSession(WatchSession):
 
         with self.changed:
             if revision > 1:
-                self.wait_until(has_revision, f"event of revision {revision}")
+                self.wait_until(has_revision, f"event at revision {revision}")

@@ -1,4 +1,4 @@
-"""An etcd for the benchmarks to measure."""
+"""Fixtures that start etcd for the benchmark self-tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.members import MemberProcess, ServerProgram
 from bench.sources import MixedReadWriteSource
 from tests.harness.binaries import EtcdBinaries
 
-# An etcd that begins again waits out an election time-out first. A cheap hash makes logins quick.
+# A short election timeout speeds up restarts, and a low bcrypt cost speeds up logins.
 FAST_FLAGS = ("--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4")
 
 
@@ -25,7 +25,7 @@ def etcd_program(etcd35: EtcdBinaries) -> ServerProgram:
 def etcd(
     etcd_program: ServerProgram, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[MemberProcess]:
-    """One etcd that many tests share; keys must be a test's own."""
+    """An etcd shared by the module. Each test must use its own keys."""
     member = MemberProcess(etcd_program, tmp_path_factory.mktemp("etcd"))
     member.start()
     yield member
@@ -34,7 +34,7 @@ def etcd(
 
 @pytest.fixture
 def disposable_etcd(etcd_program: ServerProgram, tmp_path: Path) -> Iterator[MemberProcess]:
-    """An etcd that the test may end."""
+    """An etcd that the test may kill."""
     member = MemberProcess(etcd_program, tmp_path / "etcd")
     member.start()
     yield member

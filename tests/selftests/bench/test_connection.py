@@ -1,4 +1,4 @@
-"""The client's half of HTTP/2, fed by hand: what counts as a good reply, and what must not."""
+"""Feed handcrafted frames to the benchmark's HTTP/2 client, and check how it counts responses."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OK_TRAILERS = [("grpc-status", "0"), ("grpc-message", "")]
 
 
 class FakeServer:
-    """The server's half, as far as the tests need one."""
+    """Encode the frames that a server would send."""
 
     def __init__(self) -> None:
         self.encoder = hpack.Encoder()
@@ -106,14 +106,14 @@ FAILED_RESPONSES: dict[str, tuple[Callable[[FakeServer], bytes], StreamFailure]]
         ),
         StreamFailure(1, 13, "content-type 'text/html'"),
     ),
-    "a second opening as trailers": (
+    "headers repeated as trailers": (
         lambda server: (
             server.encode_headers(1, RESPONSE_HEADERS)
             + server.encode_headers(1, RESPONSE_HEADERS, end=True)
         ),
         StreamFailure(1, 13, "trailers without grpc-status"),
     ),
-    "a status that is no number": (
+    "non-numeric status": (
         lambda server: server.encode_headers(
             1, [*RESPONSE_HEADERS, ("grpc-status", "fine")], end=True
         ),
@@ -137,7 +137,7 @@ def test_failed_response_never_counts_as_success(
 def test_no_error_reset_after_complete_response_is_ignored(
     connection: Http2Connection, server: FakeServer
 ) -> None:
-    """Go's server sends one when its answer overtakes the end of the request."""
+    """Go's server resets the stream if it responds before the request has ended."""
     reset = encode_frame(RST_STREAM, 0, 1, b"\0\0\0\0")
     assert connection.feed(server.encode_response(1) + reset + server.encode_response(3)) == [1, 3]
     assert connection.failures == []
@@ -146,7 +146,7 @@ def test_no_error_reset_after_complete_response_is_ignored(
 def test_same_trailer_bytes_can_mean_error_after_hpack_table_change(
     connection: Http2Connection,
 ) -> None:
-    """Index 62 is grpc-status 0 until another field is put before it."""
+    """HPACK index 62 means grpc-status 0 only until another field is added to the dynamic table."""
     encoder = hpack.Encoder()
     headers = encoder.encode(RESPONSE_HEADERS)
     insert = encoder.encode([("grpc-status", "0")])

@@ -1,4 +1,4 @@
-"""The load generator against a real etcd: counts that add up, and errors that are noticed."""
+"""Run the load generator against etcd, and check that it counts correctly and detects errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def client(etcd: MemberProcess) -> Iterator[GrpcClient]:
 
 
 MEASUREMENT_SECONDS = (0.2, 5.0, 60.0)
-"""Seconds of a measurement. On a busy machine nothing may be answered in a short one."""
+"""Durations to try in order. On a busy machine, a short measurement may get no responses."""
 
 
 def make_load(

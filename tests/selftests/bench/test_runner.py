@@ -1,4 +1,4 @@
-"""Rounds with two real servers, and what must not pass for a good one."""
+"""Test the benchmark runner with two real servers, and its handling of failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SHORT_RUN_SETTINGS = BenchmarkSettings(rounds=2, seconds=0.15, warm_up=0.02)
 
 
 def ignore_progress(text: str) -> None:
-    """For the progress lines."""
+    """Discard a progress message."""
 
 
 def test_data_loss_is_reported_and_fails_only_kvorum() -> None:
@@ -60,7 +60,7 @@ def test_runner_collects_samples_from_two_servers(
             assert not any(math.isnan(value) for value in sample.values())
             assert sample["rate"] > 0
             assert sample["peak_mib"] >= sample["anonymous_mib"] > 1
-    assert not any(tmp_path.glob("*/*")), "data directories are deleted"
+    assert not any(tmp_path.glob("*/*")), "data directories were not deleted"
 
 
 @pytest.mark.usefixtures("extended_phases")

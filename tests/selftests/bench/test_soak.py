@@ -34,7 +34,7 @@ BASELINE = ResourceSample(
 
 
 def make_samples(**slopes: float) -> list[ResourceSample]:
-    """A minute of points in which the named values grow so much a second."""
+    """Return one minute of samples in which each named field grows at the given rate per second."""
     return [
         replace(
             BASELINE,
@@ -113,7 +113,7 @@ def test_short_soak_of_etcd_passes(
 ) -> None:
     monkeypatch.setattr(soak, "LEASE_SECONDS", (2,))
     monkeypatch.setattr(soak, "LEASE_RENEWALS", 1)
-    # On a busy machine fewer requests are made than were wanted.
+    # A busy machine may not reach the target request rate.
     monkeypatch.setattr(soak, "SoakLimits", partial(SoakLimits, rate_share=0.0))
     arguments = ["--minutes", "0.04", "--rate", "200", "--keys", "50", "--max-p99", "3"]
     arguments += ["--kvorum", etcd_program.command[0], "--data-root", str(tmp_path / "data")]

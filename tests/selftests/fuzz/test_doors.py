@@ -1,6 +1,6 @@
-"""Made-up requests at every door, by one seed: no member ends, and etcd would answer the same.
+"""Run every fuzz target with a fixed seed. No member may crash, and responses must match etcd's.
 
-``make fuzz`` asks for as long as wanted. How long somebody waits is asserted in `test_turns`.
+Use ``make fuzz`` for longer runs. Latency is checked in `test_fairness`.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from fuzz.world import FixtureConfig, FixtureManager
 from kvorum.testing.processes import ForkServerClient
 from tests.harness.etcd37 import ensure_etcd37, is_etcd37_built
 
-pytestmark = pytest.mark.etcd  # a real etcd is asked the same
+pytestmark = pytest.mark.etcd  # responses are compared with etcd's
 SEED = 20
 DEFAULT_CASE_COUNT = 150
 REDUCED_CASE_COUNTS = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
 REDUCED_CASE_COUNTS |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
-"""Where a request can be a flood, or needs a program of its own."""
+"""Targets whose cases are slow, because they flood the server or start a process."""
 
 
 @pytest.fixture(scope="module")
 def fuzz_context() -> Iterator[FixtureConfig]:
-    """Without an etcd 3.7 nothing is compared, and all else holds."""
+    """Without etcd 3.7, responses are not compared, but all other checks still run."""
     template = ForkServerClient()
     yield FixtureConfig(
         template, ensure_etcd37()[0] if is_etcd37_built() else None, max_latency=float("inf")

@@ -1,4 +1,7 @@
-"""Planted faults can still be planted, and one is found. ``python -m fuzz --bugs`` tries all."""
+"""Check that every mutation still applies, and that the fuzzer detects one of them.
+
+``python -m fuzz --bugs`` runs the fuzzer against all mutations.
+"""
 
 from __future__ import annotations
 

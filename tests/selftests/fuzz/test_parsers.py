@@ -1,4 +1,7 @@
-"""No bytes make a parser raise what it does not say. ``python -m fuzz.guided`` looks longer."""
+"""Parsers raise only their declared exceptions, whatever the input.
+
+Use ``python -m fuzz.guided`` for longer runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What made-up requests are made of."""
+"""Test replaying and shrinking the random choices behind a fuzz case."""
 
 from __future__ import annotations
 

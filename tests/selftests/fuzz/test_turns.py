@@ -1,6 +1,6 @@
-"""An honest client beside made-up floods: the loop goes on in small turns, and answers in few.
+"""During a flood, event loop iterations stay short and other clients are served promptly.
 
-What is counted is how often something is called, not seconds: that is the same on any machine.
+The test counts function calls and iterations instead of seconds, so it is machine-independent.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ pytestmark = pytest.mark.interpreted_only
 SEED: Final = 3
 CASE_COUNTS: Final = {"json": 60, "websocket": 40, "frames": 40}
 MAX_LATENCY_ITERATIONS: Final = 100
-"""Between an honest request and its answer."""
+"""Limit on event loop iterations between a normal client's request and its response."""
 
 REQUESTS_AFTER_FLOOD: Final = 30
-"""Honest answers after the last byte of a flood: what is left of it is done meanwhile."""
+"""Requests to send after the last byte of a flood, while the server works off the backlog."""
 
 
 class FloodClient:
-    """Sends it all, and reads what comes."""
+    """Send the given chunks in the background and discard the responses."""
 
     def __init__(self, port: int, chunks: tuple[bytes, ...]) -> None:
         self.is_sent = False
@@ -93,7 +93,7 @@ def test_flood_does_not_starve_other_clients(tmp_path: Path, name: str) -> None:
 
 
 async def warm_up(client: MemberClient, port: int) -> None:
-    """Ask each method once, so that all modules are loaded. Importing them takes many calls."""
+    """Call each method once, so that lazy imports do not inflate the call counts."""
     paths = [rpc.path for rpc in COMPARED_RPCS if rpc.kind is StreamingKind.UNARY]
     calls = (client.unary(path, b"") for path in paths)
     await asyncio.gather(*calls, return_exceptions=True)
@@ -117,7 +117,7 @@ async def measure_during_floods(
             max_latency = requests_after = 0
             while requests_after < REQUESTS_AFTER_FLOOD:
                 first_iteration = counter.iterations
-                # Serializable, so that it waits for no disk: the loop turns quickly meanwhile.
+                # Use a serializable read: waiting for the disk would inflate the iteration count.
                 await client.call(RANGE, key=b"honest", serializable=True)
                 max_latency = max(max_latency, counter.iterations - first_iteration)
                 requests_after += flood.is_sent

@@ -1,6 +1,6 @@
-"""Simulated clusters: a few seeds pass, a seed is the same every time, and planted bugs are found.
+"""Test the simulator: a few seeds pass, runs are deterministic, and injected bugs are detected.
 
-``make sim`` runs as many seeds as wanted, ``python -m sim --bugs`` all the bugs.
+Use ``make sim`` to run more seeds, and ``python -m sim --bugs`` to try every injected bug.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.harness.project import ROOT
 pytestmark = pytest.mark.interpreted_only  # the simulation replaces parts of the modules
 
 SEEDS = (4, 7, 13, 16)
-"""Together they have every kind of fault that the tests below look for."""
+"""Together, these seeds trigger every type of fault that the tests below expect."""
 
 QUICK_MUTATIONS = [
     "applied-twice",
@@ -43,7 +43,7 @@ def test_seeds_pass(reports: list[RunReport]) -> None:
 
 
 def test_seeds_exercise_operations_and_faults(reports: list[RunReport]) -> None:
-    """Nothing is found where nothing happens."""
+    """A passing run proves nothing unless it includes operations, elections and faults."""
     words = Counter(
         word for report in reports for line in report.trace_lines for word in line.split()
     )
@@ -55,7 +55,7 @@ def test_seeds_exercise_operations_and_faults(reports: list[RunReport]) -> None:
 
 @pytest.mark.slow
 def test_simulation_is_deterministic_across_processes(reports: list[RunReport]) -> None:
-    """Also in another process, in which objects have other hashes and addresses."""
+    """The result must not depend on hash seeds or object addresses."""
     script = f"from sim.run import run; print(run({SEEDS[0]}).fingerprint)"
     hash_seed = "0" if os.environ.get("PYTHONHASHSEED") != "0" else "12345"
     result = subprocess.run(
@@ -79,7 +79,7 @@ def test_injected_bug_is_detected(name: str) -> None:
 
 
 def test_simulation_restores_patched_modules() -> None:
-    """A planted bug and a simulation leave the code as it was."""
+    """Both the injected bug and the simulator undo their patches."""
     module_globals = {
         name: vars(module).copy() for name, module in sys.modules.items() if "kvorum." in name
     }

@@ -1,4 +1,4 @@
-"""The checker of client histories: good ones pass, and every kind of spoiling is found."""
+"""Test that the linearizability checker accepts valid histories and rejects corrupted ones."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ KEYS = [b"a", b"b", b"c", b"d"]
 
 
 class HistoryGenerator:
-    """Writes histories that are linearizable: operations happen one by one, at moments within
-    intervals that overlap."""
+    """Generate linearizable histories by executing operations sequentially and giving them
+    overlapping time intervals."""
 
     def __init__(
         self, seed: int, *, unknown_rate: float = 0.0, revisions: bool = True, keys: int = 4
@@ -51,7 +51,7 @@ class HistoryGenerator:
         self.applied: dict[int, tuple[Event, ...]] = {}
 
     def generate(self, count: int, *, overlap: float = 3.0) -> list[Operation]:
-        """``count`` operations, about ``overlap`` of them in flight at any time."""
+        """Return ``count`` operations, about ``overlap`` of which are in flight at any time."""
         rng = self.rng
         history = []
         for number in range(count):
@@ -125,7 +125,7 @@ def _strip_revisions(result: Result) -> Result:
 
 
 def is_linearizable_brute_force(history: list[Operation]) -> bool:
-    """The same judgement by trying every order: for half a dozen operations."""
+    """Check linearizability by trying every order. This is feasible for about six operations."""
     completed = [op for op in history if op.result is not None]
     unknown = [op for op in history if op.result is None]
     for extra in range(len(unknown) + 1):
@@ -147,7 +147,7 @@ def _is_valid_order(order: tuple[Operation, ...]) -> bool:
     return True
 
 
-# Good ones
+# Valid histories
 
 
 @pytest.mark.parametrize("unknown_rate", [0.0, 0.05, 0.2])
@@ -167,13 +167,13 @@ def test_history_without_revisions_is_linearizable(seed: int) -> None:
 
 
 def test_checker_handles_3000_operations() -> None:
-    """In seconds. One that tried all orders would never come to an end."""
+    """This takes seconds, whereas a brute-force search would never finish."""
     history = HistoryGenerator(1, unknown_rate=0.02).generate(3_000, overlap=10)
     result = check(history)
     assert result.ok, result.explanation
 
 
-# Bad ones, by hand
+# Handwritten invalid histories
 
 
 def make_put(client: int, start: float, end: float, revision: int, value: bytes = b"") -> Operation:
@@ -235,7 +235,7 @@ def test_serializable_read_may_be_stale_but_not_wrong() -> None:
         [*writes, make_read(2, 10, FIRST_KV), make_read(3, 11, SECOND_KV), make_read(1, 12)]
     ).ok
     assert not check([*writes, make_read(3, 10, FIRST_KV)]).ok
-    assert not check([*writes, make_read(3, 0, SECOND_KV)]).ok  # it was not written yet
+    assert not check([*writes, make_read(3, 0, SECOND_KV)]).ok  # the read precedes the write
     assert not check([*writes, make_read(4, 10, SECOND_KV)]).ok
 
 
@@ -256,11 +256,11 @@ def test_watch_events_constrain_the_order() -> None:
     assert not check(timed_out, events=[Event("delete", KeyValue(b"a", b"", mod=2))]).ok
 
 
-# What members applied, as evidence
+# Using the events that members applied
 
 
 def make_unacknowledged_puts(count: int) -> tuple[list[Operation], dict[int, tuple[Event, ...]]]:
-    """Puts of which nobody was told, and the order that they had."""
+    """Return a history of unacknowledged puts and a final read, and the events per revision."""
     timed_out = [Operation(n, Put(b"a", b"%d" % n), 0, 1) for n in range(count)]
     state, applied = KeyspaceState(), {}
     for operation in random.Random(1).sample(timed_out, count):
@@ -279,7 +279,7 @@ def test_applied_events_resolve_many_unknown_outcomes() -> None:
 
 
 def test_invalid_history_with_many_unknown_outcomes_is_rejected() -> None:
-    """Without trying what might have come after all that anybody has seen."""
+    """The checker must not search beyond the last observed revision."""
     history, applied = make_unacknowledged_puts(200)
     never_applied = [Operation(n, Put(b"a", b"never %d" % n), 0, 1) for n in range(200)]
     unexplained = {201: (Event("put", KeyValue(b"a", b"nobody's", 2, 201, 200)),)}
@@ -310,7 +310,7 @@ def test_write_applied_before_its_request_is_detected() -> None:
 
 
 def test_stale_read_is_detected_despite_applied_events() -> None:
-    """Also where only the times speak against it."""
+    """This holds even if the read has no revision, and only its timing shows that it is stale."""
     history, applied = make_unacknowledged_puts(50)
     first = applied[2][0].kv
     assert not check([*history, make_get(1, 4, 5, 2, first)], applied=applied).ok
@@ -325,21 +325,21 @@ def test_applied_events_resolve_unknown_deletes() -> None:
         leased = Operation(1, Put(b"a", b"1", lease=7), 0, 1, PutResult(2))
         timed_out = Operation(2, request, 2, 3)
         history = [leased, timed_out, make_get(3, 4, 5, 3)]
-        deletes_key = not isinstance(request, Txn)  # whose condition holds
+        deletes_key = not isinstance(request, Txn)  # the Txn takes its empty success branch
         assert check(history, applied=applied).ok == deletes_key
         assert not check([leased, make_get(3, 4, 5, 3)], applied=applied).ok
 
 
-# Good ones, spoilt
+# Mutations of valid histories
 
 
 def corrupt_read_value(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """A read returns what was never written."""
+    """Make a read return a value that was never written."""
     return _mutate_read(rng, history, lambda kv: kv._replace(value=b"never written"))
 
 
 def corrupt_mod_revision(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """A pair claims another revision."""
+    """Make a read return the wrong mod revision."""
     return _mutate_read(rng, history, lambda kv: kv._replace(mod=kv.mod + 1))
 
 
@@ -366,7 +366,7 @@ def _replace_result(history: list[Operation], index: int, result: Result) -> lis
 
 
 def drop_key_from_read(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """A read leaves a pair out."""
+    """Remove a key from the result of a read."""
     for index, op in enumerate(history):
         if isinstance(op.result, GetResult) and op.result.kvs:
             result = op.result
@@ -379,7 +379,7 @@ def drop_key_from_read(rng: random.Random, history: list[Operation]) -> list[Ope
 def duplicate_write_revision(
     rng: random.Random, history: list[Operation]
 ) -> list[Operation] | None:
-    """A write claims the revision of another one."""
+    """Give a write the same revision as another write."""
     puts = [i for i, op in enumerate(history) if isinstance(op.result, PutResult)]
     if len(puts) < 2:
         return None
@@ -410,7 +410,7 @@ def flip_txn_branch(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """A read begins only after something newer than what it saw had been acknowledged."""
+    """Make a read start after a newer revision than its own was acknowledged."""
     newest = max(op.result.revision for op in history if op.result is not None)
     for index, op in enumerate(history):
         if isinstance(op.result, GetResult) and 0 < op.result.revision < newest:
@@ -421,7 +421,7 @@ def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_write_earlier(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """A write ends before the one of the revision before began."""
+    """Make a write end before the write of the previous revision starts."""
     for index, op in enumerate(history):
         if isinstance(op.result, PutResult) and op.result.revision > 10:
             copy = list(history)
@@ -431,15 +431,15 @@ def move_write_earlier(rng: random.Random, history: list[Operation]) -> list[Ope
 
 
 def drop_write(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """An acknowledged write was never there: its operation is missing from the history."""
+    """Remove an acknowledged write from the history."""
     puts = [op for op in history if isinstance(op.result, PutResult)]
     if not puts:
         return None
     dropped = rng.choice(puts)
     newest = max(op.result.revision for op in history if op.result is not None)
     revision = dropped.result.revision  # type: ignore[union-attr]
-    # A put detaches its key from a lease. Without it, the end of the lease could have
-    # deleted the key, and taken its revision.
+    # A put detaches its key from a lease. Without the put, revoking that lease could have deleted
+    # the key and used the put's revision.
     revoke_revisions = {op.result.revision for op in history if isinstance(op.result, RevokeResult)}
     if revision == newest or revision in revoke_revisions:
         return None

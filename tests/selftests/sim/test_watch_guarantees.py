@@ -1,4 +1,4 @@
-"""The checker of watches: what a good hub sends passes, and every kind of spoiling is found."""
+"""Test that the watch checker accepts valid response streams and rejects corrupted ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = [b"a", b"b", b"c"]
 
 
 def generate_writes(rng: random.Random, count: int) -> dict[int, tuple[Event, ...]]:
-    """What happens to a small key space, with transactions and deletions."""
+    """Apply random puts, deletes and transactions to a few keys. Return the events per revision."""
     state, writes = KeyspaceState(), {}
     for number in range(count):
         key, other = rng.sample(KEYS, 2)
@@ -45,7 +45,7 @@ def generate_writes(rng: random.Random, count: int) -> dict[int, tuple[Event, ..
 def deliver_events(
     rng: random.Random, watch: Watch, writes: dict[int, tuple[Event, ...]], last_revision: int
 ) -> Watch:
-    """Have a watch sent all that it is to be sent up to a revision."""
+    """Append the responses that a correct server would send, up to `last_revision`."""
     watch.responses.append(Response(watch.start and rng.randrange(1, 50), created=True))
     batch: list[Event] = []
     for revision in range(watch.start, last_revision + 1):
@@ -89,7 +89,7 @@ def test_resumed_watch_passes(seed: int) -> None:
     assert check_watch(second, writes, until=max(writes)) == []
 
 
-# Good ones, spoilt: each gives the promise that is broken
+# Mutations of valid watches. Each returns the guarantees that it may violate.
 
 
 def _find_event_responses(watch: Watch, min_events: int = 1) -> list[int]:
@@ -213,7 +213,7 @@ def test_mutated_watch_violates_expected_guarantee(mutate, seed: int) -> None:  
         assert violated & expected
 
 
-# By hand
+# Handwritten cases
 
 
 def make_put_event(revision: int, key: bytes = b"a") -> Event:

@@ -1,2 +1,1 @@
-"""The async form of the client. The blocking form also uses its code for watches, leases and
-mirrors."""
+"""The async client. The blocking client also uses its code for watches, leases and mirrors."""

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 _DEFRAGMENT_TIMEOUT_SECONDS: Final = 3600.0
-"""Seconds. Defragmentation can take very long, so this only protects against a member that
-hangs."""
+"""Defragmentation can be very slow, so this only protects against a member that hangs."""
 
 
 class _AdminBase:
@@ -186,7 +185,7 @@ class AsyncAuth(_AdminBase):
 
 
 def _permission_from_proto(namespace: KeyNamespace, permission: authpb.Permission) -> Permission:
-    """Keys outside the client's namespace keep their full names."""
+    """Convert a protobuf permission. Keys outside the client's namespace keep their full names."""
     access: Any = authpb.Permission.Type.Name(permission.permType).lower()
     in_namespace = permission.key.startswith(namespace.prefix)
     if not in_namespace:
@@ -266,7 +265,7 @@ class AsyncCluster(_AdminBase):
 
     async def defragment(self, member: int) -> None:
         """Release a member's unused disk space. Kvorum continues to handle requests in the
-        meantime; etcd does not. Raises Refused if no member with this ID responds."""
+        meantime; etcd does not. Raises InvalidRequest if no member with this ID responds."""
         member = _check_member_id(member)
         statuses = await self._fetch_member_statuses()
         if member not in statuses:

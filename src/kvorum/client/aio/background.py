@@ -1,4 +1,4 @@
-"""Runs the async client's background work in the program's own event loop."""
+"""Runs the async client's background work in the application's own event loop."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ T = TypeVar("T")
 
 
 class BackgroundRunner:
-    """The counterpart of the blocking client's thread. Both have the same methods, so that the code
-    that uses them is the same in both forms."""
+    """The counterpart of the blocking client's background thread. Both have the same methods, so
+    that the two clients can share the code that uses them."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
@@ -34,8 +34,8 @@ class BackgroundRunner:
 
 
 class LeaseLossScope:
-    """The code that runs while something is held. Once `enter` has been called, a loss cancels
-    it."""
+    """The scope of the code that runs while a resource is held. After `enter`, losing the resource
+    cancels that code."""
 
     def __init__(self, on_lost: Callable[[], object] | None) -> None:
         self._on_lost = on_lost

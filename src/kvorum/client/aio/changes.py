@@ -1,5 +1,4 @@
-"""Receives changes from the server: each one exactly once and in order, whatever fails in
-between."""
+"""Receives changes from the server exactly once and in order, even across failures."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ _RECONNECT_DELAYS_SECONDS: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 
 
 class WatchStream(WatchState):
-    """The changes of a range of keys. Only one caller may `read`, but any may `close`."""
+    """A stream of changes to a key range. Only one caller may `read`, but any may `close`."""
 
     def __init__(
         self,
@@ -61,9 +60,9 @@ class WatchStream(WatchState):
         return self.position
 
     async def read(self, deadline: float | None = None) -> WatchBatch[WatchEvent]:
-        """Return the changes that have arrived since the last call, or nothing if this is closed.
-        If there are none yet, wait for them, even during an outage. Raises Late at the time
-        ``deadline`` of the monotonic clock."""
+        """Return the changes that have arrived since the last call, or nothing if the stream is
+        closed. If there are none yet, wait for them, even during an outage. Raises DeadlineExceeded
+        at ``deadline`` (monotonic clock)."""
         if self._pid != os.getpid():
             raise RuntimeError(
                 "a watch cannot be used in a forked process; create a new watch in that process"
@@ -130,7 +129,7 @@ class WatchStream(WatchState):
     def close(self) -> None:
         """Stop receiving changes. Anyone waiting in `read` gets an empty result."""
         self._closed.set()
-        # `cancel_call` would be wrong here. In the blocking form, another thread may be reading from the
+        # `cancel_call` would be wrong here. In the blocking client, another thread may be reading from the
         # call's connection and would not notice. In a fork, the connection belongs to the parent.
         call = self._call
         if call is not None and self._pid == os.getpid():

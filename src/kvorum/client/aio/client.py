@@ -1,7 +1,7 @@
-"""The public methods of the client, which are the same in the blocking and the async form.
+"""The public methods of the client, which are the same in the blocking and the async client.
 
 The code for watches, mirrors, leases and locks is imported when it is first used, because most
-programs do not need it.
+applications do not need it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class AsyncTransaction(Generic[V]):
     """The reads and writes of one transaction: the first argument of the function that you pass to
     `transact`.
 
-    All reads return the state of one moment, plus the transaction's own writes. All writes happen
+    All reads return a consistent snapshot, plus the transaction's own writes. All writes happen
     together at the end, or not at all.
     """
 
@@ -125,7 +125,7 @@ class AsyncClient(Generic[V]):
 
     `timeout` limits each call, including retries, in seconds. The client connects when you first
     use it. Invalid arguments raise TypeError or ValueError, and certificate files or a
-    ``KVORUM_DIR`` that cannot be used raise Refused.
+    ``KVORUM_DIR`` that cannot be used raise InvalidRequest.
 
     The client belongs to the event loop that first uses it.
     """
@@ -182,7 +182,7 @@ class AsyncClient(Generic[V]):
         """Return a client with a different `timeout` in seconds, or with `serializable` reads. Both
         clients share the same connections, and None keeps the current setting.
 
-        A serializable read asks a single server. It works without a majority of the members, but
+        A serializable read queries a single server. It works without a majority of the members, but
         the result may be out of date.
         """
         return self._derive(timeout=timeout, serializable=serializable)
@@ -195,7 +195,7 @@ class AsyncClient(Generic[V]):
         Except for pydantic models, this requires ``pip install 'kvorum[typed]'`` and raises
         ImportError without it.
 
-        A stored value is converted when you read ``entry.value``, which raises Unfit if the value
+        A stored value is converted when you read ``entry.value``, which raises InvalidValue if the value
         does not match the type.
         """
         from kvorum.client.models import require_model_library
@@ -236,7 +236,7 @@ class AsyncClient(Generic[V]):
         """Write a key, and return the revision of the write.
 
         With `ttl`, the key is deleted after this many seconds, or slightly later. With `lease`, it
-        is deleted when the lease or lock ends. Raises Lost if that has already happened.
+        is deleted when the lease or lock ends. Raises LeaseLost if that has already happened.
 
         If the response is lost, the write may have succeeded, and the call raises OutcomeUnknown.
         Pass ``retry=True`` to send the write again instead, if writing twice does no harm.
@@ -324,7 +324,7 @@ class AsyncClient(Generic[V]):
         """Iterate over entries in the order of their keys: all of them, those with a `prefix`, or
         those from `start` up to `end`.
 
-        All entries are as they were at one moment: now, or at `revision`. They are fetched in
+        All entries come from one revision: the current one, or `revision`. They are fetched in
         batches. `limit` is the maximum number of entries, and `reverse` starts with the last key.
         Raises Compacted if the server no longer has the revision.
         """
@@ -377,12 +377,12 @@ class AsyncClient(Generic[V]):
         retry: bool = False,
     ) -> CommitResult[V]:
         """Run all `ops` in one transaction if every condition in `when` is true. Otherwise, run
-        the steps in `otherwise`.
+        the operations in `otherwise`.
 
-        A step is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an entry
+        An operation is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an entry
         that must not have changed since you read it, or a lock that you must still hold.
 
-        The result is true if all conditions were true. Raises Lost if the client already knows that
+        The result is true if all conditions were true. Raises LeaseLost if the client already knows that
         a lock is lost. `retry` works as in `put`.
         """
         method = RETRYABLE_TXN if retry else TXN
@@ -401,7 +401,7 @@ class AsyncClient(Generic[V]):
         its result.
 
         If another client has changed a key that `func` read, nothing is written, and `func` is called
-        again. It must therefore have no other side effects. Raises Busy if there is still a
+        again. It must therefore have no other side effects. Raises WaitTimeout if there is still a
         conflict when the client's timeout has passed.
         """
         backoff = ConflictBackoff(self._view)
@@ -484,7 +484,7 @@ class AsyncClient(Generic[V]):
         automatically.
 
         `on_change` is called after each change. If the copy is older than `max_age` seconds, reads
-        raise Stale; by default, there is no limit. `on_stale` is called when the copy becomes too
+        raise StaleMirror; by default, there is no limit. `on_stale` is called when the copy becomes too
         old, and `on_fresh` when it is up to date again. These functions must return quickly, and
         must not wait for calls of this client.
         """
@@ -514,8 +514,8 @@ class AsyncClient(Generic[V]):
         """Keep a key in the store while the ``async with`` block runs.
 
         If somebody deletes the key, or its lease expires during an outage, the client writes it
-        again. If the program dies, the key is deleted after `ttl` seconds. To change the value,
-        call `update` on the announcement, because `put` raises Refused for this key.
+        again. If the application dies, the key is deleted after `ttl` seconds. To change the value,
+        call `update` on the announcement, because `put` raises InvalidRequest for this key.
         """
         from kvorum.client.aio.handles import AsyncEphemeralKey
         from kvorum.client.aio.held import AsyncManagedResource
@@ -529,7 +529,7 @@ class AsyncClient(Generic[V]):
     ) -> AsyncManagedResource[Lease]:
         """Hold a lease, which is renewed automatically, while the ``async with`` block runs. Keys
         written with ``lease=`` are deleted at the end of the block, or `ttl` seconds after the
-        program dies.
+        application dies.
 
         `on_lost` is called if the lease is lost before the end.
         """
@@ -548,16 +548,16 @@ class AsyncClient(Generic[V]):
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncMutex:
         """Hold a lock while the ``async with`` block runs. Clients get it in the order in which
-        they asked for it.
+        they requested it.
 
-        By default, this waits indefinitely. With `timeout`, it raises Busy if the lock is not free
-        within this many seconds; 0 tries once. If the program dies, the lock is released after
+        By default, this waits indefinitely. With `timeout`, it raises WaitTimeout if the lock is not free
+        within this many seconds; 0 tries once. If the application dies, the lock is released after
         `ttl` seconds. `on_lost` is called if the lock is lost before the end of the block.
 
         Raises Unavailable if no server responds at the start, or when `timeout` has passed. Apart
         from that, it keeps waiting through outages.
 
-        A program that freezes for longer than `ttl` loses the lock, but does not notice until it
+        An application that freezes for longer than `ttl` loses the lock, but does not notice until it
         continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 

@@ -1,4 +1,4 @@
-"""A copy of some keys that follows the server's changes."""
+"""A local cache of a key range, kept current by a watch."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from kvorum.common.pb import etcdserverpb as pb
 
 
 class RangeCache:
-    """All entries of a range of keys, moved forward one revision at a time.
+    """All entries of a range of keys, advanced one revision at a time.
 
-    If the server has compacted the changes that come next, the copy reads all entries again and
+    If the server has compacted the changes that come next, the cache reads all entries again and
     reports the differences as changes. Keys that are missing count as deleted at the revision that
     was read.
     """
@@ -32,8 +32,8 @@ class RangeCache:
         self.entries: dict[str, Entry[Any]] = {}
         self.revision = 0
         self.lock = Lock()
-        """Held while the entries move from one revision to the next, because in the blocking form
-        other threads may be reading them."""
+        """Held while the entries advance to the next revision, because other threads of a blocking
+        client may be reading them."""
         self._transport = transport
         self.view = view
         self._key_range = key_range
@@ -48,7 +48,7 @@ class RangeCache:
             await self.stream.start()
 
     def _create_watch(self) -> None:
-        """Watch for changes after the current revision of the copy."""
+        """Watch for changes after the current revision of the cache."""
         self.stream = WatchStream(self._transport, self.view, self._key_range, after=self.revision)
 
     async def fetch_current_revision(self) -> int:
@@ -58,16 +58,16 @@ class RangeCache:
         return response.header.revision
 
     async def apply_next_revision(self, deadline: float | None = None) -> list[WatchEvent]:
-        """Apply the changes of the next revision, or move to the newest revision known to have
-        none. Wait for that if necessary, even during an outage. Raises Late at the time ``deadline``
-        of the monotonic clock."""
+        """Apply the changes of the next revision, or advance to the newest revision known to have
+        none. Wait if necessary, even during an outage. Raises DeadlineExceeded at ``deadline``
+        (monotonic clock)."""
         if not self._pending:
             try:
                 self._pending.extend(await self.stream.read(deadline))
             except Compacted:
                 return await self._resync()
             if not self._pending:
-                return []  # this was closed
+                return []  # the stream was closed
         changes: list[WatchEvent] = []
         while self._pending:
             change, position = self._pending[0]

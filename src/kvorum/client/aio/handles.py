@@ -1,4 +1,4 @@
-"""What the program works with while an announcement or a mirror is held."""
+"""The objects that ``announce`` and ``mirror`` return to the application."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class AsyncEphemeralKey(Generic[V]):
-    """A key that the client keeps in the store."""
+    """An announced key, which the client keeps in the store until the announcement ends."""
 
     def __init__(self, resource: EphemeralKeyResource, background: BackgroundRunner) -> None:
         self._resource = resource
@@ -35,8 +35,8 @@ class AsyncMirror(Mapping[str, Entry[V_co]]):
     """A local copy of some keys, which you read like a dictionary of entries. Reading it sends no
     requests. It is complete from the start, and the client keeps it up to date.
 
-    Keys are sorted by their bytes, as on the server. Each iteration shows the state of one moment,
-    even if the copy changes in the meantime. Reads raise Stale if the copy is older than
+    Keys are sorted by their bytes, as on the server. Each iteration shows a consistent snapshot,
+    even if the copy changes in the meantime. Reads raise StaleMirror if the copy is older than
     ``max_age``, and RuntimeError in a forked process.
     """
 
@@ -105,11 +105,11 @@ class AsyncMirror(Mapping[str, Entry[V_co]]):
         return iter(self._get_sorted_snapshot())
 
     def items(self) -> ItemsView[str, Entry[V_co]]:
-        """Return all keys and entries, as they were at one moment."""
+        """Return a consistent snapshot of all keys and entries."""
         return self._get_sorted_snapshot().items()
 
     def values(self) -> ValuesView[Entry[V_co]]:
-        """Return all entries, as they were at one moment."""
+        """Return a consistent snapshot of all entries."""
         return self._get_sorted_snapshot().values()
 
     def _get_sorted_snapshot(self) -> dict[str, Entry[Any]]:
@@ -119,7 +119,7 @@ class AsyncMirror(Mapping[str, Entry[V_co]]):
         if revision != self._cache.revision:
             with self._cache.lock:
                 revision, unsorted = self._cache.revision, dict(self._cache.entries)
-            # Sorted as text, keys that are not valid UTF-8 would be in the wrong place, because
+            # Sorted as text, keys that are not valid UTF-8 would be out of order, because
             # Python represents their bytes as surrogates.
             entries = {key: unsorted[key] for key in sorted(unsorted, key=key_to_bytes)}
             self._sorted = (revision, entries)

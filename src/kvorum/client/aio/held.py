@@ -1,4 +1,4 @@
-"""Holds locks, leases and mirrors: for a ``with`` block, or from `acquire` to `release`."""
+"""Context managers for locks, leases and mirrors, which also offer `acquire` and `release`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
     """A lock, lease, announcement or mirror that you can hold: in an ``async with`` block, or from
     `acquire` to `release`.
 
-    If it is lost in the meantime, ``on_lost`` is called, and the end of the block raises Lost,
+    If it is lost in the meantime, ``on_lost`` is called, and the end of the block raises LeaseLost,
     unless the block has raised another error.
 
     Losing it also cancels the block.
@@ -51,10 +51,11 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         self._acquisitions: list[
             tuple[object, ResourceHandle[Any], BackgroundRunner, LeaseLossScope]
         ] = []
-        """What is held at the moment: the owner, and the objects that belong to it."""
+        """The current acquisitions, each with its owner (a task or thread), handle, runner and
+        scope."""
 
     async def acquire(self) -> R:
-        """Acquire it, and hold it until you call `release` or close the client. If it is lost, the
+        """Acquire the resource, and hold it until you call `release` or close the client. If it is lost, the
         running code is not cancelled."""
         return await self._acquire(self._factory)
 
@@ -64,7 +65,7 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         return value
 
     async def release(self) -> None:
-        """Release it. Raises Lost if it was lost before, and RuntimeError if it is not held."""
+        """Release the resource. Raises LeaseLost if it was lost before, and RuntimeError if it is not held."""
         if self in self._transport.acquired:
             self._transport.acquired.remove(self)
         await self.__aexit__(None, None, None)
@@ -147,7 +148,7 @@ class AsyncMutex(AsyncManagedResource[Lock]):
         """Acquire the lock, and hold it until you call `release` or close the client.
 
         With ``blocking=False``, or after `blocking_timeout` seconds, return False instead of
-        raising Busy. Raises Unavailable if no server can tell whether the lock is free.
+        raising WaitTimeout. Raises Unavailable if no server can tell whether the lock is free.
         """
         if blocking and blocking_timeout is None:
             return await super().acquire()
@@ -162,12 +163,12 @@ class AsyncMutex(AsyncManagedResource[Lock]):
         return bool(await self.contenders())
 
     async def contenders(self) -> list[str]:
-        """Return the holder, and then those that wait, in order. Each is ``"host pid"`` for a lock,
+        """Return the holder, and then the waiters, in order. Each is ``"host pid"`` for a lock,
         or the candidate's value for an election."""
         kwargs = self._lock_factory.keywords
         return await self._transport.run(list_contenders(kwargs["view"], kwargs["name"]))
 
 
 def identity(value: T, _: object) -> T:
-    """Return the lease or lock itself, because programs use these directly."""
+    """Return the lease or lock itself, because applications use these directly."""
     return value

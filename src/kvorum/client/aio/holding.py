@@ -55,7 +55,7 @@ _HELD_LOCKS: Final[dict[tuple[object, bytes], Lock]] = {}
 
 
 class LeaseBackedResource(Resource[T]):
-    """Something that depends on a lease. The lease is renewed until it is released or lost."""
+    """A resource that depends on a lease. The lease is renewed until it is released or lost."""
 
     def __init__(self, transport: Transport, view: SessionView, ttl: int) -> None:
         self.lease = Lease(0, check_int("ttl", ttl, 1), 0.0)
@@ -98,7 +98,7 @@ class LeaseBackedResource(Resource[T]):
 
     async def close(self) -> None:
         """Revoke the lease, which deletes the keys attached to it."""
-        # A program that was frozen may get here before `_keep_alive_loop` notices that the time is up.
+        # An application that was frozen may get here before `_keep_alive_loop` notices that the time is up.
         if boottime() >= self._expires_at and not all(task.done() for task in self._tasks):
             self.mark_lost("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.
@@ -114,7 +114,7 @@ class LeaseBackedResource(Resource[T]):
         self._expires_at = 0.0
 
     def mark_lost(self, reason: str) -> None:
-        """Note that the lease or its key was lost, and report it once."""
+        """Record that the lease or its key was lost, and report it once."""
         if self.is_lost:
             return
         log.warning("%s was lost: %s", self, reason)
@@ -169,9 +169,9 @@ class LeaseResource(LeaseBackedResource[Lease]):
 
 
 class LockResource(LeaseBackedResource[Lock]):
-    """A place in the queue for a lock or an election, and then the lock itself. Raises Busy if it
-    is not first in the queue within ``timeout`` seconds; 0 checks once. Raises Unavailable if no
-    server responds to the first request, or when that time is up."""
+    """A position in the queue for a lock or an election, and then the lock itself. Raises
+    WaitTimeout if it does not reach the front within ``timeout`` seconds; 0 checks once. Raises
+    Unavailable if no server responds to the first request, or at the timeout."""
 
     def __init__(
         self,
@@ -264,8 +264,8 @@ class LockResource(LeaseBackedResource[Lock]):
                 )
 
     async def _find_predecessor(self, lock: Lock) -> bytes | None:
-        """Return the key just before this one in the queue. If this one was deleted, the lock is
-        lost."""
+        """Return the key that precedes the lock's key in the queue. Mark the lock as lost if its
+        key was deleted."""
 
         async def fetch_queue_tail() -> pb.RangeResponse:
             request = pb.RangeRequest(
@@ -301,7 +301,7 @@ class LockResource(LeaseBackedResource[Lock]):
             stream.cancel_call()
 
     async def _watch_lock_key(self, lock: Lock) -> None:
-        """Notice if somebody deletes the key to break the lock."""
+        """Detect when another client deletes the key to break the lock."""
         try:
             while not self.is_lost:
                 await self._wait_for_deletion(lock.raw_key, None)
@@ -380,7 +380,7 @@ class EphemeralKeyResource(Resource["Announcing"]):
                 await asyncio.sleep(_RETRY_INTERVAL_SECONDS)
 
     async def _watch_key(self) -> None:
-        """Notice if the key is deleted, or written without a lease, which would make it
+        """Detect when the key is deleted, or written without a lease, which would make it
         permanent."""
         while True:
             stream = WatchStream(

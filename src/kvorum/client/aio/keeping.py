@@ -1,10 +1,10 @@
-"""Owns everything that a client holds: leases, locks, announcements and mirrors.
+"""Manages the lifecycle of a client's resources: leases, locks, announcements and mirrors.
 
-Each of them lives in its own task, from before it is acquired until it is released. The program has
-a `ResourceHandle` object for it. An exception, a cancellation or an interrupt can stop the program's code at
-any point. If that code lets go, or nothing refers to the `ResourceHandle` object any more, the task releases
-what it held. It also does so when the client is closed, and when the event loop cancels the
-remaining tasks at the end of the program.
+Each resource has its own task, from before it is acquired until it is released. The application has
+a `ResourceHandle` for it. An exception, a cancellation or an interrupt can stop the application's
+code at any point. If that code releases the handle, or the handle is garbage collected, the task
+releases the resource. It also does so when the client is closed, and when the event loop cancels
+the remaining tasks at exit.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 OWNER_POLL_SECONDS: Final = 1.0
-"""Seconds between checks whether the program still refers to what is held."""
+"""How often to check whether the application still has a reference to a resource."""
 RELEASE_TIMEOUT_SECONDS: Final = 2.0
 """Seconds that a release may take. After that, a lease is left to expire."""
 
 
 class Resource(Generic[T]):
-    """Something that can be held."""
+    """The base class of everything that a client can acquire and release."""
 
     is_lost = False
-    """Whether it was lost while it was held."""
+    """Whether the resource was lost while it was held."""
     on_lost: Callable[[], object] | None = None
-    """Called once in the event loop when it is lost."""
+    """Called once in the event loop when the resource is lost."""
 
     async def acquire(self) -> T:
-        """Acquire it, and return what the program receives."""
+        """Acquire the resource, and return the object that the application receives."""
         raise NotImplementedError
 
     async def close(self) -> None:
@@ -49,7 +49,7 @@ class Resource(Generic[T]):
 
 
 class ResourceHandle(Generic[T]):
-    """The program's reference to a `Resource` that is held."""
+    """The application's reference to an acquired `Resource`."""
 
     def __init__(self, transport: Transport, resource: Resource[T]) -> None:
         self._transport = transport
@@ -57,7 +57,7 @@ class ResourceHandle(Generic[T]):
         self._task: asyncio.Task[None] | None = None
 
     async def acquire(self, on_lost: Callable[[], object]) -> T:
-        """Acquire it, and call ``on_lost`` if it is lost later. If this fails or is cancelled,
+        """Acquire the resource, and call ``on_lost`` if it is lost later. If this fails or is cancelled,
         everything is released first."""
         acquired: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._task = self._transport.start_task(
@@ -75,25 +75,26 @@ class ResourceHandle(Generic[T]):
             raise
 
     def release_nowait(self) -> None:
-        """Release it without waiting."""
+        """Release the resource without waiting."""
         if self._task is not None:
             self._task.cancel()
 
     async def release(self) -> None:
-        """Release what is held, and wait until that is done. If the task is cancelled meanwhile,
+        """Release the resource, and wait until that is done. If the task is cancelled meanwhile,
         raise CancelledError afterwards."""
         self.release_nowait()
         if self._task is not None:
             await wait_deferring_cancellation([self._task])
 
     def set_on_lost(self, on_lost: Callable[[], object] | None) -> None:
-        """Call this function if it is lost, or now if it is lost already."""
+        """Set the callback for the loss of the resource. Call it now if the resource is already
+        lost."""
         self._resource.on_lost = on_lost
         if on_lost is not None and self._resource.is_lost:
             on_lost()
 
     def raise_if_lost(self) -> None:
-        """Raise Lost if it was lost before it was released."""
+        """Raise LeaseLost if the resource was lost before it was released."""
         if self._resource.is_lost:
             raise LeaseLost(f"{self._resource} was lost before it was released")
 
@@ -124,7 +125,7 @@ async def _run_lifecycle(
 
 
 async def _release_with_timeout(resource: Resource[T]) -> None:
-    """Release it completely, even if this is cancelled repeatedly, but within a time limit."""
+    """Release the resource within a time limit, even if this task is cancelled repeatedly."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + RELEASE_TIMEOUT_SECONDS
     close_task: asyncio.Task[None] | None = None

@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 def start_background_task(coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Start a task that outlives whatever the program is doing now. Its calls create no tracing
+    """Start a task that outlives whatever the application is doing now. Its calls create no tracing
     spans, which would otherwise become part of the current trace."""
     context = copy_context()
     context.run(SUPPRESS_TRACING.set, True)
@@ -44,7 +44,7 @@ async def run_plan_with_retries(transport: Transport, make_plan: Any, descriptio
 
 
 async def retry_while_unavailable(attempt: Callable[[], Awaitable[T]], backoff: OutageBackoff) -> T:
-    """Repeat an attempt until a server responds, or until the time for the outage is up."""
+    """Retry until a server responds or the backoff's deadline passes."""
     while True:
         try:
             result = await attempt()

@@ -1,4 +1,4 @@
-"""Follows the leaders of an election."""
+"""Observes leader changes in an election."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a mirror up to date, in both forms of the client."""
+"""Keeps a mirror up to date, for both the async and the blocking client."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from kvorum.client.errors import Error
 from kvorum.client.lease import boottime
 
 _FRESHNESS_CHECK_SECONDS: Final = 5.0
-"""Seconds between checks whether the copy is up to date."""
+"""How often to check that the cache is up to date."""
 _CHECKS_PER_MAX_AGE: Final = 4
-"""With a maximum age, there are this many checks within that age, if that is more often."""
+"""The minimum number of checks per ``max_age``, if that is set."""
 _MIN_PROGRESS_WAIT_SECONDS: Final = 0.05
-"""Seconds to wait for a change before asking the server for it, the first time."""
+"""The initial wait for a change before requesting a progress notification."""
 _MAX_PROGRESS_WAIT_SECONDS: Final = 1.0
-"""Seconds to wait for a change before asking the server for it, at most."""
+"""The maximum wait for a change before requesting a progress notification."""
 _MIN_TIMER_SECONDS: Final = 0.001
 """The shortest delay of a timer, in seconds."""
 
 
 class MirrorUpdater(Resource["Following"]):
-    """A copy, with the tasks that keep it up to date."""
+    """A `RangeCache` and the tasks that keep it up to date."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class MirrorUpdater(Resource["Following"]):
         """``on_change`` has been called for all changes up to this revision."""
         self.max_age = max_age
         self.confirmed_at = -math.inf
-        """When the copy was last known to be up to date, by the clock of `boottime`."""
+        """When the cache was last known to be up to date, by the clock of `boottime`."""
         self.failure: Exception | None = None
         """The error that stopped the updates, if any."""
         self._on_change = on_change
@@ -99,15 +99,15 @@ class MirrorUpdater(Resource["Following"]):
             self._advanced = asyncio.Event()
 
     async def _check_freshness_loop(self) -> None:
-        """Ask the cluster for its current revision regularly. Only a majority can answer this: the
-        member that serves the watch may be cut off from the others, and report that nothing has
-        changed. Once the copy has reached that revision, it is known to have been up to date when
-        the question was asked."""
+        """Fetch the cluster's current revision periodically. This needs a majority: the member that
+        serves the watch may be partitioned from the others, and report that nothing has changed.
+        Once the cache has reached that revision, it is known to have been up to date when the
+        request was sent."""
         interval = min(_FRESHNESS_CHECK_SECONDS, (self.max_age or math.inf) / _CHECKS_PER_MAX_AGE)
         while True:
             await asyncio.sleep(interval)
             requested_at = boottime()
-            with suppress(Error):  # the age shows it
+            with suppress(Error):  # failures show up as a growing age
                 await self.wait_for_revision(await self.cache.fetch_current_revision(), None)
                 self._mark_fresh(requested_at)
 
@@ -143,7 +143,7 @@ class MirrorUpdater(Resource["Following"]):
                 log.exception("a callback of a mirror has failed: %r", callback)
 
     async def wait_for_revision(self, revision: int, timeout: float | None) -> None:  # noqa: ASYNC109
-        """Wait until the copy has reached ``revision``. Raises TimeoutError."""
+        """Wait until the cache has reached ``revision``. Raises TimeoutError."""
         interval = _MIN_PROGRESS_WAIT_SECONDS
         async with asyncio.timeout(timeout):
             while self.revision < revision:
@@ -154,6 +154,6 @@ class MirrorUpdater(Resource["Following"]):
                         await self._advanced.wait()
                 except TimeoutError:
                     # The revision may only have changed other keys. The watch then reports it only
-                    # when asked.
+                    # on request.
                     await self.cache.stream.request_progress()
                     interval = min(2 * interval, _MAX_PROGRESS_WAIT_SECONDS)

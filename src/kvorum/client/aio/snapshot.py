@@ -32,7 +32,7 @@ async def save_snapshot(
 ) -> int:
     """Save a backup that `etcdutl snapshot restore` can restore, and return its revision. The file
     appears only once it is complete, verified and on disk. Only its owner can read it, because it
-    contains the whole store. ``on_chunk`` is called for each part that is received."""
+    contains the whole store. ``on_chunk`` is called for each chunk that is received."""
     target = Path(path)
     await asyncio.to_thread(_check_target, target)
     # In the same directory, because a file cannot be renamed across file systems.
@@ -84,7 +84,7 @@ async def _receive_chunks(
 
 
 def _verify_snapshot(path: Path) -> int:
-    """Return the revision of a backup. Raises Unavailable if it was damaged in transit."""
+    """Return the revision of a backup. Raises Unavailable if it was corrupted in transit."""
     remaining = path.stat().st_size - _HASH_BYTES
     digest = hashlib.sha256()
     with open(path, "rb") as file:

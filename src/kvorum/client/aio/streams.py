@@ -1,4 +1,4 @@
-"""Streaming calls, as `changes` reads them. The blocking form has the same names."""
+"""Streaming call primitives for `WatchStream`. The blocking module has the same names."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ READABLE_AFTER_INTERRUPT: Final[bool] = True
 
 
 async def read_message(call: StreamHandle, deadline: float | None) -> bytes:
-    """Return the next message. Raises Late at the time ``deadline`` of the monotonic clock, and
+    """Return the next message. Raises DeadlineExceeded at ``deadline`` (monotonic clock), and
     RpcError when the call has ended."""
     if deadline is None:
         message = await call.recv()

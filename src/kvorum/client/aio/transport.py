@@ -1,4 +1,4 @@
-"""Carries out plans in an asyncio event loop."""
+"""Executes plans in an asyncio event loop."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ _TXN_DRAIN_TIMEOUT_SECONDS: Final = 1.0
 
 
 async def wait_deferring_cancellation(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    """Wait for tasks that will end soon. If this is cancelled, raise that afterwards."""
+    """Wait for tasks that will end soon. If the caller is cancelled, raise CancelledError only
+    afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while running := [task for task in tasks if not task.done()]:
         try:
@@ -44,7 +45,7 @@ class Transport:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.acquired: list[object] = []
-        """What the program holds through `acquire`, possibly without keeping a reference. Anything
+        """Resources obtained through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.keeping`)."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_txns: set[asyncio.Future[bytes]] = set()
@@ -121,11 +122,11 @@ class Transport:
 
     @property
     def background(self) -> BackgroundRunner:
-        """Runs the tasks for everything that is held."""
+        """The runner for the tasks of held resources."""
         return BackgroundRunner(self)
 
     def start_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that runs until it is cancelled, at the latest when this is closed."""
+        """Start a task that runs until it is cancelled or the transport is closed."""
         if self._closing:
             coro.close()  # otherwise, Python warns about a coroutine that was never awaited
             raise RuntimeError("the client is closed")
@@ -137,7 +138,7 @@ class Transport:
     async def close(self) -> None:
         """Stop all tasks, then close all connections and end the calls that are still running."""
         self._closing = True
-        # Releasing what is held takes requests, which need the connections.
+        # Releasing resources takes requests, so it must happen before the connections are closed.
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

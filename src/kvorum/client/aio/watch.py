@@ -22,7 +22,7 @@ class WatchSource(Protocol):
         start."""
 
     async def read(self, deadline: float | None) -> WatchBatch[Any]:
-        """Return the items that have arrived, or nothing if this is closed. Raises Late."""
+        """Return the items that have arrived, or nothing if this is closed. Raises DeadlineExceeded."""
 
     def resume_after(self, position: int) -> None:
         """Read the items after a position again, because an exception interrupted `read` and may
@@ -37,16 +37,16 @@ class AsyncWatch(AsyncIterator[T_co], Generic[T_co]):
     until you close it, without missing or repeating anything.
 
     An ``async with`` block starts the watch immediately, so it includes every change after that
-    line. Without the block, the watch starts when you ask for the first item.
+    line. Without the block, the watch starts when you request the first item.
     """
 
     def __init__(self, source: WatchSource) -> None:
         self._source = source
         self._ready: deque[tuple[Any, int]] = deque()
         self._last: tuple[Any, int] = (None, 0)
-        """The last item that was returned, and the position reached with it. The item may still be
-        the first in ``_ready``, because an exception can occur between any two steps, and only this
-        one counts."""
+        """The last item returned, and the position reached with it. The item may still be first in
+        ``_ready``: an exception can occur between any two statements, so only this attribute is
+        authoritative."""
         self._reading = False
         self._started = False
         self._closed = False

@@ -1,1 +1,1 @@
-"""The blocking form of the client. Each call waits for its socket in the caller's thread."""
+"""The blocking client. Each call waits for its socket in the caller's thread."""

@@ -1,6 +1,6 @@
 """The background thread of a blocking client, for everything that is held or mirrored.
 
-It stops when the client is closed, when nothing refers to the client any more, or when the program
+It stops when the client is closed, when nothing refers to the client any more, or when the application
 exits. Before that, it releases what it holds.
 """
 
@@ -38,7 +38,7 @@ class BackgroundRunner:
 
     def __init__(self, session: Session) -> None:
         self.transport = Transport(session)
-        # Windows' default loop would take over the program's wakeup socket for signals.
+        # Windows' default loop would take over the application's wakeup socket for signals.
         new_loop = (
             greenlets.new_event_loop
             if greenlets.is_threading_patched()
@@ -51,7 +51,7 @@ class BackgroundRunner:
             target=_run_event_loop,
             args=(self._loop, self.transport, self._stop_event, weakref.ref(self)),
             name="kvorum-client",
-            # At the end of a program, Python waits for all other threads, and only then calls
+            # At the end of an application, Python waits for all other threads, and only then calls
             # `stop_all_threads`, which stops this one.
             daemon=True,
         )
@@ -89,7 +89,7 @@ class BackgroundRunner:
         return task.result()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        """Have the thread call a function, unless it has stopped."""
+        """Schedule a callback in the thread, unless the thread has stopped."""
         if self.is_running:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(callback)
@@ -100,8 +100,8 @@ class BackgroundRunner:
 
 
 class LeaseLossScope:
-    """The code that runs while something is held. ``on_lost`` runs in a separate thread, and may
-    block."""
+    """The scope of the code that runs while a resource is held. ``on_lost`` runs in a separate
+    thread, and may block."""
 
     def __init__(self, on_lost: Callable[[], object] | None) -> None:
         self._on_lost = on_lost
@@ -158,7 +158,7 @@ def _run_event_loop(
         while not main_task.done():
             with greenlets.forward_interrupts():
                 loop.run_until_complete(main_task)
-        # At the end of a program, no new thread can start, but this would need one.
+        # At the end of an application, no new thread can start, but this would need one.
         with suppress(RuntimeError):
             loop.run_until_complete(loop.shutdown_default_executor())
     finally:
@@ -194,7 +194,7 @@ def _stop_thread(thread: threading.Thread) -> None:
 
 @atexit.register
 def stop_all_threads() -> None:
-    """Stop all threads of clients before the interpreter kills them."""
+    """Stop all client threads before the interpreter kills them."""
     for thread in list(_running_threads):
         _stop_thread(thread)
 

@@ -1,4 +1,4 @@
-"""Follows the leaders of an election, for a program without an event loop."""
+"""Observes leader changes in an election, for an application without an event loop."""
 
 from __future__ import annotations
 

@@ -39,12 +39,12 @@ _KEEPALIVE_CHECK_SECONDS: Final = 1.0
 _DELAYS_SIGNALS: Final = os.name == "nt"
 """Whether Ctrl-C only takes effect once a wait for a socket has ended."""
 _SIGNAL_CHECK_SECONDS: Final = 0.25
-"""Seconds per wait on such systems, at most."""
+"""The maximum duration of a single wait on such systems."""
 _RECV_BYTES: Final = 64 * 1024
 """Bytes per read. With more, the C library would request new memory pages for each read."""
 _MAX_WAIT_SECONDS: Final = 2_000_000.0
-"""Seconds per wait, at most. The system counts milliseconds in 32 bits, and cuts off longer
-waits."""
+"""The maximum duration of a single wait. The system counts milliseconds in 32 bits, and truncates
+longer waits."""
 _TIMEOUT_TOLERANCE_RATIO: Final = 0.01
 """How far a wait may deviate from the requested time. Setting a new timeout costs a system call."""
 _TIMER_SLACK_SECONDS: Final = 0.05
@@ -151,7 +151,7 @@ class Connection:
 
     def wait_for_data(self, deadline: float | None) -> None:
         """Process what arrives next, and check in the meantime that the server still responds.
-        Raises Late and Broken."""
+        Raises DeadlineExceeded and ConnectionClosedError."""
         while True:
             now = monotonic()
             if deadline is not None and now >= deadline:
@@ -185,7 +185,7 @@ class Connection:
                 raise _translate_socket_error(error, started_at + self._socket_timeout) from None
 
     def _receive(self, deadline: float) -> None:
-        """Process what has arrived, or wait for it. Raises Late, and Broken when the connection has
+        """Process what has arrived, or wait for it. Raises DeadlineExceeded, and ConnectionClosedError when the connection has
         ended."""
         if _DELAYS_SIGNALS:
             while deadline - monotonic() > _SIGNAL_CHECK_SECONDS and not self._poll_readable(
@@ -219,8 +219,8 @@ class Connection:
         """Close this process's copy of a connection that belongs to another process."""
         socket.close(self._socket.detach())
 
-    # Notifications from the protocol to the connection's owner. This one checks the state when it
-    # needs to.
+    # Callbacks from the protocol to the connection's owner. They are unused, because this class
+    # checks the state when it needs to.
 
     def on_ready(self) -> None: ...
 
@@ -236,7 +236,7 @@ def _make_read_poller(sock: socket.socket) -> Callable[[float], object]:
     Its argument is a timeout: in seconds on Windows, and in milliseconds elsewhere."""
     if not hasattr(select, "poll"):  # Windows, whose ``select`` accepts any socket
         return lambda timeout: select.select([sock], [], [], timeout)[0]
-    # Elsewhere, ``select`` fails in programs with more than 1,024 open files.
+    # Elsewhere, ``select`` fails in applications with more than 1,024 open files.
     poller = select.poll()
     poller.register(sock, select.POLLIN)
     return poller.poll
@@ -245,10 +245,10 @@ def _make_read_poller(sock: socket.socket) -> Callable[[float], object]:
 def _translate_socket_error(
     error: OSError, deadline: float
 ) -> DeadlineExceeded | ConnectionClosedError:
-    """Return what a socket's error means. ``deadline`` is when the socket's timeout ends, on the
+    """Return the exception for a socket error. ``deadline`` is when the socket's timeout ends, on the
     monotonic clock.
 
-    Programs often limit their time with a signal handler that raises TimeoutError. If this error
+    Applications often limit their time with a signal handler that raises TimeoutError. If this error
     comes neither from the system nor at the deadline, it is theirs, and is raised unchanged.
     """
     is_early = monotonic() < deadline - _TIMER_SLACK_SECONDS

@@ -43,7 +43,7 @@ class StreamingCall:
             raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
     def read(self, deadline: float | None) -> bytes:
-        """Return the next message. Raises Late at the time ``deadline`` of the monotonic clock, and
+        """Return the next message. Raises DeadlineExceeded at ``deadline`` (monotonic clock), and
         RpcError when the call has ended."""
         while not self._messages:
             if self._status is not None:

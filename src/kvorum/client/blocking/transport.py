@@ -1,4 +1,4 @@
-"""Carries out plans in the caller's thread."""
+"""Executes plans in the caller's thread."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ class Transport:
     its own connections."""
 
     _pid = 0
-    """The process that created it, or 0 until it is complete."""
+    """The ID of the process that created the transport, or 0 until ``__init__`` has finished."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
         self.acquired: list[object] = []
-        """What the program holds through `acquire`, possibly without keeping a reference. Anything
+        """Resources obtained through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.keeping`)."""
         self._idle: dict[URL, list[Connection]] = {}
         self._streams: WeakSet[StreamingCall] = WeakSet()
@@ -150,7 +150,7 @@ class Transport:
             return self._background
 
     def close(self) -> None:
-        """Release what is held, then stop the thread and close all connections."""
+        """Release all resources, then stop the thread and close all connections."""
         self._closed = True
         if self._pid != os.getpid():
             return

@@ -1,1 +1,2 @@
-"""What each method of the client does, shared by both of its forms (see `session.Plan`)."""
+"""The logic of each client method, shared by the async and blocking clients (see
+`session.Plan`)."""

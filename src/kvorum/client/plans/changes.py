@@ -1,4 +1,4 @@
-"""Interprets the responses to a watch, for both forms of the client."""
+"""Interprets watch responses, for both the async and the blocking client."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class NextWatchAction(Enum):
 
 
 class WatchState:
-    """How much is known of the changes of a range of keys: those after a revision, or, if ``after``
-    is None, those from now on."""
+    """Tracks which changes to a key range have been received: those after a revision, or, if
+    ``after`` is None, those from now on."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class WatchState:
         return self._next_revision - 1
 
     def rewind(self, position: int) -> None:
-        """Have the next call start after this position."""
+        """Make the next call start after this position."""
         self._next_revision = position + 1
         self._progress_unconfirmed = False
 
@@ -128,7 +128,7 @@ class WatchState:
         return self._handle_progress(response)
 
     def _handle_cancel(self, response: pb.WatchResponse) -> None:
-        """Handle the end of the watch by the server. Returns only if another attempt may
+        """Handle the server's cancellation of the watch. Returns only if another attempt may
         succeed."""
         reason = response.cancel_reason.rpartition(_REASON_PREFIX)[2]
         session = self._view.session

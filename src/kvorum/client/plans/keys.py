@@ -44,7 +44,7 @@ _PUT_OVERHEAD_BYTES: Final = 32
 
 
 class SessionView:
-    """The settings of a client, and what it shares with other clients."""
+    """One client's options, such as its namespace and timeout, on top of a shared session."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -55,7 +55,7 @@ class SessionView:
         """When the caller stops waiting for a lock or a recipe (see `Session.call`)."""
         self.serializable = False
         self.model: Any = bytes
-        """The type of the values in the program."""
+        """The type of the values in the application."""
 
     def __str__(self) -> str:
         suffix = f", {key_to_str(self.namespace.prefix)!r}" if self.namespace.prefix else ""
@@ -73,8 +73,8 @@ class SessionView:
         return self.session.call(method, request, self.timeout, deadline=self.deadline)
 
     def read_range(self, request: pb.RangeRequest) -> Plan[pb.RangeResponse]:
-        """Read a range, from any member if the settings allow it. Compacted says after which
-        revision there is still history."""
+        """Read a range, from any member if the settings allow it. A Compacted error includes the
+        compaction revision."""
         request.serializable = self.serializable
         try:
             return (
@@ -234,7 +234,7 @@ class RangePaginator:
         reverse: bool,
     ) -> None:
         self.revision = 0 if revision is None else check_int("revision", revision)
-        """The revision of all pages. 0 before the first page, unless the caller asked for one."""
+        """The revision of all pages. 0 before the first page, unless the caller specified one."""
         self._view = view
         self._start, self._end = key_range
         self._remaining = None if limit is None else check_int("limit", limit)

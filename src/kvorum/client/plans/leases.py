@@ -55,7 +55,7 @@ class SharedLeasePool:
 
 
 def resolve_lease_id(lease: Lease | int | None) -> int:
-    """Return the lease's ID, or 0 for None. Raises Lost if the lease is no longer held, because the
+    """Return the lease's ID, or 0 for None. Raises LeaseLost if the lease is no longer held, because the
     key would be deleted immediately."""
     if lease is None:
         return 0

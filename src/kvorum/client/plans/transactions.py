@@ -1,4 +1,4 @@
-"""Transactions: with a fixed list of steps, or with writes that depend on what was read."""
+"""Transactions: with a fixed list of operations, or with writes that depend on what was read."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _COMPARE_TARGETS: Final = {
     "lease": pb.Compare.LEASE,
 }
 _MAX_BACKOFF_SECONDS: Final = 0.2
-"""Seconds to wait after a conflict with another client, at most."""
+"""The maximum wait after a conflict with another client."""
 
 
-# --- fixed steps ----------------------------------------------------------------------------
+# --- fixed operations -----------------------------------------------------------------------
 
 
 def commit(
@@ -135,16 +135,16 @@ def _build_commit_result(view: SessionView, txn_response: pb.TxnResponse) -> Com
 
 
 class ConflictBackoff:
-    """How long to retry a transaction that conflicts with other clients."""
+    """Randomized exponential backoff for a transaction that conflicts with other clients."""
 
     def __init__(self, view: SessionView) -> None:
         self._deadline = monotonic() + view.timeout
         self._max_delay = 0.001
 
     def wait(self) -> Plan[None]:
-        """Wait before the next attempt. Raises Busy when the client's timeout has passed."""
+        """Wait before the next attempt. Raises WaitTimeout when the client's timeout has passed."""
         if monotonic() > self._deadline:
             raise WaitTimeout("other clients kept changing the keys that the transaction had read")
-        # The pause is random, because clients that conflicted would otherwise conflict again.
+        # The delay is random, because clients that conflicted would otherwise conflict again.
         yield SleepStep(random.uniform(0, self._max_delay))
         self._max_delay = min(self._max_delay * 2, _MAX_BACKOFF_SECONDS)

@@ -91,7 +91,7 @@ def prepare_process() -> None:
     mark_process_dedicated()
     install_error_hooks()
     gc.set_threshold(*GC_THRESHOLD)
-    # Exclude everything that is imported now from later collections, because it stays.
+    # Exclude the objects imported so far from garbage collection, because they are never freed.
     gc.freeze()
 
 

@@ -98,7 +98,7 @@ _COMMAND_GROUPS: Final = (
     ("grpc-proxy", "Serve a cluster's gRPC API, and merge requests", "grpc_proxy", _PROXY_FLAGS),
 )
 _MIN_PING_SECONDS: Final = 10.0
-"""gRPC, and so etcd's proxy, pings no more often, whatever the flag says."""
+"""The minimum ping interval of gRPC, and therefore of etcd's proxy, regardless of the flag."""
 _SERVER_CONFIG_FLAGS: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
 data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
 grpc-keepalive-timeout grpc-keepalive-min-time memory-budget-bytes"""
@@ -243,7 +243,7 @@ def _build_upstream_credentials(flags: Flags) -> TlsCredentials | None:
     rules = TlsConfig(flags["cert"], flags["key"], flags["cacert"], verify_peer=verify)
     credentials = TlsCredentials(rules)
     if flags["cert"]:
-        # Members take a common name for a user, so all clients would get that user's permissions.
+        # Members treat a common name as a user, so all clients would get that user's permissions.
         subject = x509.load_pem_x509_certificate(Path(flags["cert"]).read_bytes()).subject
         for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME):
             raise CommandError(f"cert has non empty Common Name ({name.value!s}): {flags['cert']}")

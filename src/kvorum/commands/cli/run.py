@@ -76,8 +76,8 @@ async def _serve_with_restarts(
 ) -> signal.Signals | None:
     """Run a member. Return the signal that stopped it, or None if it was removed from its cluster.
 
-    If a file turns out to be damaged, the member starts again, which replaces the file. Raises
-    StartFailed, Died.
+    If a file turns out to be corrupt, the member starts again, which replaces the file. Raises
+    StartFailedError, MemberDiedError.
     """
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(process.on_loop_exception)
@@ -141,9 +141,9 @@ async def _maintain_member_list(config: ServerConfig, member: Member) -> None:
 
 
 async def _start_member(config: ServerConfig) -> Member | None:
-    """Start a member. Return None if it was removed from its cluster. Raises StartFailed."""
+    """Start a member. Return None if it was removed from its cluster. Raises StartFailedError."""
     member = Member(config)
-    # Otherwise, the first visitor would have to wait for the sidecar, and events would be logged
+    # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be logged
     # late.
     member.starts_sidecar_eagerly |= config.ui != "off"
     try:
@@ -159,7 +159,7 @@ async def _start_member(config: ServerConfig) -> Member | None:
 
 
 async def _stop_member(member: Member) -> None:
-    """Stop the member. Raises Died if not everything was written to disk."""
+    """Stop the member. Raises MemberDiedError if not everything was written to disk."""
     try:
         await member.stop()
     except (WALError, BackendError) as error:
@@ -216,8 +216,8 @@ def _log_discovery_token_hint(config: ServerConfig, cause: DiscoveryError) -> No
 
 
 def _report_and_exit(error: MemberDiedError, write_report: Callable[[BaseException], None]) -> None:
-    """Log the error, ``write_report`` the last words, and exit with code 1. Usually, the disk has failed,
-    so no data may be written, and a thread that hangs in the kernel must not delay the exit."""
+    """Log the error, write the exit report, and exit with code 1. Usually, the disk has failed, so
+    no data may be written, and a thread that hangs in the kernel must not delay the exit."""
     cause = error.__cause__
     assert cause is not None
     try:

@@ -204,14 +204,15 @@ def _unit_settings_from_config(config: ServerConfig, command: list[str]) -> Syst
 def _find_existing_ancestor(path: str) -> str:
     """Return the path, or its nearest parent that exists."""
     path = os.path.abspath(path)
-    # systemd creates everything in the shared directory.
+    # systemd creates everything in its state directory.
     while not os.path.exists(path) and not is_in_state_dir(path):
         path = os.path.dirname(path)
     return path
 
 
 def _get_archive_dir(url: str) -> str:
-    """Return the directory of an archive; empty for a bucket, and in the shared directory."""
+    """Return the directory of an archive; empty for a bucket, or for a path inside systemd's state
+    directory."""
     directory = url.removeprefix("file://") if url.startswith("file://") else ""
     return "" if is_in_state_dir(directory) else directory
 

@@ -37,7 +37,7 @@ def start_from_args(
         _start_failpoints()
         loaded = load_config(args, os.environ)
         if isinstance(loaded, ParsedCommandLine):
-            # Imported here because starts do not need it.
+            # Imported here because a normal start does not need it.
             from kvorum.common.config.helptext import format_help
 
             sys.stdout.write(format_help() if loaded.wants_help else format_version_output())

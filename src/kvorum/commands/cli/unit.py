@@ -36,7 +36,7 @@ class SystemdUnitSettings(NamedTuple):
     working_dir: str = ""
     """The working directory; empty for none."""
     archive_dir: str = ""
-    """The directory for backups, if it is not in the shared directory. The member also runs if this
+    """The directory for backups, if it is not in systemd's state directory. The member also runs if this
     directory is not mounted."""
 
 

@@ -1,9 +1,11 @@
-"""The process that `kvorum.embed.join` starts beside each copy of a program. Together, these
-processes form a cluster. They use the files, certificates and settings of ``kvorum up``.
+"""The process that `kvorum.embed.join` starts next to each instance of an application. These
+processes, called nodes, form a cluster. They use the files, certificates and settings of ``kvorum
+up``.
 
-Each process finds the others (`addresses`), and tells them its state (`greeting`) over TLS, with a
-CA that is derived from the shared secret (`secret`). `agreement` decides whether the copies create
-a cluster, and `seats` decides which copies are its members. Neither does I/O. `waiting` is the life
-of a copy without a member, `founders` creates the users, and `steward` runs beside a member.
-`program` talks to the processes of the program that share the member.
+Each node finds the others (`node_addresses`), and sends them its status (`status_exchange`) over
+TLS, with a CA that is derived from the shared secret (`secret_derivation`). `bootstrap_protocol`
+decides whether the nodes create a cluster, and `membership_policy` decides which nodes are its
+members. Neither does I/O. `standby` runs while a node has no member, `auth_bootstrap` creates the
+users, and `membership_controller` runs alongside a member. `app_connections` talks to the
+application processes that share the member.
 """

@@ -1,4 +1,4 @@
-"""Takes a copy through its stages, and then runs its member like ``kvorum --config-file``."""
+"""Takes a node through its stages, and then runs its member like ``kvorum --config-file``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvorum.member.ipc.lastwords import ExitReport
 
 
 def main() -> int:
-    """Return the exit code. The programs start this process again, unless they are leaving."""
+    """Return the exit code. The applications restart this process, unless they are leaving."""
     process.configure_signals()
     apps = AppConnections()
     try:
@@ -53,7 +53,7 @@ def _run_node(node: LocalNode) -> int:
 
 
 def _become_member(node: LocalNode) -> str:
-    """Return ``--initial-cluster`` once the copy has a member to run."""
+    """Return ``--initial-cluster`` once the node has a member to run."""
     find_or_create_cluster(node)
     if node.state.charter is not None:
         from kvorum.commands.copies.founders import bootstrap_cluster
@@ -76,7 +76,7 @@ def _run_member(node: LocalNode) -> int:
     threading.Thread(target=controller.run, name="steward", daemon=True).start()
 
     def on_member_exit(exit_report: ExitReport) -> None:
-        # A new member fails to start if the list of members has just changed. It then asks again.
+        # A new member fails to start if the member list has just changed. The node then retries.
         kind = "refused" if node.has_wal() else "failed"
         node.apps.report(
             kind, f"the member stopped: {exit_report.error} (see {node.member_dir.log_file})"
@@ -93,4 +93,4 @@ def _run_member(node: LocalNode) -> int:
 if __name__ == "__main__":
     code = main()
     sys.stderr.flush()
-    os._exit(code)  # do not wait for greetings that are in flight
+    os._exit(code)  # do not wait for status exchanges that are in flight

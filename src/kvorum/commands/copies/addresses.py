@@ -1,7 +1,7 @@
-"""Finds the addresses of the copies, including this one.
+"""Finds the addresses of the nodes, including this one.
 
 An address is ``host:port``, with the port for clients. Members connect to each other on the next
-port, and copies exchange greetings on the port after that.
+port, and nodes exchange their status on the port after that.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from kvorum.commands.up.moving import is_local_address
 from kvorum.common.net.urls import URL
 
 PORTS_PER_NODE: Final = 3
-"""How many consecutive ports a copy uses."""
+"""How many consecutive ports a node uses."""
 _MAX_CLIENT_PORT: Final = 65536 - PORTS_PER_NODE
 MAX_NODES: Final = 64
-"""The maximum number of addresses in a list. A copy without a member greets all of them."""
+"""The maximum number of addresses in a list. A node without a member polls all of them."""
 
 
 class NodeAddressList:
-    """The first argument of `kvorum.embed.join`: one address for each copy, or a single DNS name
-    for all of them. Raises Trouble if it is invalid."""
+    """The first argument of `kvorum.embed.join`: one address for each node, or a single DNS name
+    for all of them. Raises `SetupError` if it is invalid."""
 
     def __init__(self, entries: list[str], members: int) -> None:
         self._entries = sorted({parse_address(entry) for entry in entries})
@@ -55,8 +55,8 @@ class NodeAddressList:
         ]
 
     def find_own_address(self) -> str:
-        """Return this copy's address; empty if DNS does not provide enough to find it yet. Raises
-        Trouble if several addresses belong to this machine."""
+        """Return this node's address; empty if DNS does not provide enough to find it yet. Raises
+        `SetupError` if several addresses belong to this machine."""
         resolved = {
             address: _resolve_host(client_url_for(address).host) for address in self.resolve()
         }
@@ -68,13 +68,13 @@ class NodeAddressList:
             )
         if local or not resolved or not all(resolved.values()):
             return local[0] if local else ""
-        # This copy is not in the list. It cannot create a cluster, but it can join one.
+        # This node is not in the list. It cannot create a cluster, but it can join one.
         address, ips = next(iter(resolved.items()))
         return _find_source_address(ips[0], client_url_for(address).port)
 
 
 def parse_address(text: str) -> str:
-    """Return the address for ``host`` or ``host:port``. Raises Trouble."""
+    """Return the address for ``host`` or ``host:port``. Raises `SetupError`."""
     with suppress(ValueError):
         url = parse_endpoint(text.lower(), secure=True)
         if url.scheme == "https" and url.port > 0 and " " not in url.host:
@@ -88,7 +88,7 @@ def parse_address(text: str) -> str:
 
 
 def client_url_for(address: str) -> URL:
-    """Return the URL at which a copy's member serves clients."""
+    """Return the URL at which a node's member serves clients."""
     return URL("https", address)
 
 
@@ -97,21 +97,21 @@ def peer_url_for(address: str) -> str:
 
 
 def address_from_peer_url(peer_url: str) -> str:
-    """Return the address of the copy whose member has this peer URL."""
+    """Return the address of the node whose member has this peer URL."""
     url = parse_endpoint(peer_url, secure=True)
     return url.with_port(url.port - 1).netloc
 
 
 def resolve_listen_addresses(address: str) -> MemberAddresses:
-    """Return where the copy with this address listens. If the address does not belong to this
-    machine, a router translates it, so the copy listens on all addresses."""
+    """Return where the node with this address listens. If the address does not belong to this
+    machine, the node is behind NAT, so it listens on all addresses."""
     url = client_url_for(address)
     host = next(filter(is_local_address, _resolve_host(url.host)), "0.0.0.0")
     return MemberAddresses(client_url_for(_join_host_port(host, url.port)), url)
 
 
 def _resolve_host(host: str) -> list[str]:
-    """Return a host's IPv4 addresses, or else its IPv6 addresses. With both, each copy would be
+    """Return a host's IPv4 addresses, or else its IPv6 addresses. With both, each node would be
     counted twice."""
     try:
         infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)

@@ -1,16 +1,16 @@
-"""Decides whether empty copies create a cluster. No I/O.
+"""Decides whether empty nodes create a cluster. No I/O.
 
-This is a two-phase commit, and the copy with the first address is its coordinator:
+This is a two-phase commit, and the node with the first address is its coordinator:
 
-1. If all copies in its list are empty and see the same list, the coordinator promises a `BootstrapProposal`.
-2. Each of the others promises the same charter, if it is empty and still sees that list.
-3. Once all have promised, the coordinator commits. The others commit when they see that one has.
+1. If all listed nodes are empty and see the same list, the coordinator prepares a proposal.
+2. Each of the others prepares the same proposal, if it is empty and still sees that list.
+3. Once all are prepared, the coordinator commits. The others commit when they see that any has.
 
-A copy writes each state to disk before it shows it to others. Only the coordinator can abandon a
-charter, and only before it commits. The others keep their promises until they have seen that. A
-copy that has committed, or has seen a copy of any cluster, never promises again. Therefore **no
-data directory is part of two committed charters**. A second cluster would require a list with only
-empty copies, none of which took part in the first one.
+A node writes each state to disk before it shows it to others. Only the coordinator can abort a
+`BootstrapProposal`, and only before it commits. The others stay prepared until they see the abort.
+A node that has committed, or has seen a node of any cluster, never prepares again. Therefore **no
+data directory is part of two committed proposals**. A second cluster would require a list with only
+empty nodes, none of which took part in the first one.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from kvorum.commands.up.errors import SetupError
 
 class NodeStage(StrEnum):
     EMPTY = "empty"
-    """It knows of no cluster."""
+    """The node does not know of any cluster."""
     PREPARED = "promised"
     BOOTSTRAPPING = "founder"
-    """It is one of the first members, and the cluster's users may not exist yet."""
+    """The node is an initial member, and the cluster's users may not exist yet."""
     MEMBER = "member"
     STANDBY = "spare"
-    """It belongs to a cluster, but has no member."""
+    """The node belongs to a cluster, but has no member."""
 
 
 class BootstrapProposal(NamedTuple):
-    """The copies that create a cluster."""
+    """The nodes that create a cluster."""
 
     token: str
     """Random. It becomes ``--initial-cluster-token``, which determines the cluster's ID."""
     copies: tuple[tuple[str, str], ...]
-    """The address and the name of each copy, sorted by address."""
+    """The address and the name of each node, sorted by address."""
     members: int
-    """How many of the first copies become members."""
+    """How many of the first nodes become members."""
 
     @property
     def initial_members(self) -> tuple[tuple[str, str], ...]:
@@ -49,19 +49,19 @@ class BootstrapProposal(NamedTuple):
 
 
 class PersistentNodeState(NamedTuple):
-    """What a copy keeps on disk."""
+    """What a node keeps on disk."""
 
     name: str
     """The name of its member. It has a random part, so it also identifies the data directory."""
     stage: NodeStage = NodeStage.EMPTY
     cluster: str = ""
-    """The token of the committed charter. Once it is set, it never changes."""
+    """The token of the committed proposal. Once it is set, it never changes."""
     charter: BootstrapProposal | None = None
-    """Only in the stages PROMISED and FOUNDER."""
+    """Only set in the stages PREPARED and BOOTSTRAPPING."""
 
 
 class NodeStatus(NamedTuple):
-    """What a copy tells the others."""
+    """The status message that a node sends to the others."""
 
     address: str
     state: PersistentNodeState
@@ -73,21 +73,21 @@ class NodeStatus(NamedTuple):
     serves: bool = False
     """Whether its member votes, and is in contact with a majority."""
     leaves: bool = False
-    """Whether its program is about to exit."""
+    """Whether its application is about to exit."""
 
 
 PeerStatuses = Mapping[str, NodeStatus | str]
-"""By address: the copy's greeting, or why there is none, as in "is not responding"."""
+"""By address: the node's status, or why there is none, as in "is not responding"."""
 
 
 def advance_bootstrap(
     own: NodeStatus, others: PeerStatuses, token: str
 ) -> tuple[PersistentNodeState, str]:
-    """Return the next state of a copy without a cluster, and what it is waiting for.
+    """Return the next state of a node without a cluster, and what it is waiting for.
 
     ``others`` must have been fetched after ``own.state`` was written, from all addresses in the
-    copy's view and charter. ``token`` is a new random text. Raises Trouble if the others belong to
-    several clusters.
+    node's view and proposal. ``token`` is a new random string. Raises `SetupError` if the others
+    belong to several clusters.
     """
     state = own.state
     responding = {address: peer for address, peer in others.items() if isinstance(peer, NodeStatus)}
@@ -123,7 +123,7 @@ def advance_bootstrap(
 
 
 def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
-    """Return why the copies in this copy's view cannot create a cluster; empty if they can."""
+    """Return why the nodes in this node's view cannot create a cluster; empty if they can."""
     if not own.may_found:
         return "no copy of an existing cluster is responding, and create=False"
     if len(own.view) < own.members:
@@ -148,10 +148,9 @@ def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
 def _advance_prepared(
     own: NodeStatus, proposal: BootstrapProposal, responding: Mapping[str, NodeStatus]
 ) -> tuple[PersistentNodeState, str]:
-    """Return the next state of a copy that has promised, while no copy is known to have
-    committed."""
+    """Return the next state of a prepared node, while no node is known to have committed."""
     state, empty = own.state, PersistentNodeState(own.state.name)
-    # Another directory at the same address does not know what the original one has promised.
+    # Another directory at the same address does not know what the original one has prepared.
     by_name = {peer.state.name: peer for peer in responding.values()}
     first, coordinator = proposal.copies[0]
     if coordinator != state.name:

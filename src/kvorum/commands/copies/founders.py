@@ -22,8 +22,8 @@ from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedE
 
 def bootstrap_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
     """Run the member where only this process and the other members can reach it, until the users
-    exist. This can be repeated after an interruption. Raises Trouble, and the errors of the client
-    and of `kvorum.embed.run`."""
+    exist. This can be repeated after an interruption. Raises `SetupError`, and the errors of the
+    client and of `kvorum.embed.run`."""
     if (node.address, node.state.name) not in proposal.initial_members:
         raise SetupError(
             "this copy's address has changed while the cluster was being created: delete"
@@ -48,17 +48,15 @@ def bootstrap_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
         try:
             with embed.run(**settings), Client(socket_url, user=user, password=password) as client:
                 _create_users_and_enable_auth(client, node.access)
-        except (
-            MemberRemovedError,
-            AlreadyBootstrappedError,
-        ):  # it was away for too long, or lost its data
+        # It was down for too long, or lost its data.
+        except (MemberRemovedError, AlreadyBootstrappedError):
             node.enter_stage(NodeStage.STANDBY)
         else:
             node.enter_stage(NodeStage.MEMBER)
 
 
 def _create_users_and_enable_auth(client: Client, access: ClusterAccess) -> None:
-    """All founders do this at the same time, so each step may have been done already."""
+    """All initial members do this concurrently, so each step may have been done already."""
     auth = client.auth
     retry_request(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)
     # etcd requires the user root. Nobody needs its password, which an operator can change.

@@ -1,4 +1,4 @@
-"""How copies tell each other their state: one line of JSON in each direction, over TLS. Both sides
+"""Exchanges status messages between nodes: one line of JSON in each direction, over TLS. Both sides
 present a certificate of the cluster's CA, which proves that they know the secret."""
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
 _STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
 _MAX_STATUS_BYTES: Final = 1 << 16
-"""The maximum length of a greeting. A charter for `MAX_NODES` long host names has 25 KB."""
+"""The maximum length of a status. A proposal with `MAX_NODES` long host names takes 25 KB."""
 _RESERVED_FDS: Final = 200
 """File descriptors that callers must leave for the member, which runs in the same process."""
 _SERVER_NAME: Final = "localhost"
-"""The name in every copy's certificate. The greeting contains the address."""
+"""The name in every node's certificate. The status message contains the address."""
 _STANDBY_TTL_SECONDS: Final = 3.0
-"""How long a spare counts as running after its last call, in seconds. It calls every second."""
+"""How long a standby counts as running after its last call. It calls every second."""
 _CERT_RENEWAL_SECONDS: Final = 86400.0
 """Seconds after which a new certificate is issued, long before the old one expires."""
 _RENEWAL_POLL_SECONDS: Final = 1.0
 
 
 class StatusExchanger:
-    """Answers the other copies with the result of ``get_status``, and asks them. Raises Trouble if the
-    port is not available."""
+    """Serves the result of ``get_status`` to the other nodes, and requests their status. Raises
+    `SetupError` if the port is not available."""
 
     def __init__(self, member_dir: MemberDir, get_status: Callable[[], NodeStatus]) -> None:
         self._member_dir = member_dir
@@ -67,18 +67,18 @@ class StatusExchanger:
         self._client_credentials = TlsCredentials(self._tls_policy)
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
         self._standbys: dict[str, tuple[float, NodeStatus]] = {}
-        """When each spare of this cluster last called, and its greeting."""
+        """When each standby of this cluster last called, and its status."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "greet")
         serving = self._serve(_open_status_listener(get_status().address))
         threading.Thread(target=asyncio.run, args=(serving,), name="greet", daemon=True).start()
 
     def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
-        """Exchange greetings with these copies, all at once."""
+        """Exchange status messages with these nodes concurrently."""
         others = sorted(set(addresses) - {self._get_status().address})
         return dict(zip(others, self._pool.map(self._exchange_with, others), strict=True))
 
     def get_live_standbys(self) -> dict[str, NodeStatus]:
-        """Return the greetings of the spares that have called recently, by address."""
+        """Return the status of each standby that has called recently, by address."""
         with self._lock:
             since = time.monotonic() - _STANDBY_TTL_SECONDS
             self._standbys = {
@@ -108,7 +108,7 @@ class StatusExchanger:
         return other if other.address == address else f"calls itself {other.address}"
 
     async def _serve(self, listener: socket.socket) -> None:
-        """Answer greetings. A connection costs next to nothing until it has shown a certificate."""
+        """Serve status requests. A connection is cheap until it has presented a certificate."""
         acceptor = TlsAcceptor(self._server_credentials, "greeting")
         protocols = acceptor.wrap_protocol_factory(
             lambda: _StatusServerProtocol(self._handle_status),
@@ -119,7 +119,7 @@ class StatusExchanger:
         )
         while True:
             await asyncio.sleep(_RENEWAL_POLL_SECONDS)
-            with suppress(OSError, TlsConfigError):  # the old certificate is valid for long
+            with suppress(OSError, TlsConfigError):  # the old certificate remains valid
                 self._renew_certificate()
 
     def _handle_status(self, line: bytes) -> bytes:
@@ -153,7 +153,7 @@ class StatusExchanger:
 
 
 class _StatusServerProtocol(asyncio.Protocol):
-    """Responds to one greeting, from a caller that has shown a certificate."""
+    """Responds to one status message, from a caller that has presented a certificate."""
 
     def __init__(self, handler: Callable[[bytes], bytes]) -> None:
         self._handler = handler
@@ -172,7 +172,7 @@ class _StatusServerProtocol(asyncio.Protocol):
 
 
 def _open_status_listener(address: str) -> socket.socket:
-    """Listen for greetings, after checking that the member's ports are available, too."""
+    """Listen for status messages, after checking that the member's ports are available, too."""
     url = resolve_listen_addresses(address).listen_url
     family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
     *others, last = range(url.port, url.port + PORTS_PER_NODE)
@@ -188,7 +188,7 @@ def _open_status_listener(address: str) -> socket.socket:
 
 
 def _parse_status(line: bytes) -> NodeStatus:
-    """Parse a greeting. Fields of later releases are ignored. Raises ValueError."""
+    """Parse a status message. Fields of later releases are ignored. Raises ValueError."""
     data = json.loads(line)
     try:
         status = NodeStatus(**{name: data[name] for name in NodeStatus._fields if name in data})

@@ -1,4 +1,4 @@
-"""This copy: its directory, its state, and its connections to the others."""
+"""This node: its directory, its state, and its connections to the others."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ from kvorum.embed.orders import (
 from kvorum.member.wal.names import wal_exists
 
 FAST_POLL_SECONDS: Final = 0.2
-"""The interval between two rounds while something is about to change, in seconds."""
+"""The polling interval while something is about to change."""
 POLL_SECONDS: Final = 1.0
-"""The interval between two rounds at other times, in seconds."""
+"""The polling interval at other times."""
 _REQUEST_TIMEOUT_SECONDS: Final = 2.0
 _STATE_FILE: Final = "copy.json"
 _MEMBERS_FILE: Final = "members.txt"
@@ -62,11 +62,11 @@ _REGENERATED_FILES: Final = (
 
 
 class ClusterLostError(SetupError):
-    """Raised when this copy can never reach its cluster again."""
+    """Raised when this node can never reach its cluster again."""
 
 
 class AlreadyRunningError(Exception):
-    """Raised when another process runs the member of this directory, and accepts programs."""
+    """Raised when another process runs the member of this directory, and accepts applications."""
 
 
 class FixedEndpointClient(Client[bytes]):
@@ -83,7 +83,7 @@ class FixedEndpointClient(Client[bytes]):
 
 
 class LocalNode:
-    """Locks the directory, and starts to answer greetings. Raises Trouble, OSError."""
+    """Locks the directory, and starts to serve this node's status. Raises `SetupError`, OSError."""
 
     def __init__(self, apps: AppConnections) -> None:
         self.apps = apps
@@ -115,7 +115,7 @@ class LocalNode:
         self.member_addresses = (
             read_text_or_empty(self._members_file).split() if self.state.cluster else []
         )
-        """The addresses of the members, when this copy last saw them. They are saved because none
+        """The addresses of the members, when this node last saw them. They are saved because none
         of them may be in the list after a deployment."""
         self.exchanger = StatusExchanger(member_dir, self.build_status)
         threading.Thread(target=self._watch_for_deletion, name="folder", daemon=True).start()
@@ -129,7 +129,8 @@ class LocalNode:
         return _parse_address_list(self.options)
 
     def _check_compatible_options(self, options: JoinOptions) -> None:
-        """Raise Trouble unless another program with these arguments can share this member."""
+        """Raise `SetupError` unless another application with these options can share this
+        member."""
         address_list, directory = _parse_address_list(options), self.member_dir.path
         address = (
             addresses.parse_address(options.address)
@@ -165,7 +166,7 @@ class LocalNode:
         return state
 
     def _is_only_node(self) -> bool:
-        """Whether the list has no other copy, which could have taken over this one's seat."""
+        """Whether the list has no other node that could have replaced this node's member."""
         return self._address_list.resolve() == (self._find_address(),)
 
     def has_wal(self) -> bool:
@@ -230,13 +231,13 @@ class LocalNode:
         self.save_state(self.state._replace(stage=stage, charter=None))
 
     def poll_peers(self) -> PeerStatuses:
-        """Resolve the list again, and greet all copies that this one knows of."""
+        """Resolve the list again, and exchange status messages with all known nodes."""
         self.view = self._address_list.resolve()
         proposed = dict(self.state.charter.copies) if self.state.charter else {}
         return self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
 
     def check_split_brain_risk(self) -> None:
-        """Raise Trouble if DNS shows enough empty copies to create two clusters."""
+        """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""
         max_nodes = 2 * self.options.members - 1
         if self._address_list.is_dns and self.options.create and len(self.view) > max_nodes:
             raise SetupError(
@@ -246,7 +247,7 @@ class LocalNode:
             )
 
     def filter_serving_peers(self, others: PeerStatuses) -> list[str]:
-        """Return the addresses of the copies whose members serve this copy's cluster."""
+        """Return the addresses of the nodes whose members serve this node's cluster."""
         return [
             address
             for address, status in others.items()
@@ -258,7 +259,7 @@ class LocalNode:
     def collect_node_preferences(
         self, members: list[Member], others: PeerStatuses
     ) -> list[NodePreferences]:
-        """Return the settings of this copy, and of the other members and spares that responded."""
+        """Return the preferences of this node, and of the members and standbys that responded."""
         member_addresses = {
             addresses.address_from_peer_url(member.peer_urls[0]) for member in members
         }
@@ -270,7 +271,7 @@ class LocalNode:
         ]
 
     def report_ready(self, size: int) -> None:
-        """Let the programs continue, in a cluster of this size."""
+        """Let the applications continue, in a cluster of this size."""
         desired = self.options.members
         self.apps.report_waiting("")
         if size < desired and not self.is_ready:
@@ -291,7 +292,7 @@ class LocalNode:
         return self._client
 
     def fetch_members(self, targets: list[str]) -> list[Member]:
-        """Ask these copies for the current members; empty if no majority confirms them."""
+        """Fetch the current members from these nodes; empty if no majority confirms them."""
         if not targets:
             return []
         try:
@@ -303,14 +304,14 @@ class LocalNode:
         ]
         if member_addresses != self.member_addresses:
             self.member_addresses = member_addresses
-            with suppress(OSError):  # a full disk must not keep the copy from working
+            with suppress(OSError):  # a full disk must not keep the node from working
                 write_private_file(
                     self._members_file, "".join(f"{address}\n" for address in member_addresses)
                 )
         return members
 
     def publish_endpoints(self, members: list[Member]) -> None:
-        """Tell the program and ``kvorumctl`` where the voters are, starting with this copy's."""
+        """Publish the voters' URLs to the application and ``kvorumctl``, this node's first."""
         voters = [url for member in members if not member.learner for url in member.client_urls]
         own = self.access.endpoints
         voters.sort(key=lambda url: url != own)
@@ -344,7 +345,8 @@ def _parse_address_list(options: JoinOptions) -> addresses.NodeAddressList:
 
 def _lock_directory(directory: str, apps: AppConnections) -> int:
     """Lock a directory until this process exits, and return its descriptor. The previous process
-    may still be stopping. Raises AlreadyRunning if the program can share another one."""
+    may still be stopping. Raises `AlreadyRunningError` if the application can share a running
+    process."""
     in_use_message = f"another copy is using {directory}: each copy needs its own data_dir"
     os.makedirs(directory, mode=0o700, exist_ok=True)
     descriptor = os.open(directory, os.O_RDONLY)
@@ -379,7 +381,8 @@ def _load_state(member_dir: MemberDir) -> PersistentNodeState | None:
 
 
 def _check_directory_empty(member_dir: MemberDir) -> None:
-    """Raise Trouble if a directory without a state has other files, such as a member's data."""
+    """Raise `SetupError` if a directory without a state has other files, such as a member's
+    data."""
     names = {name.removesuffix(".part") for name in os.listdir(member_dir.path)}
     if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
         raise SetupError(

@@ -1,9 +1,10 @@
-"""The connections to the programs that use this member. `kvorum.embed.joined` is their other end.
+"""The connections to the applications that use this member. `kvorum.embed.joined` is their other
+end.
 
-The program that started this process is connected to standard input. Others, such as the further
-workers of a web server, connect to a Unix socket in the data directory. Each sends its `JoinOptions`
-first, so that the secret is in neither the command line nor the environment. Any further line means
-that it leaves. This process sends reports. Each message is one line of JSON.
+The application that started this process is connected to standard input. Others, such as additional
+workers of a web server, connect to a Unix socket in the data directory. Each sends its
+`JoinOptions` first, so that the secret is in neither the command line nor the environment. Any
+further line means that it is leaving. This process sends reports. Each message is one line of JSON.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ _POLL_SECONDS: Final = 0.05
 _MIN_REPORTED_WAIT_SECONDS: Final = 3.0
 """Waits that are shorter than this are normal, and are not reported."""
 _REPLAYED_REPORT_KINDS: Final = ("process", "cluster", "access", "reason", "waiting", "ready")
-"""The kinds of reports that a program receives when it connects, in order."""
+"""The kinds of reports that an application receives when it connects, in order."""
 
 
 class AppConnections:
-    """The programs that have called `kvorum.embed.join` for this directory. This process stops when
-    the last of them has left or exited."""
+    """The application processes that have called `kvorum.embed.join` for this directory. This
+    process stops when the last of them has left or exited."""
 
     def __init__(self) -> None:
         first = socket.socket(fileno=os.dup(0))
@@ -51,7 +52,7 @@ class AppConnections:
         if options is None:
             sys.exit()
         self.options = options
-        """Those of the program that started last, so that a reload can change them."""
+        """The options of the application that started last, so that a reload can change them."""
         self.is_member_needed: Callable[[], bool] = lambda: False
         """Whether the cluster is about to change, and needs this member until then."""
         self._all_left = threading.Event()
@@ -66,15 +67,15 @@ class AppConnections:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the last program has reached the end of its ``with`` block, or has exited."""
+        """Whether the last application has left its ``with`` block, or has exited."""
         return self._all_left.is_set()
 
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)
 
     def listen(self, check: Callable[[JoinOptions], None]) -> None:
-        """Accept further programs, unless ``check`` raises Trouble for them. The directory must be
-        locked."""
+        """Accept more applications, unless ``check`` raises `SetupError` for them. The directory
+        must be locked."""
         listener = socket.socket(socket.AF_UNIX)
         try:
             path = self._socket_cleanup.enter_context(short_socket_path(self.options.data_dir))
@@ -83,14 +84,14 @@ class AppConnections:
             listener.bind(path)
             self._socket_cleanup.callback(os.unlink, path)
             os.chmod(path, 0o600)
-        except OSError as error:  # a single program does not need it
+        except OSError as error:  # a single application does not need it
             self.report("warning", f"other processes cannot share this member: {error}")
             return
         listener.listen()
         _start_daemon_thread(self._accept_connections, listener, check)
 
     def report(self, kind: str, value: object) -> None:
-        """Send a report to all programs, unless it repeats the previous one of its kind."""
+        """Send a report to all applications, unless it repeats the previous one of its kind."""
         with self._lock:
             if self._last_reports.get(kind) != value:
                 self._last_reports[kind] = value
@@ -98,7 +99,7 @@ class AppConnections:
                     _send_report(connection, kind, value)
 
     def report_serving(self) -> None:
-        """Report that the member serves clients right now, except to programs that do not read."""
+        """Report that the member is serving clients. Skip applications that are not reading."""
         with self._lock:
             for connection in self._connections:
                 poller = poll()
@@ -107,7 +108,7 @@ class AppConnections:
                     _send_report(connection, "serves", True)
 
     def report_waiting(self, reason: str) -> None:
-        """Report what this copy is waiting for; empty if it no longer waits."""
+        """Report what this node is waiting for; empty if it no longer waits."""
         now = time.monotonic()
         if reason != self._last_reports.get("reason"):
             self._waiting_since = now
@@ -139,7 +140,7 @@ class AppConnections:
                 return
             with self._lock:
                 if self.is_leaving:
-                    return  # the program starts another process, which waits for this one
+                    return  # the application starts another process, which waits for this one
                 self._connections[connection] = options
                 self._adopt_newest_options()
                 for kind in _REPLAYED_REPORT_KINDS:
@@ -148,7 +149,7 @@ class AppConnections:
             self._wait_for_disconnect(connection, lines)
 
     def _adopt_newest_options(self) -> None:
-        # A program that has been in a cluster must never help to create another one.
+        # An application that has been in a cluster must never help to create another one.
         connected = self._connections.values()
         cluster = next(
             (options.cluster for options in (self.options, *connected) if options.cluster), ""
@@ -156,7 +157,7 @@ class AppConnections:
         self.options = max(connected, key=lambda options: options.started)._replace(cluster=cluster)
 
     def _wait_for_disconnect(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
-        """Wait until a program leaves or exits."""
+        """Wait until an application leaves or exits."""
         has_exited = next(lines, None) is None
         with self._lock:
             if len(self._connections) > 1:
@@ -182,7 +183,8 @@ class AppConnections:
 
 
 def _parse_join_options(line: bytes) -> JoinOptions | None:
-    """Parse a program's orders; None if it has sent none. Fields of later releases are ignored."""
+    """Parse an application's options; None if it sent none. Fields of later releases are
+    ignored."""
     with suppress(ValueError, TypeError):
         data = json.loads(line)
         return JoinOptions(**{name: data[name] for name in JoinOptions._fields if name in data})
@@ -190,8 +192,8 @@ def _parse_join_options(line: bytes) -> JoinOptions | None:
 
 
 def _send_report(connection: socket.socket, kind: str, value: object) -> None:
-    """Send a report without waiting. A program that is hundreds of reports behind is disconnected,
-    and receives the current state when it connects again."""
+    """Send a report without waiting. An application that is hundreds of reports behind is
+    disconnected, and receives the current state when it reconnects."""
     line = f"{json.dumps([kind, value])}\n".encode()
     with suppress(OSError):
         if connection.send(line, socket.MSG_DONTWAIT) == len(line):

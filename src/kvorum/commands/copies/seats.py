@@ -1,7 +1,7 @@
-"""Decides which copies are members. No I/O.
+"""Decides which nodes are members. No I/O.
 
-Only the leader's copy acts on these decisions, one change at a time, so a copy that is cut off from
-the majority cannot remove anybody. The cluster itself rejects changes that would cost it its
+Only the leader's node acts on these decisions, one change at a time, so a node that is cut off from
+the majority cannot remove any member. The cluster itself rejects changes that would cost it its
 quorum.
 """
 
@@ -11,27 +11,27 @@ from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 LEARNER_TIMEOUT_SECONDS: Final = 10.0
-"""How long a learner's copy may be silent, in seconds. It blocks all other replacements."""
+"""How long a learner's node may be unresponsive. A learner blocks all other replacements."""
 URGENT_TIMEOUT_SECONDS: Final = 3.0
-"""How long a voter may be silent while another one is about to stop, in seconds."""
+"""How long a voter may be unresponsive while another one is about to stop."""
 REASON_DOWN_TOO_LONG: Final = "it has been away too long"
 
 
 class MemberHealth(NamedTuple):
-    """A member, as the leader's copy sees it."""
+    """A member, as the leader's node sees it."""
 
     id: int
     address: str
     learner: bool = False
     downtime: float = 0.0
-    """How long it has not been working, in seconds; 0 if it works."""
+    """How long the member has been down, in seconds; 0 if it is healthy."""
     has_lost_data: bool = False
-    """Whether the copy at its address says that it has no member."""
+    """Whether the node at its address reports that it has no member."""
     is_leaving: bool = False
 
 
 class NodePreferences(NamedTuple):
-    """What a running copy, with or without a member, has passed to `kvorum.embed.join`."""
+    """What a running node, with or without a member, has passed to `kvorum.embed.join`."""
 
     address: str
     desired_size: int
@@ -48,9 +48,9 @@ class MembershipChange(NamedTuple):
 
 
 def compute_target_size(members: Sequence[MemberHealth], nodes: Sequence[NodePreferences]) -> int:
-    """Return how many members the cluster should have now. During a deployment, copies ask for
-    different numbers. The largest counts as soon as enough copies are running for it, because an
-    even number of members survives no more failures than one fewer."""
+    """Return how many members the cluster should have now. During a deployment, nodes request
+    different sizes. The largest only applies once enough nodes are running for it, because an even
+    number of members survives no more failures than one fewer."""
     staying = [node for node in nodes if not node.is_leaving]
     desired = max(node.desired_size for node in staying or nodes)
     size = len(members)
@@ -73,8 +73,8 @@ def plan_membership_change(
     leader: int,
     replace_after: float,
 ) -> MembershipChange | None:
-    """Return what the leader should do now. ``nodes`` come from all running copies, including
-    the leader's, and ``replace_after`` is ``replace_after`` in seconds."""
+    """Return what the leader should do now. ``nodes`` has the preferences of all running nodes,
+    including the leader's. ``replace_after`` is in seconds."""
     for member in members:
         if member.has_lost_data:
             return MembershipChange("remove", member.address, member.id, "its data is lost")
@@ -90,7 +90,7 @@ def plan_membership_change(
         {node.address for node in nodes if not node.is_leaving}
         - {member.address for member in members}
     )
-    # Copies that ask for a smaller cluster no longer list the ones that are meant to go.
+    # Nodes that request a smaller cluster no longer list the members that should be removed.
     lists = [
         node.listed_addresses
         for node in nodes
@@ -110,13 +110,13 @@ def plan_membership_change(
             return None  # that member is meant to stay, so the others go when it is back
         return _plan_member_removal(members, members, unlisted, leader)
     if not standbys:
-        return None  # without a successor, a member that may return is better than none
+        return None  # without a replacement, a member that may return is better than none
     # A voter that is down goes first, because the majority is counted from all voters.
     longest_down = max(members, key=lambda member: member.downtime)
     is_overdue = longest_down.downtime >= (
         min(replace_after, URGENT_TIMEOUT_SECONDS) if is_leaving else replace_after
     )
-    # Fill the seat of the previous one first. Otherwise, one spare could cost several members.
+    # Replace the last removed member first. Otherwise, one standby could cost several members.
     if is_overdue and len(members) >= target:
         return MembershipChange(
             "remove", longest_down.address, longest_down.id, REASON_DOWN_TOO_LONG

@@ -1,8 +1,8 @@
-"""Derives the cluster's CA and password from the secret that all copies share.
+"""Derives the cluster's CA and password from the secret that all nodes share.
 
 Anyone who can connect receives a certificate, and can use it to test guesses of the secret. So the
 derivation is slow, and `kvorum.embed.join` rejects short secrets. The salt is constant because the
-copies share nothing else before their first connection.
+nodes share nothing else before their first connection.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from kvorum.commands.up.home import MemberDir, write_private_file
 _SCRYPT_SALT: Final = b"kvorum embed.join 1"
 _SCRYPT_COST: Final = 1 << 15
 """scrypt's N (RFC 7914): each guess takes 32 MiB and about 0.1 s. Never change this or the salt,
-because copies of different releases must derive the same keys."""
+because nodes of different releases must derive the same keys."""
 _KEY_BYTES: Final = 31
 """Every number of this size is below the order of P-256, so it is a valid private key."""
 _PASSWORD_BYTES: Final = 16
 
 
 def install_derived_credentials(member_dir: MemberDir, secret: str, *, is_bound: bool) -> str:
-    """Write the CA's files, and return the password of the machines' user. Raises Trouble if the
+    """Write the CA's files, and return the password of the machines' user. Raises `SetupError` if the
     directory ``is_bound`` to a cluster that has another secret.
 
-    Each copy signs its own certificate for the CA. They are interchangeable because they have the
+    Each node signs its own certificate for the CA. They are interchangeable because they have the
     same name and key.
     """
     derived = hashlib.scrypt(

@@ -1,5 +1,5 @@
-"""Runs in a thread beside a copy's member. It tells the program when the member is ready, notices
-if the member was replaced, and replaces other members while its own is the leader."""
+"""Runs in a thread alongside a node's member. It notifies the application when the member is ready,
+detects if the member was replaced, and replaces other members while its own is the leader."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from kvorum.commands.up.replacing import is_transient_error
 from kvorum.common.log import get_logger
 
 _MAX_OBSERVATION_GAP_SECONDS: Final = 5.0
-"""After this many seconds without a round as leader, earlier observations no longer count: this
+"""After this long without reconciling as the leader, earlier observations no longer count: this
 process was paused, or another member was the leader."""
 
 REMOVED_MESSAGE: Final = "this copy's member was removed from the cluster"
@@ -48,10 +48,10 @@ class MembershipController:
         self._options = node.options
         self._down_since: dict[int, float] = {}
         self._last_led_at = 0.0
-        """When the last round as leader ended."""
+        """When this node last assessed the members as the leader."""
 
     def is_member_needed(self) -> bool:
-        """Whether the member must stay although its programs have left, because the cluster is
+        """Whether the member must stay although its applications have left, because the cluster is
         about to change. This is assumed until it has been checked."""
         return self._node.is_serving and self._is_member_needed
 
@@ -83,7 +83,7 @@ class MembershipController:
         client = node.get_client([node.address])
         self._update_peer_url(client, own)
         node.publish_endpoints(members)
-        if self._options != node.options:  # a reloaded program may have another list
+        if self._options != node.options:  # a reloaded application may have another list
             self._options = node.options
             node.poll_peers()
         if node.apps.is_leaving:
@@ -105,7 +105,7 @@ class MembershipController:
         standbys = node.exchanger.get_live_standbys()
         change = decide(node.collect_node_preferences(members, {**standbys, **others}))
         if change is not None:
-            # Only spares that this copy can call, too, can receive the data.
+            # Only standbys that are reachable from this node can receive the data.
             change = decide(
                 node.collect_node_preferences(
                     members, {**node.exchanger.exchange_with_all(standbys), **others}
@@ -120,7 +120,7 @@ class MembershipController:
         return True
 
     def _exit_if_split_brain(self, members: list[Member]) -> None:
-        """Exit if another copy serves this cluster with other members. That happens if a directory
+        """Exit if another node serves this cluster with other members. That happens if a directory
         was rolled back to before a handover. Only an operator knows which one it is."""
         node = self._node
         listed = {address_from_peer_url(member.peer_urls[0]) for member in members}
@@ -128,7 +128,7 @@ class MembershipController:
             remote_ids: set[int] = set()
             with suppress(Error), FixedEndpointClient(node.access, [address]) as client:
                 remote_ids = {member.id for member in client.cluster.members()}
-            # Ask again, because the members may just have changed.
+            # Fetch the list again, because the members may just have changed.
             local_ids = {member.id for member in node.fetch_members([node.address])}
             if (
                 remote_ids
@@ -145,7 +145,7 @@ class MembershipController:
 
     def _describe_pending_change(self, members: list[Member], own: Member) -> str:
         """Describe what the leader is about to change; empty if it has no reason to. Until then, it
-        is not safe to stop a copy. Waiting for `replace_after` does not count."""
+        is not safe to stop a node. Waiting for `replace_after` does not count."""
         node = self._node
         others = {**node.exchanger.get_live_standbys(), **node.poll_peers()}
         others[node.address] = node.build_status()
@@ -165,15 +165,15 @@ class MembershipController:
         )
 
     def _is_member_healthy(self, change: MembershipChange) -> bool:
-        """Whether a member is in contact with the majority, although its copy does not greet.
-        Anyone who can open connections can delay the greetings."""
+        """Whether a member is in contact with the majority, although its node sends no status.
+        Anyone who can open connections can delay the status exchange."""
         with suppress(Error), FixedEndpointClient(self._node.access, [change.address]) as client:
             client.cluster.members()  # only a majority can confirm the list
             return any(status.member == change.id for status in client.cluster.status())
         return False
 
     def _find_own_member(self, members: list[Member]) -> Member | None:
-        """Return this copy's member. Until its first start is complete, it has no name."""
+        """Return this node's member. Until its first start is complete, it has no name."""
         name, url = self._node.state.name, peer_url_for(self._node.address)
         return next(
             (
@@ -203,7 +203,7 @@ class MembershipController:
             os._exit(0)
 
     def _update_peer_url(self, client: FixedEndpointClient, own: Member) -> None:
-        """Tell the cluster if this copy has a new address."""
+        """Update the member's peer URL if this node has a new address."""
         url = peer_url_for(self._node.address)
         if url not in own.peer_urls:
             client.cluster.update_member(own.id, url)
@@ -211,8 +211,8 @@ class MembershipController:
     def _assess_members(
         self, members: list[Member], own: Member, others: PeerStatuses
     ) -> list[MemberHealth]:
-        """The greetings must be newer than the list of members: a copy that has no member after it
-        was listed with one has really lost it."""
+        """Return the health of each member. The statuses must be newer than the member list: only
+        then has a listed node that reports no member really lost it."""
         node = self._node
         earlier = (
             self._down_since
@@ -248,7 +248,7 @@ class MembershipController:
 
 
 def _assess_member_health(member: Member, others: PeerStatuses, cluster: str) -> MemberHealth:
-    """Return what one greeting says about a member. ``away`` is 1 if it is not working."""
+    """Return a member's health according to its node's status. ``downtime`` is 1 if it is down."""
     address = address_from_peer_url(member.peer_urls[0])
     health, other = (
         MemberHealth(member.id, address, member.learner, downtime=1.0),

@@ -1,4 +1,4 @@
-"""The life of a copy without a member: it finds or creates a cluster, and then waits for a seat."""
+"""Runs while a node has no member: finds or creates a cluster, and then waits to be added to it."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from kvorum.commands.up.decide import format_initial_cluster
 
 
 def describe_quorum_wait(node: LocalNode) -> str:
-    """Return what a copy is waiting for while no member of its cluster serves."""
+    """Return what a node is waiting for while no member of its cluster serves."""
     if node.options.members == 1:
         return "the cluster's only member must be running, with its data"
     return "more than half of the cluster's members must be running"
 
 
 def describe_resize(size: int, target: int) -> str:
-    """Return what a copy is waiting for while the members are changing."""
+    """Return what a node is waiting for while the members are changing."""
     if size == target:
         return "the cluster is replacing a member"
     return f"the cluster is changing from {size} to {target} members"
 
 
 def find_or_create_cluster(node: LocalNode) -> None:
-    """Return once the copy belongs to a cluster. Raises Trouble."""
+    """Return once the node belongs to a cluster. Raises `SetupError`."""
     former_cluster = node.options.cluster
     while not node.state.cluster:
         others = node.poll_peers()
@@ -52,7 +52,7 @@ def find_or_create_cluster(node: LocalNode) -> None:
 
 
 def wait_for_majority(node: LocalNode) -> None:
-    """Return once the cluster serves without this copy, whose log is missing. Until then, the rest
+    """Return once the cluster serves without this node, whose log is missing. Until then, the rest
     of its files may be all that is left, and an operator may put the log back."""
     while not node.fetch_members(node.filter_serving_peers(node.poll_peers())):
         node.apps.report_waiting(
@@ -63,15 +63,15 @@ def wait_for_majority(node: LocalNode) -> None:
 
 
 def wait_until_added_as_learner(node: LocalNode) -> str:
-    """Let the program use the other copies' members. Once the leader has added a learner for this
-    copy, return ``--initial-cluster`` for it."""
+    """Let the application use the other nodes' members. Once the leader has added a learner for
+    this node, return ``--initial-cluster`` for it."""
     node.quarantine_old_data()
     own_url = peer_url_for(node.address)
     while True:
         others = node.poll_peers()
         members = node.fetch_members(node.filter_serving_peers(others))
         for member in members:
-            # A voter, or a learner that has run, may have acknowledged entries that this copy does
+            # A voter, or a learner that has run, may have acknowledged entries that this node does
             # not have. The leader removes it.
             if member.learner and not member.name and own_url in member.peer_urls:
                 return format_initial_cluster(members, member.id, node.state.name)
@@ -87,7 +87,7 @@ def wait_until_added_as_learner(node: LocalNode) -> str:
 
 def _explain_degraded_cluster(node: LocalNode, members: list[Member], others: PeerStatuses) -> str:
     """Return why the cluster is not at full strength; empty if it is. A rolling deployment stops
-    the next copy as soon as this one is ready, so this one must wait until that is safe."""
+    the next node as soon as this one is ready, so this one must wait until that is safe."""
     if not members:
         return describe_quorum_wait(node)
     serving = node.filter_serving_peers(others)

@@ -1,7 +1,7 @@
 """The command line tools: ``kvorumctl`` sends requests to a cluster, ``kvorumutl`` works on files.
 
-Both declare their commands and flags as data (``options``). ``program`` runs the commands, and
-``helptext`` creates their help texts. ``output`` and ``table`` print in the formats of etcd's
+Both declare their commands and flags as data (``argparser``). ``runner`` runs the commands, and
+``helptext`` creates their help texts. ``go_format`` and ``table`` print in the formats of etcd's
 tools.
 
 Short commands must be fast, and most of their time goes into imports. So the module of a command is

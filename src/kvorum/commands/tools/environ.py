@@ -17,9 +17,9 @@ def apply_env_flags(invocation: Invocation, environ: Mapping[str, str]) -> None:
     """Set flags of the tool from environment variables, such as ``--dial-timeout`` from
     ``ETCDCTL_DIAL_TIMEOUT``. Empty variables are ignored.
 
-    Variables with an unknown name are ignored with a warning. Raises Failure if a variable and its
-    flag are both set, or if a value is invalid. etcdctl would use the flag's default instead, which
-    can mean another cluster, or no TLS.
+    Variables with an unknown name are ignored with a warning. Raises `CommandError` if a variable
+    and its flag are both set, or if a value is invalid. etcdctl would use the flag's default
+    instead, which can mean another cluster, or no TLS.
     """
     flags = {f"ETCDCTL_{_to_env_name(flag.name)}": flag for flag in invocation.path[0].shared_flags}
     for name, value in environ.items():

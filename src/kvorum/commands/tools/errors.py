@@ -15,8 +15,8 @@ EXIT_BAD_ARGS: Final = 128
 
 
 class CommandError(Exception):
-    """Raised when a command fails. The program prints ``Error: <text>`` to standard error and exits
-    with this code."""
+    """Raised when a command fails. The program prints ``Error: <message>`` to standard error and
+    exits with this code."""
 
     def __init__(self, message: str, code: int = EXIT_ERROR) -> None:
         super().__init__(message)

@@ -67,15 +67,15 @@ STRINGS: Final = FlagType("strings", (), lambda text: text.split(",") if text el
 
 
 class Flag(NamedTuple):
-    """A flag. ``name`` does not include the dashes, ``short`` is a single letter, and ``description`` is
-    one line for the help text. Shells complete the value with ``choices``; other values may be
-    valid, too."""
+    """A flag. ``name`` does not include the dashes, ``short`` is a single letter, and
+    ``description`` is one line for the help text. Shells complete the value with ``choices``; other
+    values may be valid, too."""
 
     name: str
     kind: FlagType
     description: str
     default: Any = None
-    """None means the kind's ``zero_value``."""
+    """None means the type's ``zero_value``."""
     short: str = ""
     required: bool = False
     choices: Iterable[str] = ()
@@ -103,9 +103,9 @@ class Command:
 
     ``usage`` is the name, followed by the positional arguments. ``run`` is ``module:function``; a
     module that starts with a dot is in this package. The function receives an `Invocation` and
-    returns the exit code. All subcommands also have the ``shared_flags`` flags. ``complete`` is another
-    ``module:function``, which shells use: it receives an `Invocation` whose last word is
-    incomplete, and returns possible words.
+    returns the exit code. All subcommands inherit the ``shared_flags``. ``complete`` is another
+    ``module:function``, which shells use: it receives an `Invocation` whose last argument is
+    incomplete, and returns the possible completions.
     """
 
     def __init__(
@@ -147,11 +147,11 @@ def set_help_section(section: str, *commands: Command) -> tuple[Command, ...]:
 
 
 class Invocation:
-    """A parsed command line. ``call["flag-name"]`` is the value of a flag, or its default.
+    """A parsed command line. ``invocation["flag-name"]`` is the value of a flag, or its default.
 
-    ``path`` leads from the tool to the command; ``args`` are the positional arguments; ``explicit_flags``
-    contains the values of the flags on the command line. ``trailing_count`` is the number of words after
-    ``--``, or -1 if there is no ``--``.
+    ``path`` leads from the tool to the command; ``args`` are the positional arguments;
+    ``explicit_flags`` contains the values of the flags on the command line. ``trailing_count`` is
+    the number of arguments after ``--``, or -1 if there is no ``--``.
     """
 
     __slots__ = ("args", "explicit_flags", "path", "trailing_count")
@@ -191,8 +191,8 @@ def collect_flags(path: list[Command]) -> list[Flag]:
 
 def parse_command_line(tool: Command, args: list[str]) -> Invocation:
     """Find the command and parse its flags. The caller must check whether required flags are
-    missing (`find_missing_flags`), because environment variables may set them. Raises UsageError, with the
-    path of the command, and Failure for an unknown command."""
+    missing (`find_missing_flags`), because environment variables may set them. Raises UsageError,
+    with the path of the command, and `CommandError` for an unknown command."""
     path, rest = find_command(tool, args)
     try:
         positionals, explicit_flags, trailing_count = parse_flags(collect_flags(path), rest)

@@ -1,7 +1,7 @@
 """Formats values like etcd's tools, which are written in Go.
 
 In strings, bytes that are not UTF-8 are represented by Python's surrogate escapes
-(``decode("utf-8", "surrogateescape")``). `program.main` configures the output so that the original
+(``decode("utf-8", "surrogateescape")``). `runner.main` configures the output so that the original
 bytes are written.
 """
 

@@ -130,7 +130,7 @@ def run_version(invocation: Invocation) -> int:
     return 0
 
 
-HELP_COMMAND = Command("help [command]", "Show help for a command", ".program:help_command")
+HELP_COMMAND = Command("help [command]", "Show help for a command", ".runner:run_help")
 EXPORT_FLAGS = (
     Flag("as", STRING, "output format: json or yaml", default="json", choices=("json", "yaml")),
     Flag("leased", BOOL, "include keys that are attached to a lease"),
@@ -153,10 +153,10 @@ ARCHIVE_FLAGS = (
 COMPLETION_COMMAND = Command(
     "completion bash|zsh|fish|powershell",
     "Print a script that completes this tool's commands in your shell",
-    ".completion:show_script",
-    complete=".completion:shells",
+    ".shell_completion:print_completion_script",
+    complete=".shell_completion:complete_shell_names",
 )
-VERSION_COMMAND = Command("version", "Show the version", ".program:version_command")
+VERSION_COMMAND = Command("version", "Show the version", ".runner:run_version")
 
 
 def _exit_with_signal(name: str) -> NoReturn:

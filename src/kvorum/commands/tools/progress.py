@@ -14,7 +14,7 @@ _REDRAW_INTERVAL_SECONDS: Final = 0.1
 
 
 class ProgressBar:
-    """A line that shows progress, such as "3,000 keys, 1,000/s". ``label`` names what is counted."""
+    """A progress line, such as "3,000 keys, 1,000/s". ``label`` names what is counted."""
 
     def __init__(self, label: str, unit: str) -> None:
         self.done = 0
@@ -25,7 +25,7 @@ class ProgressBar:
         self._is_visible = sys.stderr.isatty()
 
     def advance(self, amount: int, remaining: int | None = None) -> None:
-        """Add to the amount that is done. ``remaining`` is the remaining amount, if it is known."""
+        """Add to the amount that is done. ``remaining`` is None if it is unknown."""
         self.done += amount
         now = monotonic()
         if self._is_visible and now - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:

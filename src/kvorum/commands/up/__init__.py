@@ -1,11 +1,10 @@
-"""``kvorum up`` sets up a secure cluster without requiring knowledge of clusters. Other machines
-join with tokens.
+"""``kvorum up`` sets up a secure cluster without requiring any expertise. Other machines join with
+tokens.
 
-It chooses the settings that a careful operator would choose (`decide`), writes them to files
-(`home`), and then starts the member like ``kvorum --config-file``. It changes a cluster only
-through etcd's own requests, so the cluster can also have members that run etcd.
+It chooses the settings that a careful operator would choose (`default_settings`), writes them to
+files (`member_dir`), and then starts the member like ``kvorum --config-file``. It changes a cluster
+only through the standard etcd API, so the cluster can also have members that run etcd.
 
-In the order of a cluster's life: `founding` creates the first member, `invitations` and `joining`
-add the others, `attending` maintains a running member, and `replacing` replaces one member with
-another.
+`bootstrap` creates the first member, `join_approval` and `join` add the others, `background_tasks`
+maintains a running member, and `member_replacement` replaces one member with another.
 """

@@ -1,6 +1,6 @@
 """Background tasks in a member's process. A new member is promoted to a voter, and then prints a
 token for the next machine. While a member runs, no matter how it was started, these tasks renew its
-certificate, admit machines with a token, and delete old tokens."""
+certificate, approve join requests, and delete expired tokens."""
 
 from __future__ import annotations
 
@@ -44,19 +44,19 @@ if TYPE_CHECKING:
     from kvorum.member.membership import RaftCluster
 
 _MAINTENANCE_INTERVAL_SECONDS: Final = 600.0
-"""The interval between two calls of `run_maintenance`."""
+"""The interval between calls to `run_maintenance`."""
 _WATCH_RETRY_SECONDS: Final = 1.0
-"""How long a member waits before it tries again to watch for new machines."""
+"""How long to wait before restarting the watch for join requests."""
 _JOIN_CHECK_INTERVAL_SECONDS: Final = 0.25
-"""The minimum interval between two checks for requests to join. Anyone who can write all keys can
-trigger these checks, and must not slow down the member."""
+"""The minimum interval between checks for join requests. Anyone with write access to all keys can
+trigger these checks, and must not be able to slow down the member."""
 _MEMBER_POLL_SECONDS: Final = 0.5
-"""The interval between two checks whether the members have changed."""
+"""The polling interval for membership changes."""
 _RETRY_SECONDS: Final = 10.0
 _PROBE_TIMEOUT_SECONDS: Final = 2.0
-"""How long the other members get to show that they are running."""
+"""How long to wait for other members to respond to a liveness probe."""
 _WAIT_NOTICE_SECONDS: Final = 10.0
-"""Seconds of waiting after which a message explains the reason."""
+"""How long to wait before printing the reason for the delay."""
 
 lg = get_logger()
 
@@ -64,8 +64,8 @@ lg = get_logger()
 def finish_setup_with_retries(
     member_dir: MemberDir, print_line: LinePrinter, *, print_token: bool, is_new: bool
 ) -> None:
-    """Return once the member can vote. Errors are shown and retried, so run this in a separate
-    thread. With ``print_token``, also print a token for the next member if one is likely to follow."""
+    """Return once the member can vote. Errors are printed and retried, so run this in a separate
+    thread. With ``print_token``, also print a join token if another member is likely to join."""
     last_error = ""
     while True:
         try:
@@ -82,8 +82,8 @@ def finish_setup_with_retries(
 
 
 def start_maintenance_threads(member_dir: MemberDir, config: ServerConfig) -> None:
-    """Look after a member with these settings until the process exits. Before this returns, it
-    issues a new certificate, because the old one may have expired or be for other addresses."""
+    """Start the threads that maintain the member until the process exits. First issue a new
+    certificate, because the old one may have expired or be for other addresses."""
     with _log_renewal_errors(member_dir):
         write_member_certificate(member_dir, config)
     for target in (_run_maintenance_loop, _run_join_approval_loop):
@@ -97,7 +97,7 @@ def _run_maintenance_loop(member_dir: MemberDir, config: ServerConfig) -> None:
 
 
 def _run_join_approval_loop(member_dir: MemberDir, config: ServerConfig) -> None:
-    """Admit machines with a token until the process exits."""
+    """Approve join requests until the process exits."""
     last_error = ""
     while True:
         try:
@@ -113,9 +113,8 @@ def _run_join_approval_loop(member_dir: MemberDir, config: ServerConfig) -> None
 
 
 def serve_join_requests(member_dir: MemberDir, config: ServerConfig) -> None:
-    """Delete old tokens, then respond to each machine that asks to join. The tokens are deleted
-    first because those of earlier versions must not survive an upgrade. Raises the client's
-    errors."""
+    """Delete old tokens, then respond to each join request. The tokens are deleted first because
+    those from earlier versions must not survive an upgrade. Raises client errors."""
     access = member_dir.load_access()
     if access is None:
         return
@@ -125,7 +124,7 @@ def serve_join_requests(member_dir: MemberDir, config: ServerConfig) -> None:
 
 
 def watch_join_requests(member_dir: MemberDir, client: Client) -> NoReturn:
-    """Check for new requests to join whenever a key below `JOIN_KEY_PREFIX` changes.
+    """Check for new join requests whenever a key below `JOIN_KEY_PREFIX` changes.
 
     The changes themselves are not read. Anyone who can write all keys can make them faster than a
     member could read them, and real requests would have to wait in the backlog.
@@ -155,7 +154,8 @@ def run_maintenance(member_dir: MemberDir, config: ServerConfig, now: datetime) 
 
 @contextmanager
 def _log_renewal_errors(member_dir: MemberDir) -> Iterator[None]:
-    """Log errors of a renewal. The member keeps using its old certificate until that expires."""
+    """Log certificate renewal errors. The member keeps using its old certificate until it
+    expires."""
     try:
         yield
     except (OSError, ValueError, SetupError) as error:
@@ -165,8 +165,7 @@ def _log_renewal_errors(member_dir: MemberDir) -> Iterator[None]:
 def finish_member_setup(
     member_dir: MemberDir, print_line: LinePrinter, *, print_token: bool, is_new: bool
 ) -> None:
-    """Return once the member can vote and serves clients. Raises Trouble, and the client's
-    errors."""
+    """Return once the member can vote and serves clients. Raises SetupError and client errors."""
     config = load_member_config(member_dir.config_file)
     access = member_dir.load_access()
     if access is None:
@@ -188,7 +187,7 @@ def finish_member_setup(
     local_access = access._replace(endpoints=_get_local_client_url(config))
     member_dir.update_access(endpoints=local_access.endpoints, members=other_urls)
     with local_access.create_client() as client:
-        # This asks the member itself, which refuses until it knows that it can vote.
+        # Query the local member, which rejects requests until it learns of its promotion.
         _wait_until_published(client, config, print_line)
         voters = [member for member in client.cluster.members() if not member.learner]
         down = _find_unresponsive_members(
@@ -202,13 +201,13 @@ def finish_member_setup(
 
 
 def expects_more_members(voters: int, *, is_new: bool) -> bool:
-    """Whether another machine is likely to join next. After a restart in a complete cluster, a
-    token would look like a step that is still to be done."""
+    """Whether another machine is likely to join next. After a restart in a complete cluster,
+    printing a token would suggest that the setup is unfinished."""
     return is_new or voters < 3
 
 
 def _find_unresponsive_members(access: ClusterAccess, members: list[Member]) -> list[str]:
-    """Ask members at the same time, and return the names of those that do not respond."""
+    """Probe the members concurrently, and return the names of those that do not respond."""
     with ThreadPoolExecutor() as pool:
         running = list(
             pool.map(
@@ -256,7 +255,8 @@ def _get_local_client_url(config: ServerConfig) -> str:
 
 
 def _wait_until_published(client: Client, config: ServerConfig, print_line: LinePrinter) -> Member:
-    """Return this member once the cluster knows that it has started, and where it is."""
+    """Wait until the cluster lists this member as started, with its current URLs. Return the
+    member."""
     peer_urls = list(map(str, config.initial_advertise_peer_urls))
     published = (config.name, sorted(map(str, config.advertise_client_urls)))
     started_at = time.monotonic()
@@ -279,7 +279,7 @@ def _wait_until_published(client: Client, config: ServerConfig, print_line: Line
 
 
 def describe_fault_tolerance(voters: int, down: Sequence[str] = ()) -> str:
-    """Say how many failures a cluster with this number of voters survives. ``down`` names the
+    """Describe how many failures a cluster with this number of voters survives. ``down`` names the
     voters that are not responding."""
     if down:
         tolerated = (voters - 1) // 2 - len(down)

@@ -39,11 +39,12 @@ class CertificateAuthority(NamedTuple):
     certificate: str
     """PEM."""
     key: str
-    """PEM. If the CA's certificate was reissued, the cluster's first one follows the key."""
+    """PEM. If the CA certificate was reissued, the original certificate follows the key."""
 
     @property
     def private_key(self) -> str:
-        """It is the same on all machines, whether or not they have the reissued certificate."""
+        """The private key alone, which is the same on all machines even if some have a reissued
+        certificate."""
         return self.key.partition(_PEM_CERT_HEADER)[0]
 
     @property
@@ -101,7 +102,7 @@ def _load_ca_key(ca: CertificateAuthority) -> ec.EllipticCurvePrivateKey:
 def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterable[str]) -> str:
     """Return a certificate for a member with these hosts, followed by its key.
 
-    The CA's first certificate is between the two, so that the member sends it to clients. A joining
+    The CA's original certificate is between the two, so that the member sends it to clients. A joining
     machine needs this certificate, because it knows only the certificate's hash.
     """
     ca_certificate = x509.load_pem_x509_certificate(ca.certificate.encode())

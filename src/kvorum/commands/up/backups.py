@@ -26,7 +26,7 @@ BACKUPS_OFF: Final = "off"
 """The value of ``--backup-to`` that disables backups."""
 _URL_SETTING: Final = "backup-to"
 _INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", "backup-keep", "backup-recipient")
-"""The settings that new members take over. The signing key is missing because it is a file on one
+"""The settings that new members inherit. The signing key is excluded because it is a file on one
 machine. Without it, a member creates its own."""
 _ENV_PREFIXES_BY_SCHEME: Final = {
     "s3": ("AWS_",),
@@ -47,7 +47,7 @@ _ARCHIVE_TIMEOUT_SECONDS: Final = 20.0
 
 
 class BackupConfig(NamedTuple):
-    """A member's settings for backups, and the environment variables for its archive."""
+    """A member's backup settings, and the environment variables for its archive."""
 
     settings: dict[str, Any]
     variables: dict[str, str]
@@ -58,8 +58,8 @@ class BackupConfig(NamedTuple):
 
 
 def load_backup_config(member_dir: MemberDir) -> BackupConfig:
-    """Return the setup that this machine has received while it joins, or else that of its member.
-    It is empty if there is none, or if the configuration file is invalid."""
+    """Return the backup configuration staged during a join, or else the member's own. It is empty
+    if there is none, or if the configuration file is invalid."""
     import yaml
 
     values = None
@@ -75,7 +75,8 @@ def load_backup_config(member_dir: MemberDir) -> BackupConfig:
 
 
 def stage_backup_config(member_dir: MemberDir, config: BackupConfig) -> None:
-    """Keep the cluster's setup until `save_backup_config` has written it to the configuration file."""
+    """Store the cluster's backup configuration until `save_backup_config` writes it to the
+    configuration file."""
     if config.url:
         _save_backup_env(member_dir, config.variables)
         write_private_file(member_dir.staged_backup_file, json.dumps(config.settings))
@@ -94,9 +95,9 @@ def _load_backup_env(member_dir: MemberDir) -> dict[str, str]:
 
 
 def resolve_backup_config(member_dir: MemberDir, url: str) -> BackupConfig:
-    """Return the setup for ``--backup-to``, which is empty if the flag was not given. Nothing is
-    written. Raises Trouble if the member could not start with it, or a new archive does not
-    respond."""
+    """Return the configuration for ``url``, the value of ``--backup-to`` (empty if omitted).
+    Nothing is written. Raises SetupError if the member could not start with it, or if a new archive
+    does not respond."""
     previous = load_backup_config(member_dir)
     if url == BACKUPS_OFF:
         return BackupConfig({}, {})
@@ -148,14 +149,15 @@ def _validate_backup_config(config: BackupConfig, *, connect: bool) -> None:
 def save_backup_config(
     member_dir: MemberDir, config: BackupConfig, print_line: Callable[[str], None]
 ) -> None:
-    """Write a setup to the member's files, and keep the user's other settings and comments."""
+    """Write the backup configuration to the member's files, preserving other settings and
+    comments."""
     import yaml
 
     _save_backup_env(member_dir, config.variables)
     text = read_text_or_empty(member_dir.config_file)
     current = yaml.safe_load(text)
     changed = {name: value for name, value in config.settings.items() if current.get(name) != value}
-    # The other settings for backups are an error without an archive.
+    # The other backup settings are an error without an archive.
     pattern = "|".join(changed) if config.url else "backup-[a-z-]+"
     edited = re.sub(rf"(?m)^(?:{pattern}):.*\n?", "", text) if pattern else text
     if changed:

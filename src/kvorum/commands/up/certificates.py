@@ -17,13 +17,13 @@ from kvorum.common.config import ConfigError, ResolvedConfig, ServerConfig, load
 from kvorum.common.log import get_logger
 
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""Where programs on this machine can reach a member that listens on all addresses."""
+"""The hosts at which local clients can reach a member that listens on all addresses."""
 
 lg = get_logger()
 
 
 def load_member_config(path: str) -> ServerConfig:
-    """Return the complete settings of a member with this configuration file. Raises Trouble."""
+    """Return the complete settings of a member with this configuration file. Raises SetupError."""
     try:
         loaded = load_config(["--config-file", path], {})
     except ConfigError as error:
@@ -47,7 +47,7 @@ def write_member_certificate(member_dir: MemberDir, config: ServerConfig) -> boo
         return False
     ca = add_missing_key_identifiers(stored_ca)
     if ca != stored_ca:
-        # Write the key's file first: it keeps the certificate that the second step replaces.
+        # Write the key file first: it preserves the certificate that the second write replaces.
         write_private_file(member_dir.ca_key_file, ca.key)
         write_private_file(member_dir.ca_cert_file, ca.certificate)
         lg.info(
@@ -68,7 +68,7 @@ def write_member_certificate(member_dir: MemberDir, config: ServerConfig) -> boo
 
 def renew_certificate_if_due(member_dir: MemberDir, config: ServerConfig, now: datetime) -> None:
     """Issue a new certificate if the old one expires soon. The running member detects the new file.
-    Raises Trouble."""
+    Raises SetupError."""
     certificate = read_text_or_empty(member_dir.cert_file)
     if not certificate or now < get_renewal_time(certificate):
         return

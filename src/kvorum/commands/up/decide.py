@@ -53,7 +53,7 @@ def choose_addresses(
     listen: str, advertise: str, detected_host: str, *, tls: bool
 ) -> MemberAddresses:
     """Return the addresses for ``--listen`` and ``--advertise``, each ``HOST`` or ``HOST:PORT``. If
-    the flags do not name a host that others can reach, use ``detected_host``. Raises Trouble."""
+    the flags do not name a host that others can reach, use ``detected_host``. Raises SetupError."""
     listen_url = _parse_address_flag("--listen", listen, tls=tls)
     if advertise:
         host = advertise
@@ -94,7 +94,7 @@ def choose_quota_bytes(disk_bytes: int) -> int:
 
 def choose_member_name(requested: str, host: str, taken: Collection[str]) -> str:
     """Return a unique name for a member: the value of ``--name``, or one based on the host's name.
-    Raises Trouble if the value of ``--name`` is taken."""
+    Raises SetupError if the value of ``--name`` is taken."""
     if requested and requested in taken:  # members that have not started have no name
         raise SetupError(
             f"The cluster already has a member named {requested}. Choose another name with --name."
@@ -120,7 +120,7 @@ def format_initial_cluster(members: Iterable[Member], local_id: int, name: str) 
 def build_member_settings(
     member_dir: MemberDir, name: str, addresses: MemberAddresses, *, disk_bytes: int
 ) -> dict[str, Any]:
-    """Return the settings for ``--config-file``, except for those of the cluster."""
+    """Return the settings for ``--config-file``, except for the ``initial-cluster`` settings."""
     settings: dict[str, Any] = {
         "name": name,
         "data-dir": member_dir.data_dir,
@@ -148,7 +148,7 @@ def build_member_settings(
 
 
 def build_new_cluster_settings(name: str, addresses: MemberAddresses, token: str) -> dict[str, Any]:
-    """Return the settings of a cluster's first member that describe the cluster."""
+    """Return the ``initial-cluster`` settings for the first member of a cluster."""
     return {
         "initial-cluster": f"{name}={addresses.peer_advertise_url}",
         # With "new", a member that has lost its data would start empty, without authentication.
@@ -158,7 +158,7 @@ def build_new_cluster_settings(name: str, addresses: MemberAddresses, token: str
 
 
 def build_join_settings(initial_cluster: str) -> dict[str, Any]:
-    """Return the settings of a joining member that describe the cluster."""
+    """Return the ``initial-cluster`` settings for a joining member."""
     return {"initial-cluster": initial_cluster, "initial-cluster-state": "existing"}
 
 

@@ -1,4 +1,4 @@
-"""The error with which ``kvorum up`` stops."""
+"""The exception that aborts ``kvorum up``."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ ADMIN_USER: Final = "kvorum"
 """The user that the members' machines share. It has the role ``root``, so that the password of the
 user ``root`` can be changed without updating the machines."""
 FAST_LOGIN_SETTINGS: Final = {"bcrypt_cost": 4}
-"""The setting while the users are created. A low cost is safe because the passwords are too long to
+"""Settings used while creating the users. A low cost is safe because the passwords are too long to
 guess. With the default cost, each login would take 60 ms of CPU time."""
 _FAST_START_SETTINGS: Final = {
     "heartbeat_interval": 10,
@@ -71,7 +71,7 @@ def discard_incomplete_bootstrap(member_dir: MemberDir) -> None:
     """Delete the files of a cluster that was never completed, so that this machine can join another
     one."""
     if os.path.exists(member_dir.draft_config_file):
-        # With the files of a CA, the next cluster would appear to use TLS.
+        # Leftover CA files would make the next cluster appear to use TLS.
         for path in (member_dir.access_file, member_dir.ca_cert_file, member_dir.ca_key_file):
             with suppress(FileNotFoundError):
                 os.unlink(path)
@@ -82,7 +82,7 @@ def discard_incomplete_bootstrap(member_dir: MemberDir) -> None:
 
 
 def finalize_bootstrap(member_dir: MemberDir) -> None:
-    """Put the settings of the first member in place, if its data is complete."""
+    """Rename the first member's draft configuration to its final name, if its data is complete."""
     if os.path.exists(member_dir.draft_config_file) and os.path.exists(member_dir.data_dir):
         durable_rename(member_dir.draft_config_file, member_dir.config_file)
 
@@ -98,7 +98,7 @@ def load_settings_with_client_url(path: str, url: str) -> dict[str, Any]:
 def _initialize_data_dir(
     member_dir: MemberDir, access: ClusterAccess, print_line: LinePrinter
 ) -> None:
-    """Run the member briefly, where only this process can reach it, and create the users."""
+    """Run the member briefly on a private socket, and create the users."""
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
         socket_url = f"unix://{directory}/kvorum"
         settings = load_settings_with_client_url(member_dir.draft_config_file, socket_url) | {

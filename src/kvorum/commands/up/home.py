@@ -30,7 +30,7 @@ class ClusterAccess(NamedTuple):
     variables, so that a shell, systemd or ``docker --env-file`` can read them for etcdctl."""
 
     endpoints: str
-    """Separated by commas: this member, or others as long as it cannot vote."""
+    """Comma-separated URLs of this member, or of other members while this one is a learner."""
     user: str
     password: str
     cacert: str = ""
@@ -85,7 +85,7 @@ class MemberDir:
         self.backup_env_file = self._join_path("backup.env")
         """The environment variables with the credentials for the backup archive."""
         self.staged_backup_file = self._join_path("join.backups")
-        """The cluster's settings for backups, until this machine has joined."""
+        """The cluster's backup settings, stored here until this machine has joined."""
         self.replaced_member_file = self._join_path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""

@@ -1,11 +1,11 @@
-"""Admits machines with join tokens, using only etcd's own requests.
+"""Issues join tokens and approves join requests, using only the standard etcd API.
 
 Each token has a user, and a role of the same name that can write one key. A new machine writes its
 request to that key. A member that was set up with ``kvorum up`` writes the response to another key,
 whose name is derived from the request, and lets the token's user read it. Once the machine has the
 response, it deletes the user.
 
-Anyone with a broad role can read and write these keys, so their existence proves nothing. `sealing`
+Anyone with a broad role can read and write these keys, so their existence proves nothing. `join_crypto`
 describes how their values are protected. The user and the role, which only root can change,
 determine whether a token can still be used, and by which machine.
 """
@@ -53,17 +53,17 @@ if TYPE_CHECKING:
 
 JOIN_KEY_PREFIX: Final = f"{reserved.KEY_PREFIX}join/"
 _MESSAGE_TTL_SECONDS: Final = 60
-"""How long requests and responses are kept, in seconds. An interrupted machine asks again."""
+"""The TTL of requests and responses. An interrupted machine resends its request."""
 _RESEND_INTERVAL_SECONDS: Final = 5.0
-"""The interval between two requests of a machine. It repeats them because a member that has just
-started may have missed the first one."""
+"""The interval at which a joining machine resends its request, because a member that has just
+started may have missed it."""
 _WAIT_NOTICE_SECONDS: Final = 10.0
-"""Seconds of waiting after which a message explains the reason."""
+"""How long to wait before printing the reason for the delay."""
 
 _NOT_FOUND_MESSAGES: Final = frozenset({errors.UserNotFound.message, errors.RoleNotFound.message})
 
 JoinRequestIds = frozenset[tuple[str, int]]
-"""The keys and revisions of requests to join."""
+"""The keys and revisions of join requests."""
 
 lg = get_logger()
 
@@ -98,7 +98,7 @@ def _load_cluster_secrets(member_dir: MemberDir) -> ClusterSecrets | None:
 
 
 def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
-    """Make a token that names the member here. Raises Trouble, and the client's errors."""
+    """Create a join token that points to the local member. Raises SetupError and client errors."""
     secrets = _load_cluster_secrets(member_dir)
     if secrets is None or not member_dir.has_member:
         raise SetupError(
@@ -124,7 +124,7 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
 
 def remove_expired_tokens(client: Client) -> None:
     """Delete the users and roles of tokens that have expired or were made by an earlier version.
-    Raises the client's errors."""
+    Raises client errors."""
     for name in {*client.auth.users(), *client.auth.roles()}:
         if is_token_user(name) and parse_unexpired_token_id(name) is None:
             revoke_join_token(client, name)
@@ -139,14 +139,14 @@ def revoke_join_token(client: Client, user: str) -> None:
     client.delete(JOIN_KEY_PREFIX + user, retry=True)
 
 
-# What a member does
+# Member side
 
 
 def handle_new_join_requests(
     member_dir: MemberDir, client: Client, handled: JoinRequestIds
 ) -> JoinRequestIds:
     """Respond to the requests in the keys of all valid tokens, unless they are in ``handled``.
-    Return all requests that are handled now. Raises the client's errors."""
+    Return all requests that are handled now. Raises client errors."""
     users = [name for name in client.auth.users() if parse_unexpired_token_id(name) is not None]
     entries = [entry for name in users if (entry := client.get(JOIN_KEY_PREFIX + name)) is not None]
     for entry in entries:
@@ -157,7 +157,7 @@ def handle_new_join_requests(
 
 def handle_join_request(member_dir: MemberDir, client: Client, entry: Entry) -> None:
     """Respond to the request in a token's key, if a machine with that token has written it. Raises
-    the client's errors."""
+    client errors."""
     user = entry.key.removeprefix(JOIN_KEY_PREFIX)
     token_id, secrets = parse_unexpired_token_id(user), _load_cluster_secrets(member_dir)
     if token_id is None or secrets is None or not entry.raw:
@@ -208,14 +208,14 @@ def _get_readable_keys(client: Client, role: str) -> set[str]:
     }
 
 
-# What a new machine does
+# Joining machine side
 
 
 def request_cluster_secrets(
     client: Client, token: JoinToken, private_key: str, machine: str, *, print_line: LinePrinter
 ) -> ClusterSecrets:
-    """Ask to join, wait for a member's response, and return the cluster's secrets. ``client``
-    authenticates as the token's user. Raises Trouble, and the client's errors."""
+    """Send a join request, wait for a member's response, and return the cluster's secrets.
+    ``client`` authenticates as the token's user. Raises SetupError and client errors."""
     request = make_join_request(private_key, machine)
     key = JOIN_KEY_PREFIX + token.user
     started_at = time.monotonic()

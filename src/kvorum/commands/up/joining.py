@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 
 _CONNECT_TIMEOUT_SECONDS: Final = 5.0
 _STABILIZATION_SECONDS: Final = 8.0
-"""After a change of its members, a healthy cluster refuses to grow for less than this time."""
+"""How long a healthy cluster may reject new members after a membership change."""
 
 
 class VerifiedServerInfo(NamedTuple):
-    """The server that a token names, once its identity was checked."""
+    """The result of verifying the identity of the server named in a join token."""
 
     ca_certificate: str
     """The CA certificate that identifies the cluster; empty without TLS."""
@@ -56,7 +56,7 @@ class VerifiedServerInfo(NamedTuple):
 
 def verify_server_identity(token: JoinToken) -> VerifiedServerInfo:
     """Connect to the token's server, and check its identity without sending it any secret. Raises
-    Trouble."""
+    SetupError."""
     host, _, port = token.address.rpartition(":")
     try:
         with socket.create_connection(
@@ -112,15 +112,15 @@ def fetch_cluster_secrets(
     print_line: LinePrinter,
 ) -> ClusterAccess:
     """Get the cluster's secrets, unless this machine has them already, and use up the token in
-    either case. Raises Trouble, and the client's errors."""
+    either case. Raises SetupError and client errors."""
     from kvorum.client import Client
 
     access = member_dir.load_access()
     if access is not None:
         check_same_cluster(member_dir, token)
     else:
-        # Write the key to disk before using the token. After an interruption, the token admits only
-        # the machine that has this key.
+        # Write the key to disk before using the token. After an interruption, only the machine that
+        # has this key can use the token.
         private_key = read_text_or_empty(member_dir.join_key_file) or generate_private_key()
         write_private_file(member_dir.join_key_file, private_key)
         tls = _create_tls_context(server.ca_certificate) if token.has_tls else None
@@ -147,7 +147,7 @@ def _save_cluster_secrets(
         backups.stage_backup_config(member_dir, backups.BackupConfig(*secrets.backups))
     cacert = member_dir.ca_cert_file if token.has_tls else ""
     access = ClusterAccess(token.url, secrets.user, secrets.password, cacert)
-    # This comes after the CA: if this file exists, the next attempt assumes that all are complete.
+    # Write this file last: if it exists, the next attempt assumes that all secrets were saved.
     write_private_file(member_dir.access_file, access.format_env_file())
     return access
 
@@ -160,7 +160,7 @@ def _create_tls_context(ca_certificate: str) -> ssl.SSLContext:
 
 
 def check_same_cluster(member_dir: MemberDir, token: JoinToken) -> None:
-    """Raise Trouble if the files on this machine belong to another cluster."""
+    """Raise SetupError if the files on this machine belong to another cluster."""
     ca_certificate = load_ca(member_dir).original_certificate
     if token.has_tls != bool(ca_certificate) or (
         ca_certificate and compute_ca_hash(ca_certificate) != token.ca_hash
@@ -186,7 +186,7 @@ def add_to_cluster(
     member_dir: MemberDir, access: ClusterAccess, spec: NewMemberSpec, print_line: LinePrinter
 ) -> tuple[str, str]:
     """Add this machine's member, which has no data yet, to the cluster. Return its name, and all
-    members in the form of ``--initial-cluster``. Raises Trouble, and the client's errors."""
+    members in the form of ``--initial-cluster``. Raises SetupError and client errors."""
     with access.create_client() as client:
         # This comes first because the replaced member may be an earlier one on this machine.
         old_member = (
@@ -220,8 +220,8 @@ def add_to_cluster(
 def _find_member_to_replace(
     member_dir: MemberDir, members: list[Member], name: str
 ) -> Member | None:
-    """Return the member to replace; None if an interrupted attempt has removed it. Raises Trouble
-    if it never existed: with a misspelled name, the cluster would only grow."""
+    """Return the member to replace; None if an interrupted attempt has removed it. Raises
+    SetupError if it never existed: with a misspelled name, the cluster would only grow."""
     old_member = find_member(members, name)
     if old_member is not None:
         write_private_file(member_dir.replaced_member_file, name)
@@ -238,7 +238,7 @@ def _reuse_or_remove_member_entry(
     client: Client, peer_url: str, connect: ClientFactory, print_line: LinePrinter
 ) -> Member | None:
     """Return the cluster's entry for this machine, if an interrupted attempt has added it. If its
-    member has run, its data is lost, so remove the entry and return None. Raises Trouble."""
+    member has run, its data is lost, so remove the entry and return None. Raises SetupError."""
     local_member = _find_member_by_peer_url(client.cluster.members(), peer_url)
     if local_member is None or not local_member.name:
         return local_member
@@ -297,7 +297,7 @@ _WAIT_REASONS: Final = {
 
 
 def _require_all_members_running(client: Client, connect: ClientFactory) -> None:
-    """Raise Trouble if a member does not respond."""
+    """Raise SetupError if a member does not respond."""
     missing = next(
         (member for member in client.cluster.members() if not is_member_running(member, connect)),
         None,

@@ -1,4 +1,4 @@
-"""The command ``kvorum up``."""
+"""The ``kvorum up`` command."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.member.ipc.lastwords import ExitReport
 
 MemberRunner = Callable[[list[str], Callable[[ExitReport], None]], int]
-"""Runs ``kvorum`` with these flags until it stops, and returns its exit code. The function is
+"""Runs ``kvorum`` with these flags until it stops, and returns its exit code. The callback is
 called with the reason if the member stops because of an error."""
 
 _DEFAULT_LISTEN_ADDRESS: Final = "0.0.0.0:2379"
 _LOG_TAIL_BYTES: Final = 1 << 16
-"""The reason for a failed start is searched for in the last bytes of the log, up to this number."""
+"""How much of the end of the log to search for the reason for a failed start."""
 
 _DESCRIPTION: Final = """\
 Start a member with secure defaults: TLS, authentication, a quota, and automatic compaction. The
@@ -164,7 +164,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
-    """Create the files of a member, if they do not exist. Raises Trouble, OSError, and the client's
+    """Create the files of a member, if they do not exist. Raises SetupError, OSError, and client
     errors."""
     # An earlier attempt may have been interrupted right before its last step.
     finalize_bootstrap(member_dir)
@@ -320,7 +320,7 @@ def _require_free_ports(addresses: decide.MemberAddresses) -> None:
 
 
 def _require_free_port(url: URL, advice: str) -> None:
-    """Raise Trouble if this machine cannot listen on this address. The member would report that,
+    """Raise SetupError if this machine cannot listen on this address. The member would report that,
     too, but only in its log."""
     if url.is_unix:
         return

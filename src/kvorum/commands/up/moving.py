@@ -1,8 +1,8 @@
 """Changes the address of an existing member.
 
 This module only edits the member's files. The member then connects to the others from its new
-address, and tells them its new URLs: see `attending.finish_member_setup`. So an interrupted move is completed
-by the next start.
+address, and publishes its new URLs: see `background_tasks.finish_member_setup`. So an interrupted
+move is completed by the next start.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.net.urls import URL, WILDCARD_TO_LOOPBACK
 
 _DEFAULT_ROUTE_MARKER: Final = "default route"
-"""Follows the address in `MemberDir.address_file` if it was the one of the machine's default route."""
+"""Follows the address in `MemberDir.address_file` if the machine's default route used that
+address."""
 
 
 def get_member_addresses(config: ServerConfig) -> decide.MemberAddresses:
-    """Return the first addresses for clients in a member's settings."""
+    """Return the first listen and advertise client URLs in a member's settings."""
     return decide.MemberAddresses(config.listen_client_urls[0], config.advertise_client_urls[0])
 
 
@@ -33,7 +34,7 @@ def choose_new_addresses(
     old: decide.MemberAddresses, listen: str, advertise: str
 ) -> decide.MemberAddresses:
     """Return the addresses for the flags, which are empty if they were not given. If the member
-    listens only on the address that it advertises, either flag changes both. Raises Trouble."""
+    listens only on the address that it advertises, either flag changes both. Raises SetupError."""
     tls, is_same = old.listen_url.is_tls, old.listen_url == old.advertise_url
     if not listen and not advertise:
         return old
@@ -69,8 +70,8 @@ def is_local_address(host: str) -> bool:
 
 
 def record_advertised_address(member_dir: MemberDir, host: str, default_route_host: str) -> None:
-    """Record that the advertised ``host`` belongs to this machine, if it does. ``default_route_host`` is the
-    address of the default route. A host that never did is a name, or is translated by a router."""
+    """Record the advertised ``host`` if it is one of this machine's IP addresses. Host names and
+    addresses translated by a router are never recorded."""
     text = f"{host} {_DEFAULT_ROUTE_MARKER}\n" if host == default_route_host else f"{host}\n"
     if is_local_address(host) and read_text_or_empty(member_dir.address_file) != text:
         with suppress(OSError):  # if the disk is full, the member reports that
@@ -94,7 +95,7 @@ def rewrite_member_addresses(
     member_dir: MemberDir, config: ServerConfig, new: decide.MemberAddresses
 ) -> None:
     """Put new addresses into a member's files, and keep everything else, including comments. Raises
-    Trouble if the settings were edited so that this is not possible."""
+    SetupError if the settings were edited so that this is not possible."""
     old, text = get_member_addresses(config), read_text_or_empty(member_dir.config_file)
     peer_url = config.initial_advertise_peer_urls[0]
     changes = {

@@ -1,6 +1,6 @@
-"""Replaces one member with another, using only etcd's own requests.
+"""Replaces one member with another, using only the standard etcd API.
 
-A running member is removed once its successor can vote. A member that is down is removed first,
+A running member is removed once its replacement can vote. A member that is down is removed first,
 because the majority is counted from all members. The cluster stores which member replaces which, so
 any machine can continue after an interruption. This is stored in the names of roles, not in keys:
 anyone with a broad role can write keys, but only root can create roles.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kvorum.client import Client
 
 _REPLACEMENT_ROLE_PATTERN: Final = re.compile("kvorum-replace-([0-9a-f]+)-([0-9a-f]+)")
-"""The form of the roles' names, which contain the IDs of the old member and its successor."""
+"""Matches role names that contain the IDs of an old member and its replacement."""
 RETRY_INTERVAL_SECONDS: Final = 0.25
 """The interval in seconds at which a request is retried while the cluster cannot carry it out."""
 RETRY_TIMEOUT_SECONDS: Final = 60.0
@@ -41,7 +41,7 @@ _PROBE_TIMEOUT_SECONDS: Final = 6.0
 ClientFactory = Callable[[list[str]], "Client"]
 """Returns a client for these servers that does not authenticate."""
 LinePrinter = Callable[[str], object]
-"""Prints one line about the progress."""
+"""Prints one line of progress output."""
 
 
 def find_member(members: Iterable[Member], name: str) -> Member | None:
@@ -80,8 +80,8 @@ def _list_pending_replacements(client: Client) -> list[_PendingReplacement]:
 
 
 def record_pending_replacement(client: Client, old_id: int, new_id: int) -> None:
-    """Store that ``old_id`` is to be removed once ``new_id`` can vote. This overrides earlier
-    choices of a successor."""
+    """Record that ``old_id`` is to be removed once ``new_id`` can vote. This overrides any
+    replacement recorded earlier."""
     for earlier in _list_pending_replacements(client):
         if earlier.old_id == old_id:
             _delete_role(client, earlier.role)
@@ -90,7 +90,7 @@ def record_pending_replacement(client: Client, old_id: int, new_id: int) -> None
 
 
 def get_replacement_id(client: Client, old_id: int) -> int:
-    """Return the id of the member that was chosen, or 0."""
+    """Return the ID of the member that will replace ``old_id``, or 0 if there is none."""
     return next(
         (
             pending.new_id
@@ -103,17 +103,17 @@ def get_replacement_id(client: Client, old_id: int) -> int:
 
 def promote_learner(client: Client, member_id: int) -> None:
     """Promote a learner, and return once it can vote. This waits until it has copied all data.
-    Raises the client's errors."""
+    Raises client errors."""
     retry_request(lambda: client.cluster.promote_member(member_id), errors.MemberNotLearner.message)
 
 
 def remove_member(client: Client, member_id: int) -> None:
-    """Remove a member, and return once this is done. Raises the client's errors."""
+    """Remove a member, and return once this is done. Raises client errors."""
     retry_request(lambda: client.cluster.remove_member(member_id), errors.MemberNotFound.message)
 
 
 def remove_replaced_members(client: Client, new_id: int, print_line: LinePrinter) -> None:
-    """Remove the members that ``new_id`` replaces. It must be able to vote. Raises the client's
+    """Remove the members that ``new_id`` replaces. It must be able to vote. Raises client
     errors."""
     for pending in _list_pending_replacements(client):
         old_member = next(
@@ -145,7 +145,7 @@ def retry_request(send: Callable[[], object], done_message: str) -> None:
             if error.message == done_message:
                 return
             if error.message == errors.LearnerNotReady.message:
-                # The learner is still copying data, which may take long.
+                # The learner is still copying data, which may take a long time.
                 deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
             elif time.monotonic() > deadline or not is_transient_error(error):
                 raise

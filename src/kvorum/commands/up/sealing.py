@@ -37,11 +37,11 @@ class JoinRequest(NamedTuple):
 
     public_key: bytes
     machine: str
-    """The machine's name and address, for people."""
+    """The machine's name and address, in human-readable form."""
 
     @property
     def response_key_suffix(self) -> str:
-        """The last part of the name of the key with the response."""
+        """The last component of the key that holds the response."""
         return hashlib.sha256(self.public_key).hexdigest()[:32]
 
     def encode_signed(self, secret: bytes) -> str:

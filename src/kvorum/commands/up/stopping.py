@@ -22,7 +22,7 @@ def format_exit_report(report: ExitReport) -> str:
 
 @contextmanager
 def report_listen_failure(config: ServerConfig, url: URL) -> Iterator[None]:
-    """Leave the member's last words if the ``with`` block finds that it cannot listen on a URL."""
+    """Write an exit report if the ``with`` block fails because it cannot listen on ``url``."""
     try:
         yield
     except SetupError as setup_error:

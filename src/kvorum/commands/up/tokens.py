@@ -25,7 +25,7 @@ SECRET_BYTES: Final = 16
 _EXPIRY_BYTES: Final = 4
 _ID_BYTES: Final = _EXPIRY_BYTES + 8
 _CHECKSUM_BYTES: Final = 1
-"""The length of the checksum, which distinguishes a damaged token from an expired one."""
+"""The length of the checksum, which distinguishes a corrupt token from an expired one."""
 _VERSION_PREFIX: Final = "kv1"
 _LEGACY_TOKEN_BYTES: Final = HASH_BYTES + SECRET_BYTES + _CHECKSUM_BYTES
 """The length of the tokens that Kvorum made before they had an id."""
@@ -41,7 +41,7 @@ class JoinToken(NamedTuple):
     """``host:port`` for clients."""
     ca_hash: bytes
     id: bytes
-    """When the token expires, in seconds since 1970, and random bytes."""
+    """The expiry time as a Unix timestamp, followed by random bytes."""
     secret: bytes
 
     def __str__(self) -> str:
@@ -72,7 +72,7 @@ class JoinToken(NamedTuple):
 
 
 def generate_join_token(address: str, ca_hash: bytes, shared_secret: str) -> JoinToken:
-    """Make a token. ``shared_secret`` is a secret of the cluster's machines."""
+    """Generate a token. ``shared_secret`` is known only to the cluster's machines."""
     expiry = int(time.time()) + TOKEN_TTL_SECONDS
     token_id = expiry.to_bytes(_EXPIRY_BYTES, "big") + secrets.token_bytes(
         _ID_BYTES - _EXPIRY_BYTES
@@ -106,7 +106,7 @@ def is_token_expired(token_id: bytes) -> bool:
 
 
 def parse_join_token(text: str) -> JoinToken:
-    """Return the token with this text. Raises Trouble."""
+    """Return the token with this text. Raises SetupError."""
     version, _, rest = text.strip().partition(".")
     address, _, encoded = rest.rpartition(".")
     if version != _VERSION_PREFIX or not address:

@@ -1,4 +1,4 @@
-"""The errors of bolt files. Each contains the file and the reason."""
+"""Errors raised when reading bolt files. Each contains the path and the reason."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 class BoltError(Exception):
-    """Raised when a bolt file is invalid. ``page`` is the number of the damaged page, if known."""
+    """Raised when a bolt file is invalid. ``page`` is the number of the corrupt page, if known."""
 
     def __init__(self, path: Path, reason: str, *, page: int | None = None) -> None:
         self.path = path

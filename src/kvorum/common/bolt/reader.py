@@ -1,6 +1,6 @@
 """Reads a bolt file bucket by bucket, one page at a time, without trusting its content.
 
-Any damage to a file raises `BoltError`, never an assertion. The client reads the revision of a
+Any corruption in a file raises `BoltError`, never an assertion. The client reads the revision of a
 backup with this module, so it must also work on Windows.
 """
 
@@ -84,8 +84,8 @@ class BoltFile:
     tree, and one bit per page of the file.
 
     Raises `BoltLockedError` if another process has the file open for writing, and OSError if the file
-    cannot be read. If the file is damaged, raises `BoltError`, either immediately or when it
-    reaches the damaged page. This covers pages outside the file, pages that are used twice (which
+    cannot be read. If the file is corrupt, raises `BoltError`, either immediately or when it
+    reaches the corrupt page. This covers pages outside the file, pages that are used twice (which
     also prevents endless loops), keys in the wrong order, and elements that extend beyond their
     page.
     """
@@ -152,8 +152,7 @@ class BoltFile:
             try:
                 page = self._read_page(page_id, visited)
                 if page.flags == BRANCH_PAGE:
-                    # Parts are taken from the end of the list, so add them in reverse to return the
-                    # keys in order.
+                    # Push the children in reverse so that they are popped in key order.
                     stack += reversed(self._parse_child_key_ranges(page, end))
                     continue
                 if page.flags != LEAF_PAGE:
@@ -187,7 +186,7 @@ class BoltFile:
 
         ``pages_read`` shows the progress.
         """
-        # All buckets share the marks, which detects pages that belong to two buckets.
+        # All buckets share one bitmap, which detects pages that belong to two buckets.
         visited = self._new_visited_bitmap()
         for name, bucket in self._buckets.items():
             for items in self._iter_leaf_items(bucket, visited):
@@ -227,7 +226,7 @@ class BoltFile:
     def _find_meta(self) -> MetaPage:
         """Return the valid meta with the newer transaction.
 
-        The second meta is on page 1, so its offset is the page size. If the first meta is damaged,
+        The second meta is on page 1, so its offset is the page size. If the first meta is corrupt,
         `_find_second_meta` must try all page sizes.
         """
         try:
@@ -237,15 +236,15 @@ class BoltFile:
         try:
             second = self._read_meta_at(first.page_size)
         except ValueError:
-            # bbolt never writes both metas at once, so a crash can damage only one of them.
+            # bbolt never writes both metas at once, so a crash can corrupt only one of them.
             return first
         return max(first, second, key=lambda meta: meta.transaction)
 
     def _find_second_meta(self, reason: str) -> MetaPage:
         """Return the meta on page 1 of a file whose page size is unknown.
 
-        If there is no second meta either, raises `BoltError` with ``reason``, the reason why the first
-        one is invalid.
+        If there is no second meta either, raises `BoltError` with ``reason``, which explains why
+        the first one is invalid.
         """
         size = MIN_PAGE_SIZE
         while size <= MAX_PAGE_SIZE:
@@ -478,7 +477,7 @@ class BoltFile:
 def _parse_contiguous_leaf(page: _Page, last_key: bytes) -> list[KeyValuePair] | None:
     """Return the items of a leaf whose items directly follow each other, as bbolt writes them.
 
-    Returns None for any other leaf, which is not necessarily damaged. This takes a fifth less time
+    Returns None for any other leaf, which is not necessarily corrupt. This takes a fifth less time
     than `_parse_leaf_elements`.
     """
     data = page.data

@@ -1,7 +1,7 @@
 """The settings of a member. Flags, environment variables and a configuration file become one
 immutable `ServerConfig`.
 
-Programs that embed a member call `make_config`; the command line of the server calls `load_config`.
+Applications that embed a member call `make_config`; the command line of the server calls `load_config`.
 """
 
 from kvorum.common.config.check import parse_compaction_retention

@@ -18,7 +18,7 @@ from kvorum.common.net.urls import URL
 MAX_ELECTION_MS: Final = 50000
 """The longest election timeout in milliseconds, as in etcd."""
 RECOMMENDED_MAX_REQUEST_BYTES: Final = 10 << 20
-"""A higher limit for the size of requests, in bytes, causes a warning, as in etcd."""
+"""As in etcd, a request size limit above this value causes a warning."""
 
 ConfigWarning = tuple[str, dict[str, Any]]
 """A warning for the log: its text and its fields."""

@@ -32,7 +32,8 @@ class DiskSpace(NamedTuple):
 
 
 class DiskAndCertStatus:
-    """The latest values. If the log is on a separate disk, ``space`` is for the fuller disk."""
+    """Cached disk space and certificate details. If the WAL is on a separate disk, ``space`` is for
+    the disk with less free space."""
 
     def __init__(self, config: ServerConfig) -> None:
         self.space: DiskSpace | None = None

@@ -20,7 +20,7 @@ ENV_PREFIX = "ETCD_"
 def read_environment(
     environment: Mapping[str, str], on_command_line: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[DeferredLogEntry]]:
-    """Return the values by the names of their flags, and what to log about the variables.
+    """Return the values by flag name, and the log entries about the variables.
 
     Raises ConfigError for an invalid value and, as in etcd, if a variable and its flag are both
     set.

@@ -10,8 +10,8 @@ from kvorum.common.numbers import parse_bool
 
 
 class FeatureGate(NamedTuple):
-    """A feature gate of etcd. ``stage`` is ALPHA or BETA; ``description`` is
-    its description in the help."""
+    """An etcd feature gate. ``stage`` is ALPHA or BETA; ``description`` appears in the help
+    text."""
 
     name: str
     stage: str

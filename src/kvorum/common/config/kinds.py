@@ -1,5 +1,5 @@
-"""The types of settings. A type reads a value from a flag, from YAML or from a program, and
-converts it to text."""
+"""The value types of settings. Each type reads a value from a flag, from YAML or from a keyword
+argument, and formats it as text."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class YamlScalar(NamedTuple):
 
 
 class SettingType(Generic[T]):
-    """The type of a setting. `parse` reads the text of a flag or a variable, `from_yaml` a value from
-    YAML, and `from_python` a value from a program. They raise ValueError. `to_text` returns the text of a
-    value."""
+    """The type of a setting. `parse` reads the text of a flag or a variable, `from_yaml` a YAML
+    value, and `from_python` a keyword argument. They raise ValueError. `to_text` formats a value.
+    """
 
     is_bool = False
 
@@ -44,7 +44,8 @@ class SettingType(Generic[T]):
         return self.parse(_scalar_to_str(value))
 
     def from_python(self, value: object) -> T:
-        """Read a value from a program. ``given.py`` lists the accepted types."""
+        """Read a value passed as a keyword argument. ``typed_kwargs.py`` lists the accepted
+        types."""
         if isinstance(value, os.PathLike):
             value = os.fspath(value)
         if not isinstance(value, str):
@@ -208,7 +209,7 @@ def _parse_cors_origins(text: str) -> tuple[str, ...]:
 
 
 class ChoiceType(SettingType[str]):
-    """A setting that is one of a few words."""
+    """A setting with a fixed set of allowed values."""
 
     def __init__(self, *choices: str) -> None:
         super().__init__(self._parse, str)
@@ -230,7 +231,7 @@ class LogLevelType(ChoiceType):
 
 
 class MultiChoiceType(ChoiceType):
-    """A list, separated by commas, in which each item is one of a few words."""
+    """A comma-separated list whose items come from a fixed set of allowed values."""
 
     def _parse(self, text: str) -> str:
         for item in text.split(","):

@@ -38,7 +38,7 @@ def load_config(
 
 
 def _load_from_file(path: str) -> ResolvedConfig:
-    # Imported here because only starts with a file need it.
+    # Imported here because it is only needed with a configuration file.
     from kvorum.common.config.yamlfile import read_config_file
 
     config_file = read_config_file(path)
@@ -69,7 +69,7 @@ def _load_from_flags_and_env(
         # The default is the URL of the default listener, which does not exist now.
         values["advertise-client-urls"] = ()
     if values.get("discovery-srv-name") and "initial-cluster" not in values:
-        values["initial-cluster"] = ""  # as `resolve_config` does for the other flags for discovery
+        values["initial-cluster"] = ""  # as `resolve_config` does for the other discovery flags
     attributes = {get_settings_by_flag()[name].attribute: value for name, value in values.items()}
     resolved = resolve_config(attributes, explicit)
     return ResolvedConfig(resolved.config, notices + resolved.notices)

@@ -1,6 +1,6 @@
 """Makes the paths in a member's settings absolute.
 
-A member opens files for as long as it runs, and the program that embeds it may change its working
+A member opens files for as long as it runs, and the application that embeds it may change its working
 directory at any time.
 """
 

@@ -1,4 +1,4 @@
-"""Replaces port 0 in the settings, which means any free port, with the port that the member got."""
+"""Replaces port 0 (any free port) in the settings with the port that was actually bound."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 BCRYPT_COSTS: Final = range(4, 32)
 MIN_PEER_TIMEOUT_SECONDS: Final = 5.0
 MIN_PROGRESS_INTERVAL_SECONDS: Final = 0.1
-"""Both are in seconds."""
+"""Shorter watch progress intervals are raised to this value, as in etcd."""
 _PEER_SETTINGS: Final = {"listen_peer_urls", "initial_advertise_peer_urls", "initial_cluster"}
 
 
@@ -61,7 +61,7 @@ def resolve_config(
     for setting in all_settings():
         if setting.zero_is_default:
             values[setting.attribute] = values[setting.attribute] or setting.default
-    values["v2_deprecation"] = "write-only"  # as in etcd, whatever was given
+    values["v2_deprecation"] = "write-only"  # as in etcd, regardless of the user's value
     _fix_out_of_range_values(values, notices)
     _warn_deprecated(explicit, notices)
     # As in etcd, check the settings before filling in the defaults that depend on others.
@@ -80,7 +80,7 @@ def _uses_discovery(provided: Mapping[str, Any]) -> bool:
 
 
 def make_config(**settings: Unpack[Settings]) -> ServerConfig:
-    """Return the configuration of a member that runs in your program. Settings that you do not pass
+    """Return the configuration of a member that runs in your application. Settings that you do not pass
     have their defaults.
 
     By default, the member advertises the addresses on which it listens, and forms its own cluster.
@@ -119,7 +119,7 @@ def make_config(**settings: Unpack[Settings]) -> ServerConfig:
 
 
 def _derive_advertise_urls(values: dict[str, Any]) -> None:
-    """Derive omitted addresses from the given ones."""
+    """Derive omitted advertise URLs from the listen URLs."""
     for listen, advertise in LISTEN_TO_ADVERTISE.items():
         # For 0.0.0.0, keep the default: `_advertise_default_host` replaces it with a real address.
         reachable = [url.local_url for url in values.get(listen, ()) if url.host != "0.0.0.0"]

@@ -46,7 +46,7 @@ class ServerConfig(
 
     Durations are in seconds, except `heartbeat_interval` and `election_timeout`, which are in
     milliseconds, like their flags. To create an instance, use `kvorum.common.config.load_config` (for a
-    command line) or `make_config` (in a program). They replace values that stand for another
+    command line) or `make_config` (in an application). They replace values that stand for another
     default, such as a quota of 0.
     """
 
@@ -87,7 +87,7 @@ class ServerConfig(
 
     @property
     def min_memory_budget(self) -> int:
-        """The smallest memory budget in bytes. It has room for the largest request in JSON."""
+        """The smallest memory budget in bytes, which fits the largest request encoded as JSON."""
         return 64 * self.max_message_bytes
 
     @property
@@ -139,7 +139,7 @@ LISTEN_TO_ADVERTISE: Final = {
     "listen_client_urls": "advertise_client_urls",
     "listen_peer_urls": "initial_advertise_peer_urls",
 }
-"""For the setting of each listener, the setting with the URLs at which others can reach it."""
+"""Maps each listen URL setting to the corresponding advertise URL setting."""
 
 SECTIONS: Final = ServerConfig.__bases__
 """The classes with the settings, in the order of the help text."""

@@ -1,4 +1,4 @@
-"""Derives the TLS rules for each type of connection from a member's settings."""
+"""Derives the TLS policy for each type of connection from a member's settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def has_tls_client_listener(config: ServerConfig) -> bool:
 
 
 def build_client_tls_policy(config: ServerConfig) -> TlsConfig | None:
-    """Return the rules for all client listeners; None if there is no certificate or if no listener
+    """Return the policy for all client listeners; None if there is no certificate or if no listener
     uses TLS."""
     cert, key = config.cert_file, config.key_file
     if not has_tls_client_listener(config):
@@ -47,7 +47,7 @@ def build_client_tls_policy(config: ServerConfig) -> TlsConfig | None:
 
 
 def build_peer_tls_policy(config: ServerConfig) -> TlsConfig | None:
-    """Return the rules for peer listeners; None if there is no certificate."""
+    """Return the policy for peer listeners; None if there is no certificate."""
     cert, key = config.peer_cert_file, config.peer_key_file
     if not cert:
         if not config.peer_auto_tls:
@@ -62,7 +62,7 @@ def build_peer_tls_policy(config: ServerConfig) -> TlsConfig | None:
 
 
 def build_peer_dial_tls_policy(config: ServerConfig) -> TlsConfig | None:
-    """Return the rules for connections to other members; None if no setting enables TLS."""
+    """Return the policy for connections to other members; None if no setting enables TLS."""
     listener_policy = build_peer_tls_policy(config)
     if listener_policy is None and not config.peer_trusted_ca_file:
         return None
@@ -83,7 +83,7 @@ def build_peer_dial_tls_policy(config: ServerConfig) -> TlsConfig | None:
 
 
 def build_discovery_tls_policy(config: ServerConfig) -> TlsConfig | None:
-    """Return the rules for connections to the discovery service; None if the settings do not enable
+    """Return the policy for connections to the discovery service; None if the settings do not enable
     TLS. An endpoint with https always uses TLS."""
     policy = TlsConfig(
         cert_file=config.discovery_cert,

@@ -43,7 +43,7 @@ def read_config_file(path: str) -> ParsedConfigFile:
 def parse_config(data: bytes, path: str) -> ParsedConfigFile:
     """Parse the contents of a configuration file. ``path`` is only used in errors. Raises
     ConfigError."""
-    # Imported here because only starts with a file need it.
+    # Imported here because it is only needed with a configuration file.
     import yaml
 
     from kvorum.common.config.goyaml import load_first_yaml_document

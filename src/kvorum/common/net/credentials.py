@@ -50,7 +50,7 @@ class TlsCredentials:
     """
 
     def __init__(self, config: TlsConfig, *, server_side: bool = False) -> None:
-        """``server_side`` is for incoming connections. Raises BadCredentials."""
+        """``server_side`` is for incoming connections. Raises TlsConfigError."""
         self.config = config
         self._server_side = server_side
         # Recorded before the files are read, so that the next check detects a change in between.
@@ -64,7 +64,7 @@ class TlsCredentials:
         return self._loaded.context
 
     def check_peer_certificate(self, connection: ssl.SSLObject) -> None:
-        """Raise Unwanted if the other side's certificate was revoked, or does not have an allowed
+        """Raise CertificateRejectedError if the other side's certificate was revoked, or does not have an allowed
         name. OpenSSL has already verified its chain."""
         certificate: Mapping[str, Any] | None = connection.getpeercert()
         # Only possible where no certificate is required.
@@ -93,7 +93,7 @@ class TlsCredentials:
 
         A change takes effect only if the next call finds the same files, because a file may be half
         written, or its key may not be there yet. If the new files cannot be used, the previous ones
-        stay in use, and BadCredentials is raised once for each cause.
+        stay in use, and TlsConfigError is raised once for each cause.
         """
         fingerprints = self._read_file_fingerprints()
         verifier = self._loaded.same_subject_verifier
@@ -150,7 +150,7 @@ class TlsCredentials:
 
 
 class SslContextCredentials(TlsCredentials):
-    """Credentials for outgoing connections with an ``ssl.SSLContext`` that the program has created
+    """Credentials for outgoing connections with an ``ssl.SSLContext`` that the application has created
     itself."""
 
     def __init__(self, context: ssl.SSLContext) -> None:

@@ -137,7 +137,7 @@ class Dialer:
                     first_error = first_error or attempt.exception()
         finally:
             for attempt in attempts:
-                # Cancelled attempts may have connected at the same moment. Their sockets must be
+                # Canceled attempts may have connected at the same moment. Their sockets must be
                 # closed, too.
                 attempt.add_done_callback(_close_unused_socket)
                 attempt.cancel()

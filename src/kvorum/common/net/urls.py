@@ -9,8 +9,7 @@ if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
 WILDCARD_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
-"""Hosts that mean all addresses of a machine, with the address at which the machine itself can
-connect to them."""
+"""The wildcard hosts, each with the loopback address at which local clients can connect."""
 SCHEMES: Final = ("http", "https", "unix", "unixs")
 _URL_PATTERN: Final = re.compile(
     r"([A-Za-z][A-Za-z0-9+.-]*):(?://([^/?#]*))?([^?#]*)([?#].*)?", re.DOTALL
@@ -89,7 +88,7 @@ class URL(NamedTuple):
 
 
 NO_PEER_URL: Final = URL("http", "127.0.0.1:0")
-"""Stands in the member list for a member that does not listen for other members."""
+"""The placeholder in the member list for a member that does not listen for peers."""
 
 
 def parse_url(text: str) -> URL:
@@ -181,5 +180,5 @@ def format_initial_cluster(members: dict[str, tuple[URL, ...]]) -> str:
 
 def encode_host_for_lookup(host: str) -> str | bytes:
     """Return a host in the form that `socket.getaddrinfo` processes fastest. For a string, it
-    imports the codec for international domain names, which adds 2 ms to the start."""
+    imports the codec for international domain names, which adds 2 ms to the startup time."""
     return host.encode() if host.isascii() else host

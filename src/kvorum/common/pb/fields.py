@@ -1,7 +1,7 @@
 """Counts the fields of an encoded message before it is parsed.
 
-A field of two bytes can become an object of a hundred. So two megabytes of them take a parser a
-hundred megabytes and a large part of a second.
+A 2-byte field can become a 100-byte object, so parsing 2 MB of such fields takes 100 MB of memory
+and much of a second.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Decodes messages that protobuf's C parser refuses, but Go's parser accepts.
+"""Decodes messages that protobuf's C parser rejects, but Go's parser accepts.
 
 These are messages with more than a hundred levels of nesting, tags that take more than five bytes,
 and strings that are not valid UTF-8. etcd members write such messages to the log as received from
 clients.
 
 This decoder is much slower than the C parser, so use it only for messages that the latter has
-refused. It is not recursive: the depth is limited by a constant, and not by the stack.
+rejected. It is not recursive: the depth is limited by a constant, and not by the stack.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ M = TypeVar("M", bound=Message)
 
 
 def decode_deeply_nested(message_type: type[M], data: bytes, error: DecodeError) -> M:
-    """Decode a client's message, or the response to it, that the C parser refused with ``error``.
+    """Decode a client's message, or the response to it, that the C parser rejected with ``error``.
 
     This applies only if the message was nested too deeply. A transaction can contain as many nested
     transactions as there can be operations. Raises DecodeError if the message is invalid or has

@@ -30,7 +30,7 @@ def encode_int64_varint(n: int) -> bytes:
 
 
 def encode_tag(number: int, wire_type: int) -> bytes:
-    """Return the key that precedes a field. Wire types: 0 varint, 2 length-delimited."""
+    """Return the tag that precedes a field. Wire types: 0 varint, 2 length-delimited."""
     return encode_varint(number << 3 | wire_type)
 
 

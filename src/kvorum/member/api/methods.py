@@ -36,7 +36,7 @@ class LearnerSupport(Enum):
 
     NO = "no"
     SERIALIZABLE = "serializable"
-    """Only requests that accept an outdated response are served."""
+    """Only requests that accept a stale response are served."""
     YES = "yes"
 
 

@@ -85,7 +85,7 @@ class PeerNetwork:
             max_http_body=max(PEER_LIMITS.max_http_body, 2 * self._config.max_message_bytes),
         )
         grpc = GrpcServer(
-            {},  # etcd members use plain HTTP with each other
+            {},  # etcd members do not use gRPC with each other
             self._service.handle,
             limits,
             report=make_counting_error_reporter(self._telemetry.server.serving_failures),

@@ -31,8 +31,8 @@ lg = get_logger()
 
 
 class TlsManager:
-    """The credentials of a member. There are acceptors for three kinds of listeners, which are None
-    if there is no certificate. ``dial_credentials`` is for connections to other members.
+    """The TLS credentials of a member. Each of the three kinds of listeners has an acceptor, which
+    is None if there is no certificate. ``dial_credentials`` is for connections to other members.
 
     Changed files are reloaded while the member runs, until `close`.
     """

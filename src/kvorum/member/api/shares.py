@@ -8,8 +8,7 @@ from time import perf_counter
 from typing import Final, Protocol
 
 TIME_SLICE_SECONDS: Final = 0.002
-"""Maximum seconds for all of this work in one turn of the event loop, unless a single step takes
-longer."""
+"""Time budget for all jobs in one event loop iteration. A single step may exceed it."""
 
 
 class IncrementalJob(Protocol):
@@ -21,15 +20,15 @@ class IncrementalJob(Protocol):
 
 
 class FairScheduler:
-    """Lets clients take turns, no matter how much each has sent. The work of one client is done in
-    the order in which it was added."""
+    """Serves clients in round-robin order, no matter how much each has sent. The jobs of one client
+    run in the order in which they were added."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._jobs: OrderedDict[object, deque[IncrementalJob]] = OrderedDict()
 
     def add(self, client: object, job: IncrementalJob) -> None:
-        """Run the work in steps, starting in the next turn of the event loop."""
+        """Run the job in steps, starting in the next event loop iteration."""
         if not self._jobs:
             self._loop.call_soon(self._run_time_slice)
         self._jobs.setdefault(client, deque()).append(job)

@@ -4,7 +4,7 @@ Such a range is empty, so allowing it is harmless. But if the range is part of a
 members that decide differently would diverge.
 
 etcd stores permissions in an interval tree: a red-black tree sorted by the start of the ranges
-(Cormen et al., Introduction to Algorithms, chapters 13 and 14). For a reversed range, its search
+(Cormen et al., Introduction to Algorithms, chapters 13 and 14). For an inverted range, its search
 visits only some of the branches. Which ones depends on the shape of the tree, which depends on the
 order of insertions. This module therefore contains the same tree, only for this purpose.
 """
@@ -52,7 +52,7 @@ class EtcdIntervalTree:
             if node is None:
                 continue
             # The next three cases are the same as in etcd's search, which assumes that the range is
-            # not reversed.
+            # not inverted.
             if not node.start or key < node.start:
                 stack.append(node.children[LEFT])
             elif node.end is None or key < node.end:

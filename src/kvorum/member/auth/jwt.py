@@ -1,4 +1,4 @@
-"""JSON web tokens: signed texts that contain the user and the expiry time.
+"""JSON web tokens: signed strings that contain the user and the expiry time.
 
 Members do not have to store them, and they cannot be revoked before they expire. A token contains
 the auth revision at which it was created. After any change of users or roles, requests with that
@@ -131,7 +131,7 @@ class JwtKeys:
 def _parse_key(content: bytes, parse: Callable[[bytes], Any], option: str) -> Any:
     """Parse a key from the content of a file. Return None if the file is empty.
 
-    ``option`` is the option to mention in an error.
+    ``option`` is the name to mention in an error.
     """
     try:
         return parse(content) if content else None

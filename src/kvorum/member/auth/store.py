@@ -352,7 +352,7 @@ class AuthStore:
         self._bump_revision()
 
     def _bump_revision(self) -> None:
-        """Count a change, and clear everything that was derived from the previous state."""
+        """Increment the auth revision, and clear the permission cache."""
         self.revision += 1
         self._permission_cache.clear()
         self._backend.put("auth", _REVISION_KEY, self.revision.to_bytes(8, "big"))

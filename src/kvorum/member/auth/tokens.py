@@ -12,23 +12,20 @@ from kvorum.common.types import Index, Principal
 PREFIX_ALPHABET: Final = string.ascii_letters
 PREFIX_LENGTH: Final = 16
 MAX_TOKENS: Final = 1_000_000
-"""The maximum number of simple tokens.
-
-If there are more, the one that has not been used for the longest time is dropped.
-"""
+"""The maximum number of simple tokens. Beyond it, the least recently used token is dropped."""
 
 _SIMPLE_TOKEN_PATTERN: Final = re.compile(r"[^.]*\.(\d{1,20})", re.ASCII)
 _INDEX_LIMIT: Final = 1 << 64
 
 
 class TokenProvider(Protocol):
-    """A kind of token. All times must come from one clock.
+    """Issues and verifies one kind of token. All times must come from one clock.
 
     For JSON web tokens, they are in seconds since 1970.
     """
 
     def required_index(self, token: str) -> Index:
-        """Return the index of the log entry that must be applied before this token can be known."""
+        """Return the index of the log entry that must be applied before this token is valid."""
 
     def find_principal(self, token: str, revision: int, now: float) -> Principal | None:
         """Return the user of a token at the auth revision ``revision``, or None if it is not
@@ -66,8 +63,7 @@ class SimpleTokenProvider:
     def __init__(self, ttl: float) -> None:
         self._ttl = ttl
         self._tokens: dict[str, tuple[str, float]] = {}
-        """The user and the last use of each token, starting with the one that has not been used for
-        longest."""
+        """The user and the time of last use of each token, least recently used first."""
 
     def required_index(self, token: str) -> Index:
         # The token contains the index of the entry before the login, which is the next one.
@@ -85,7 +81,7 @@ class SimpleTokenProvider:
 
     def assign(self, user: str, prefix: str, index: Index, now: float) -> str:
         token = f"{prefix}.{index}"
-        # The first one in the dict has not been used for the longest time: see `find_principal`.
+        # The first token in the dict is the least recently used: see `find_principal`.
         if len(self._tokens) >= MAX_TOKENS:
             del self._tokens[next(iter(self._tokens))]
         self._tokens[token] = user, now

@@ -4,7 +4,7 @@
 of the buckets. `ReadView` is a consistent view for readers in other threads.
 
 Start reading with ``bucket.py`` (how keys are stored), then ``database.py`` (how the file is opened
-and written), ``layers.py``, ``committer.py`` and ``backend.py``.
+and written), ``write_buffer.py``, ``committer.py`` and ``backend.py``.
 """
 
 from kvorum.member.backend.aside import IndexSubprocess

@@ -1,4 +1,5 @@
-"""Updates a derived file in another process: ``python -m kvorum.member.backend.aside FILE MODULE``.
+"""Updates a derived file in a subprocess:
+``python -m kvorum.member.backend.index_subprocess FILE MODULE``.
 
 Python runs only one thread at a time. When a thread of the member wrote the key index, the member
 handled 20% fewer puts, although the thread needed only a tenth of its CPU time.
@@ -30,7 +31,7 @@ _LENGTH_PREFIX_BYTES: Final = 8
 
 
 class IndexSubprocess:
-    """The other process. It is started when needed, and must be used by only one thread at a time.
+    """The subprocess. It is started when needed, and must be used by only one thread at a time.
 
     ``token`` is a random ID.
     """

@@ -7,7 +7,7 @@ restart, the member therefore knows exactly which entries of the raft log it mus
     in memory   x from entry 7, y from entry 8
     one commit  x, y, consistent_index = 8          after a crash, the log continues with entry 9
 
-``layers.py`` explains how reads find uncommitted writes, ``committer.py`` when commits happen, and
+``write_buffer.py`` explains how reads find uncommitted writes, ``committer.py`` when commits happen, and
 ``defrag.py`` how the file is defragmented.
 """
 
@@ -83,7 +83,7 @@ class Backend(BackendReader):
     """All buckets of one member. Call its methods only from the thread that created it (the event
     loop).
 
-    Buckets are specified by `Bucket` or as plain text. Without an event loop, there are no commits
+    Buckets are specified by `Bucket` or as strings. Without an event loop, there are no commits
     in the background, and tools must call `commit_now`.
 
     ``uncommitted_bytes`` is the approximate size of the puts that are only in memory, in bytes, including
@@ -99,13 +99,13 @@ class Backend(BackendReader):
         content, so that nothing cached from the old content is used with the new.
         on_fatal: called with an error after which the member must stop: a `CommitError`, after
         which nothing is committed any more, or a `CorruptIndexFileError`.
-        on_corruption: called with each error that a read is about to raise because of damage. Any
+        on_corruption: called with each error that a read is about to raise because of corruption. Any
         thread may call it.
-        until_repaired: waits until damaged records can be read. Raises errors.DamagedRecord if they
+        wait_for_repair: waits until corrupt records can be read. Raises errors.DamagedRecord if they
         cannot be repaired.
         on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
         key, and the new value or None.
-        observe: called with the name of an operation (``commit``, ``defrag``, ``hash``,
+        observe_duration: called with the name of an operation (``commit``, ``defrag``, ``hash``,
         ``hash_rev``) and its duration in seconds.
     """
 
@@ -410,7 +410,7 @@ class Backend(BackendReader):
         return self._file_lock
 
     def was_file_replaced(self, path: str) -> bool:
-        """Whether another program has put a different file at the database's absolute ``path``. Any
+        """Whether another process has put a different file at the database's absolute ``path``. Any
         thread may call this. Raises OSError."""
         database = self.database
         if os.path.samestat(database.file_stat, os.stat(path)):
@@ -487,7 +487,7 @@ class Backend(BackendReader):
         )
 
     async def _install_defrag_copy(self, job: DefragJob) -> None:
-        """Hold commits, write the rest of the backlog to the copy, and switch to the copy."""
+        """Pause commits, write the rest of the backlog to the copy, and switch to the copy."""
         await self._committer.pause()
         try:
             backlog = job.take_backlog()

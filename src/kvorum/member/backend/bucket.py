@@ -50,7 +50,8 @@ INDEX_OWNER_KEY: Final = b"kvorumIndexOwner"
 PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"
 """The key in bucket ``meta`` for `RaftCluster.pending_replacement`."""
 RECORD_CHECKSUM_KEY: Final = b"kvorumRecordSum"
-"""The key in bucket ``meta`` for the sum by which members compare the records they have written."""
+"""The key in bucket ``meta`` for the checksum by which members compare the records they have
+written."""
 HISTORY_ID_KEY: Final = b"kvorumHistory"
 """The key in bucket ``meta`` that tells the histories before and after a restore apart."""
 KVORUM_META_KEYS: Final = (HISTORY_ID_KEY, INDEX_OWNER_KEY, PENDING_MEMBER_KEY, RECORD_CHECKSUM_KEY)

@@ -2,7 +2,7 @@
 
 LMDB kills the process when it finds an invalid page. So the pages of a small file are first checked
 in Python. That is too slow for a large file, which is read by another process instead:
-``python -m kvorum.member.backend.check FILE KIND``. If that process crashes, the file is damaged.
+``python -m kvorum.member.backend.check FILE KIND``. If that process crashes, the file is corrupt.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from kvorum.member.backend.view import take_size_limited_chunk
 SMALL_FILE_ROWS: Final = 10_000
 """A file with at most this many rows is checked in this process, in up to 50 ms."""
 EXIT_CORRUPT: Final = 3
-"""The exit code of a checking process that has found damage."""
+"""The exit code of a checking process that has found corruption."""
 EXIT_WRONG_CHECKSUM: Final = 4
-"""The exit code if the only damage is in rows whose checksums show it."""
+"""The exit code if the only corruption is in rows whose checksums show it."""
 CRASH_EXIT_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
 """The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
 _CHUNK_ROWS: Final = 64

@@ -62,11 +62,11 @@ between would be refused.
 os.register_at_fork(
     after_in_child=lambda: ENV_OPEN_LOCK.release() if ENV_OPEN_LOCK.locked() else None
 )
-LMDB_CORRUPTION_ERRORS: Final = (  # LMDB errors that mean a damaged or foreign file
+LMDB_CORRUPTION_ERRORS: Final = (  # errors for a corrupt or non-LMDB file
     lmdb.BadTxnError,  # a transaction that had an error before
     lmdb.CorruptedError,
     lmdb.InvalidError,
-    lmdb.MapResizedError,  # the map has room for the whole file, so a page number is wrong
+    lmdb.MapResizedError,  # the map covers the whole file, so a page number is wrong
     lmdb.PageNotFoundError,
     lmdb.PanicError,
     lmdb.VersionMismatchError,
@@ -100,11 +100,11 @@ class Database:
         """Open the file, or create it if it does not exist.
 
         If ``synced`` is false, a power failure can lose everything written since the last `sync`,
-        or even damage the file.
+        or even corrupt the file.
 
         Raises:
             LockedError: another process has the file open.
-            CorruptError: the file is damaged or truncated, or is not a supported LMDB file.
+            CorruptError: the file is corrupt or truncated, or is not a supported LMDB file.
             OpenError: the directory or file cannot be read or written.
         """
         self.path = path
@@ -140,8 +140,8 @@ class Database:
             raise
 
     def _open_tables(self) -> None:
-        """Open all tables. They are only created in a new file: in any other, a missing table is
-        damage, and an empty one in its place could turn authentication off."""
+        """Open all tables. They are created only in a new file. In an existing file, a missing
+        table means corruption, and replacing it with an empty one could turn authentication off."""
         is_new = not self.env.info()["last_txnid"]
         with self.env.begin(write=True) as txn:
             self.dbs = {
@@ -171,7 +171,7 @@ class Database:
             self._extend_file()
 
     def report_corruption(self, error: BackendError) -> BackendError:
-        """Pass damage that a reader has found to ``on_corruption``, and return the error."""
+        """Pass corruption that a reader has found to ``on_corruption``, and return the error."""
         self.on_corruption(error)
         return error
 
@@ -212,7 +212,7 @@ class Database:
             self._last_txn_id = txn_id
 
     def check_last_txn_id(self) -> None:
-        """Raise CorruptError if the disk has lost the last commit, or another program has written
+        """Raise CorruptError if the disk has lost the last commit, or another process has written
         to the file. Either would leave all checksums valid. Any thread may call this."""
         if not self._write_lock.acquire(blocking=False):
             return  # the writer has just checked
@@ -319,7 +319,7 @@ class Database:
         with self._views_lock:
             self._views.discard(view)
             is_last = self._retired and not self._views
-        # The guard must be released at this point, because `close` acquires it.
+        # The lock must be released at this point, because `close` acquires it.
         if is_last:
             self._close_in_background()
 
@@ -354,7 +354,7 @@ class Database:
 
         Another database has replaced this one.
         """
-        # Because of the guard, each view is either counted here or refused by `register_view`.
+        # Because of the lock, each view is either counted here or refused by `register_view`.
         with self._views_lock:
             self._retired = True
             idle = not self._views

@@ -3,7 +3,7 @@
 1. A thread creates a compact copy of everything that is committed. Commits continue as usual, and
    are also added to a backlog.
 2. The copy is opened, and the backlog is written to it in several rounds, until little is left.
-3. Commits are held, while writes collect in memory. The rest of the backlog is written to the copy.
+3. Commits are paused, while writes collect in memory. The rest of the backlog is written to the copy.
    The copy is renamed to replace the database, and the directory is synced.
 4. Reads and commits continue with the copy. The old file exists until its last view is closed.
 
@@ -37,7 +37,7 @@ MAX_BACKLOG_BYTES: Final = 256 << 20
 If it grows larger, the defragmentation is canceled.
 """
 FINAL_BACKLOG_BYTES: Final = 4 << 20
-"""The size of the backlog in bytes at which commits are held. Writing it takes about 50 ms."""
+"""The size of the backlog in bytes at which commits are paused. Writing it takes about 50 ms."""
 MAX_CATCH_UP_ROUNDS: Final = 20
 """The maximum number of rounds. If there is still a backlog after that, writes arrive faster than
 they are copied, and the defragmentation is canceled."""
@@ -164,7 +164,7 @@ class DefragJob:
     def install_copy(self) -> None:
         """Replace the database with the copy.
 
-        Commits must be held, and the copy must contain all previous ones. Raises DefragError if
+        Commits must be paused, and the copy must contain all previous ones. Raises DefragError if
         nothing has changed, and OSError if the copy is in place but could be lost in a power
         failure.
         """

@@ -1,8 +1,8 @@
 """An LMDB file next to the database, with tables that are built from the database.
 
-Such a file can lag behind, and can always be rebuilt. It is therefore written by a separate thread
-that makes pauses, and deleted if it cannot be read. The event loop reads from a view, which it
-replaces after more has been written.
+Such a file can lag behind, and can always be rebuilt. It is therefore written by a separate,
+throttled thread, and deleted if it cannot be read. The event loop reads from a view, which it
+refreshes after more has been written.
 """
 
 from __future__ import annotations
@@ -65,18 +65,18 @@ T = TypeVar("T")
 KeyValueColumns = tuple[list[bytes], list[bytes]]
 """The keys of some rows, in ascending order, and their values."""
 Throttle = Callable[[Iterator[Any]], Iterator[Any]]
-"""Passes on the items that it receives, with or without pauses."""
+"""Wraps an iterator, optionally sleeping between items."""
 CorruptionErrorFactory = Callable[[str], CorruptIndexFileError]
-"""Creates the error for a damaged file, from the description of the damage."""
+"""Creates the error for a corrupt file from a description of the problem."""
 
 
 class ChecksummedTable:
     """One table in a transaction. Its keys have 1 to `LMDB_MAX_KEY_BYTES` - 1 bytes.
 
     Each row ends with a checksum, which is verified when the row is read. If a key or the position
-    of a row is damaged, a search may fail to find the row. But in this case, the damage is right
-    next to the place where the row should be. Therefore, if a key is not found, and at both ends of
-    a range, the two rows before and after that place are also checked: they must be intact and in
+    of a row is corrupt, a search may fail to find the row. But in this case, the corruption is right
+    next to where the row should be. Therefore, if a key is not found, and at both ends of
+    a range, the two rows before and after that position are also checked: they must be intact and in
     order.
 
     All methods that read raise `CorruptIndexFileError`.
@@ -321,7 +321,7 @@ def compute_expected_block_crc(seed: int, size: int) -> int:
     """Return the CRC-32 of `CHECKSUM_BLOCK_ROWS` valid rows of `size` bytes each.
 
     This does not depend on their content, because the checksum after each row depends only on the
-    length. If one row is damaged, the difference remains until the end of the block.
+    length. If one row is corrupt, the difference remains until the end of the block.
     """
     content = bytes(size - _CHECKSUM_BYTES)
     row = content + crc32(content, seed).to_bytes(_CHECKSUM_BYTES, "little")
@@ -416,7 +416,7 @@ class DerivedIndexFile:
     def open(self, tables: Sequence[str]) -> bool:
         """Open the file with these tables, or the received one if there is no other.
 
-        Return whether this worked. Files that are damaged, or lack a table, are deleted. Raises
+        Return whether this worked. Files that are corrupt, or lack a table, are deleted. Raises
         BackendError if the file cannot be accessed.
         """
         if self._env is not None:

@@ -26,14 +26,14 @@ class DatabaseLockedError(DatabaseOpenError):
 
 
 class CorruptDatabaseError(DatabaseOpenError, FatalCorruptionError):
-    """Raised when the file is damaged or is not a database."""
+    """Raised when the file is corrupt or is not a database."""
 
 
 class CorruptRecordError(BackendError):
     """Raised when the records of some ``revisions`` have wrong checksums.
 
     This must never become an `EtcdError` while an entry is applied: the other members do not see
-    the damage, so the entry would have a different result here.
+    the corruption, so the entry would have a different result here.
     """
 
     def __init__(self, revisions: Sequence[bytes]) -> None:
@@ -51,7 +51,7 @@ class CommitError(BackendError):
 
 
 class CommitCorruptionError(CommitError, CorruptDatabaseError):
-    """Raised when a commit failed because the database is damaged."""
+    """Raised when a commit failed because the database is corrupt."""
 
 
 class DefragError(BackendError):
@@ -59,11 +59,11 @@ class DefragError(BackendError):
 
 
 class CorruptIndexFileError(BackendError, FatalCorruptionError):
-    """Raised when a file that was built from the database is damaged. The file was deleted and the
-    member must stop. The next start rebuilds the file.
+    """Raised when the index file is corrupt. The file has been deleted, and the member must stop.
+    The next start rebuilds the file.
 
-    The damage ``is_harmless`` if a checksum has found it, so that no wrong row can have been used.
-    Other signs, such as rows out of order, may be those of an outdated page.
+    ``is_harmless`` is true if a checksum detected the corruption, so that no wrong row can have
+    been used. Other symptoms, such as rows out of order, may indicate a stale page.
     """
 
     def __init__(self, message: str, reason: str) -> None:

@@ -108,8 +108,8 @@ class ReadOnlyIndexFile:
         self._tables: IndexTransaction | None = None
 
     def begin_read(self) -> tuple[int, IndexTransaction | None]:
-        """Return the current tables, with a number that changes with the content. This closes the
-        previous ones."""
+        """Return the transaction ID and the current tables. This ends the previous read
+        transaction."""
         self.end_read()
         self._reopen_if_replaced()
         if self._env is None:
@@ -119,7 +119,7 @@ class ReadOnlyIndexFile:
         return txn.id(), self._tables
 
     def is_current(self, txn_id: int) -> bool:
-        """Whether the tables with this number are still the newest ones."""
+        """Whether this transaction ID is still the newest."""
         if _get_inode(self._path) != self._inode:
             return False
         return self._env is None or self._env.info()["last_txnid"] == txn_id

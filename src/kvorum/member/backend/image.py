@@ -3,7 +3,7 @@
 LMDB never overwrites a page that a reader may see. While a view is open, the file can therefore be
 read during writes: it contains every page of the view, unchanged. The file may also contain newer
 pages, but nothing in the view refers to them, so in the copy they are free pages. Only the two meta
-pages at the start are overwritten by commits, in turn. They are not read from the file. Instead,
+pages at the start are overwritten, by alternate commits. They are not read from the file. Instead,
 the copy receives two new ones that match the view.
 """
 
@@ -38,14 +38,14 @@ RAW_COPY_FORMAT: Final = f"lmdb-3-{sys.byteorder}-{8 * struct.calcsize('P')}-{mm
 The 3 is the version of Kvorum's layout. The first one had no checksums, and the second no totals.
 """
 RAW_COPY_SUPPORTED: Final = LAYOUT_SUPPORTED
-"""Whether this machine can send images."""
+"""Whether this machine can send raw copies."""
 
 
 class ReadTransaction(Protocol):
     """While this is open, LMDB preserves the pages that are currently in the file."""
 
     def txn_id(self) -> int:
-        """Return the number of the last commit that it includes.
+        """Return the ID of the last commit that it includes.
 
         Raises ViewLostError if it was closed.
         """
@@ -59,7 +59,7 @@ ViewT = TypeVar("ViewT", bound=ReadTransaction)
 class RawFileCopy(Generic[ViewT]):
     """An LMDB file as seen by a view. ``size`` is in bytes.
 
-    The image owns the view, and closes it if the image cannot be created. Only one thread can read
+    The copy owns the view, and closes it if the copy cannot be created. Only one thread can read
     at a time.
     """
 
@@ -75,7 +75,7 @@ class RawFileCopy(Generic[ViewT]):
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             meta = read_newest_meta_page(self._fd)
-            # The caller is holding commits, so the newest meta in the file must match the view.
+            # The caller has paused commits, so the newest meta in the file must match the view.
             if meta is None or meta.transaction != view.txn_id():
                 raise BackendError(f"{path} is not a valid LMDB file")
             self.size = meta.file_size
@@ -100,7 +100,7 @@ class RawFileCopy(Generic[ViewT]):
         data = os.pread(self._fd, size, offset)
         self.view.txn_id()  # raises if the view was closed and pages may be overwritten
         self._offset = offset + size
-        # The file may be shorter than the image, because LMDB may not have written free pages at
+        # The file may be shorter than the copy, because LMDB may not have written free pages at
         # the end.
         return data if len(data) == size else data.ljust(size, b"\0")
 
@@ -136,10 +136,10 @@ def read_lmdb_file_size(path: Path) -> int:
 
 
 def read_value_from_file(path: Path, bucket: Bucket, key: bytes) -> bytes | None:
-    """Return the value of a key in a received image, or None if it does not exist.
+    """Return the value of a key in a received file, or None if it does not exist.
 
     The file must not be open anywhere, and its checksum must have been verified, because LMDB kills
-    the process when it finds a damaged page. Raises CorruptError if this is not an LMDB file, or if
+    the process when it finds a corrupt page. Raises CorruptError if this is not an LMDB file, or if
     it is too short.
     """
     if path.stat().st_size < read_lmdb_file_size(path):

@@ -155,7 +155,7 @@ def _exclude_keys(
     first: dict[bytes, bytes | None],
     second: dict[bytes, bytes | None],
 ) -> Iterator[KeyValuePair]:
-    """Iterate over the ``items`` whose key is neither in ``first`` nor in ``second``."""
+    """Iterate over the ``items`` whose key is in neither ``first`` nor ``second``."""
     for item in items:
         if item[0] not in first and item[0] not in second:
             yield item

@@ -57,7 +57,7 @@ class MetaPage(NamedTuple):
 
 
 def read_newest_meta_page(fd: int) -> MetaPage | None:
-    """Return the meta page of the last commit, which LMDB would use, or None if one is damaged."""
+    """Return the meta page of the last commit, which LMDB would use, or None if one is corrupt."""
     first = _read_meta_page(fd, 0)
     if first is None:
         return None

@@ -2,7 +2,7 @@
 
 The process that owns the database adds what only it can have: uncommitted writes in memory
 (``backend.py``). Another process sees what is committed, through its own memory map of the same
-file (``foreign.py``).
+file (``readonly_database.py``).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ saves."""
 class BackendReader:
     """Reads the buckets of a database. Call its methods only from the thread that created it.
 
-    Buckets are specified by `Bucket` or as plain text. All reads can raise CorruptRecord and
+    Buckets are specified by `Bucket` or as strings. All reads can raise CorruptRecord and
     CorruptError, after reporting them to the owner of the file.
     """
 
@@ -136,7 +136,7 @@ class BackendReader:
         return [stored[:-CHECKSUM_BYTES] for stored in values]  # type: ignore[index]
 
     def get_revision_if_intact(self, rev_key: bytes) -> bytes | None:
-        """Like `get_revision`, but also return None if the record is damaged."""
+        """Like `get_revision`, but also return None if the record is corrupt."""
         try:
             return self.get_revision(rev_key)
         except CorruptRecordError:
@@ -160,13 +160,13 @@ class BackendReader:
         return self.report_corruption(f"revision {rev.hex()} is in the index, but has no record")
 
     def report_corruption(self, reason: object) -> BackendError:
-        """Report that more than single records are damaged, and return the error to raise."""
+        """Report corruption that goes beyond individual records, and return the error to raise."""
         return self._key_buffer.source.report_corruption(
             CorruptDatabaseError(f"the database {self.path} is damaged: {reason}")
         )
 
     def verify_bucket_checksums(self) -> None:
-        """Read the committed rows of all small buckets, and compare them with their totals."""
+        """Read the committed rows of all small buckets, and verify the bucket checksums."""
         source = self._key_buffer.source
         try:
             totals.verify_bucket_checksums(self._txn, source.totals_db, source.dbs)

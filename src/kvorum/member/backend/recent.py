@@ -15,7 +15,7 @@ MAX_CACHE_BYTES: Final = 32 << 20
 ENTRY_OVERHEAD_BYTES: Final = 150
 """The overhead of each cached record, in bytes."""
 MAX_SINGLE_RECORD_BYTES: Final = 4096
-"""The maximum size of a record that is cached although only one was read, in bytes."""
+"""The maximum size of a record that a single-key read adds to the cache."""
 MAX_BATCH_RECORDS: Final = 10_000
 """If more records than this are missing at once, they are not cached.
 

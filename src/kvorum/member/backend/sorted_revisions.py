@@ -24,7 +24,7 @@ REVISION_BYTES: Final = 18
 MAX_IN_MEMORY_BYTES: Final = 1 << 23
 """How many bytes of revisions are kept in memory without a file."""
 MERGE_BUFFER_BYTES: Final = 64 * REVISION_BYTES
-"""How many bytes of each sorted part are in memory while the parts are merged."""
+"""How many bytes of each sorted run are in memory while the runs are merged."""
 _CHUNK_REVISIONS: Final = 1000
 """How many revisions are merged between two pauses."""
 
@@ -40,7 +40,7 @@ class SortedRevisions:
         self._directory = directory
         self._file = self._create_temp_file()
         self._run_ends: list[int] = []
-        """The ends of the sorted parts in the file."""
+        """The end offsets of the sorted runs in the file."""
         self._last_rev = b""
 
     def _create_temp_file(self) -> IO[bytes]:
@@ -57,8 +57,8 @@ class SortedRevisions:
         run = sorted([rev.ljust(REVISION_BYTES, b"\0") for rev in revs])
         if not run:
             return
-        # If keys are overwritten in the same order in which they were written, each part starts
-        # after the previous one. The two then count as a single part, and need not be merged.
+        # If keys are overwritten in the order in which they were written, each run starts after the
+        # previous one. The two then count as a single run, and need not be merged.
         if self._run_ends and run[0] >= self._last_rev:
             self._run_ends.pop()
         self._last_rev = run[-1]
@@ -85,7 +85,7 @@ class SortedRevisions:
             yield from _split_revisions(data)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at the position ``offset`` in the file."""
+        """Read ``size`` bytes at ``offset``."""
         self._file.seek(offset)
         return self._file.read(size)
 

@@ -1,6 +1,6 @@
 """Checksums of everything in the database, because LMDB has none.
 
-Each value is followed by the CRC-32C of its key and itself. The key is included because damage next
+Each value is followed by the CRC-32C of its key and itself. The key is included because corruption next
 to a value can make LMDB return it for another key.
 """
 
@@ -27,7 +27,7 @@ OnCorruptRow = Callable[[bytes], BackendError]
 
 
 def append_checksums(rows: Mapping[bytes, bytes]) -> Iterator[KeyValuePair]:
-    """Iterate over some rows as they are stored."""
+    """Iterate over the rows, with a checksum appended to each value."""
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
     checksums = map(_pack_checksum, map(value, map(add, rows, data)))
@@ -50,7 +50,7 @@ def all_checksums_match(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
 def verify_and_strip_checksums(
     rows: Iterable[KeyValuePair], on_corrupt: OnCorruptRow
 ) -> Iterator[KeyValuePair]:
-    """Yield stored items without their checksums. Raises ``on_corrupt(key)`` for a damaged one."""
+    """Yield stored items without their checksums. Raises ``on_corrupt(key)`` on a mismatch."""
     for key, stored in rows:
         if extend(value(key), stored) != _CRC_RESIDUE:
             raise on_corrupt(key)

@@ -3,7 +3,7 @@
 If a disk loses a write, or returns an earlier version of a page, rows go missing or come back. So
 each transaction also updates one row of totals: for each small bucket, the sum of its rows'
 checksums, and for the bucket ``key``, its last revision. A bucket that does not match its total is
-damaged. The bucket ``key`` needs no sum, because records never change and revisions are
+corrupt. The bucket ``key`` needs no sum, because records never change and revisions are
 consecutive (`kvorum.member.mvcc.integrity`).
 """
 

@@ -40,7 +40,7 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 def make_corrupt_row_reporter(source: ViewSource, bucket: str) -> OnCorruptRow:
-    """Return the function that reports a damaged row of a bucket to ``source``."""
+    """Return the function that reports a corrupt row of a bucket to ``source``."""
     if bucket == Bucket.KEY:
         return lambda rev: source.report_corruption(CorruptRecordError([rev]))
     return lambda key: source.report_corruption(make_corrupt_row_error(key))
@@ -84,10 +84,10 @@ def iter_verified_rows(
     row_filter: Callable[[Iterator[KeyValuePair]], Iterator[KeyValuePair]] = iter,
 ) -> Iterator[KeyValuePair]:
     """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter`` omits are
-    not checked, because they may be damaged records whose repair is not committed yet."""
+    not checked, because they may be corrupt records whose repair is not committed yet."""
 
     def on_corrupt(key: bytes) -> BackendError:
-        # A repair looks a record up by its key. If that finds no damage, the key itself has
+        # A repair looks a record up by its key. If that finds no corruption, the key itself has
         # changed, and the reader would wait for a repair and then fail again, forever.
         stored = txn.get(key, None, source.dbs[bucket]) if key else None
         if stored is None or checksum_matches(key, stored):
@@ -160,7 +160,7 @@ class ViewSource(Protocol):
     def release_memory(self) -> None: ...
 
     def report_corruption(self, error: BackendError) -> BackendError:
-        """Tell the owner of the file about an error, and return it. Any thread may call this."""
+        """Notify the owner of the file of an error, and return it. Any thread may call this."""
 
 
 class ReadView:
@@ -255,7 +255,7 @@ class ReadView:
                 break
             count += len(chunk)
             yield chunk
-        # A damaged page header hides rows without failing a checksum, and a backup would omit them.
+        # A corrupt page header hides rows without failing a checksum, and a backup would omit them.
         if not lo and hi is None and count != self.count(bucket):
             message = f"the table {bucket} has missing or outdated rows"
             raise self._database.report_corruption(CorruptDatabaseError(message))
@@ -272,7 +272,7 @@ class ReadView:
             return txn.stat(self._database.dbs[Bucket(bucket)])["entries"]
 
     def txn_id(self) -> int:
-        """Return the number of the last commit in the view.
+        """Return the ID of the last commit in the view.
 
         Raises ViewLostError if the view is closed.
         """

@@ -54,7 +54,7 @@ class CommitThread(Generic[T]):
                 self._result = func()
             except BaseException as error:  # the event loop must be notified of every failure
                 self._result = error
-            with contextlib.suppress(RuntimeError):  # the loop is closed: `stop` calls `on_done`
+            with contextlib.suppress(RuntimeError):  # loop closed: `stop` calls `on_done`
                 self._loop.call_soon_threadsafe(self._deliver_result)
 
     def _deliver_result(self) -> None:

@@ -1,14 +1,12 @@
 """Starts a member: turns the flags and a data directory into the open files from which
 `server.assembly` creates a server.
 
-Reading order: `start` chooses one of the following ways, each of which ends with a `booted.BootState`.
+Start reading at ``startup.py``, which takes one of these paths. Each of them returns a `BootState`.
 
-- The directory has a log: `restart`. With ``--force-new-cluster``, it also uses `force_new`.
-- There is no log, and the cluster is new: `new_cluster`, with the help of `discovery_srv` or
-  `discovery_v3` if the flags say so.
-- There is no log, and the cluster is already running: `join`, which queries its members
-  (`peer_queries`).
+- The directory has a log: ``restart.py``, and if a new cluster is forced, ``force_new_cluster.py``.
+- There is no log, and the cluster is new: ``new_cluster.py``, optionally with DNS or v3 discovery.
+- There is no log, and the cluster is running: ``join.py``, which uses ``peer_queries.py``.
 
-`begin` creates the log and its first entries. `initial` and `same_urls` check the member list in
-the flags.
+``init_datadir.py`` creates the log and its first entries. ``initial_cluster.py`` and
+``url_match.py`` check the member list in the flags.
 """

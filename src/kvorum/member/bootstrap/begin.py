@@ -36,8 +36,8 @@ lg = get_logger()
 
 
 def has_applied_entries(database: Path) -> bool:
-    """Whether a database contains the result of any entry. An interrupted first start leaves an
-    empty one. If it cannot be read, it must have had content."""
+    """Whether any entry has been applied to a database. An interrupted first start leaves an empty
+    database. An unreadable one is assumed to have had content."""
     if not database.exists() or not database.stat().st_size:
         return False
     try:

@@ -35,7 +35,7 @@ async def discover_members_by_srv(config: ServerConfig, resolver: DnsResolver) -
         problem = await collector.query_service(scheme, service + suffix)
         if problem:
             problems.append(problem)
-    # One kind of records is enough. For example, a cluster without TLS has only one kind.
+    # One kind of record is enough. For example, a cluster without TLS has only one kind.
     if problems:
         lg.warn("failed to resolve during SRV discovery", error="; ".join(problems))
     if not collector.members:

@@ -29,7 +29,7 @@ from kvorum.member.bootstrap.discovery_registry import (
 from kvorum.member.server.errors import DiscoveryError
 
 MAX_BACKOFF_EXPONENT: Final = 8
-"""The maximum pause between two attempts is two to this power, in seconds."""
+"""The maximum delay between attempts is two to this power, in seconds."""
 
 BackoffFunction = Callable[[int], float]
 T = TypeVar("T")
@@ -54,7 +54,7 @@ async def register_and_wait_for_peers(
     registrations of all members, separated by commas.
 
     Wait without a time limit until all members have registered. If the service does not respond,
-    try again after a pause. ``backoff`` returns its length in seconds for a number of consecutive
+    retry after a delay. ``backoff`` returns its length in seconds for a number of consecutive
     failures.
 
     Raises:
@@ -117,7 +117,7 @@ class _DiscoverySession:
             "register member itself successfully", member_key=key.decode(), member_info=registration
         )
         # Check again, because other members may have registered since the first check, and taken
-        # the last places.
+        # the last slots.
         size, revision = await self._call_with_retries("cluster status check", self._load_registry)
         while len(registry) < size:
             lg.info(

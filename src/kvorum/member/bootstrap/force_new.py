@@ -51,7 +51,7 @@ def build_forced_cluster_log(
     last_index = Index(snapshot.index + len(retained))
     assert not retained or retained[-1].index == last_index, (retained[-1].index, last_index)
     members, removed = _replay_conf_changes(cluster, retained, applied)
-    # The other members continued without this one, so their clients' later writes are missing in
+    # The other members continued without this one, so their clients' later writes are missing from
     # its data.
     if cluster.local in removed:
         raise BadDataDirectoryError(

@@ -53,7 +53,7 @@ async def join_existing_cluster(
         BadInitialCluster: the flags contradict each other.
         CannotJoin: no member responds, the members do not match the configured ones, the cluster
             version is not supported, or there are more learners than ``--max-learners``.
-        LostLog: the member has had a log.
+        LostLog: the member has run before, and has lost its log.
     """
     validate_initial_cluster(initial)
     # A discovery service is for members that start together, but this cluster already exists.
@@ -84,7 +84,7 @@ async def join_existing_cluster(
 
 def _check_never_started(local_records: Iterable[ClusterMember]) -> None:
     """Raise LostLog if the cluster's records of this member show that it may have voted. Members
-    publish their client URLs once they take part."""
+    publish their client URLs once they have started."""
     for member in local_records:
         if member.client_urls:
             raise LogLossError(
@@ -101,19 +101,19 @@ async def _fetch_cluster_and_local_id(
     A member that lags behind does not know this one yet. It may even never learn about it: if its
     leader needs this member's vote for a quorum, no entry is committed until this member runs. So
     the next member is queried, whereas etcd gives up after the first response. If no member knows
-    this one, the first refusal is raised.
+    this one, the first error is raised.
     """
     first_error: ClusterJoinError | None = None
     local_urls = [str(url) for url in initial.members[initial.name]]
     seen_members: list[ClusterMember] = []
-    # All rounds share one iterator, so each round continues with the URLs that have not been
-    # queried yet.
+    # The iterator is shared, so each attempt continues with the URLs that have not been queried
+    # yet.
     urls = iter(initial.remote_peer_urls())
     while True:
         try:
             running = await PeerQueryClient(http, MEMBERS_TIMEOUT_SECONDS).fetch_cluster(urls)
         except ClusterUnreachableError as error:
-            # The flags of a member that has lost its data may list the members of long ago.
+            # The flags of a member that has lost its data may contain an outdated member list.
             _check_never_started(
                 member
                 for member in seen_members

@@ -35,7 +35,7 @@ class SrvRecord(NamedTuple):
 
 
 class DnsResolver:
-    """The lookups that a start needs. Hosts are looked up by the system, so that /etc/hosts is
+    """Resolves names during startup. Hosts are looked up by the system, so that /etc/hosts is
     included, and services by dnspython, using the name servers in /etc/resolv.conf."""
 
     def __init__(self, resolver: Resolver | None = None) -> None:
@@ -53,7 +53,7 @@ class DnsResolver:
     async def resolve_srv(self, service: str, domain: str) -> list[SrvRecord]:
         """Return the SRV records of ``_<service>._tcp.<domain>``, sorted by ascending priority
         number, then by descending weight. Raises OSError."""
-        # Imported only when needed, because this takes longer than everything else in a start.
+        # Imported only when needed, because this takes longer than the rest of startup.
         import dns.asyncresolver
         import dns.exception
         import dns.resolver

@@ -105,7 +105,8 @@ async def _check_not_bootstrapped(initial: InitialCluster, http: HttpClient) -> 
     # A member publishes its client URLs when it runs for the first time.
     if any(member.id == initial.local_id and member.client_urls for member in running.members):
         raise AlreadyBootstrappedError(f"member {initial.local_id:x} has already been bootstrapped")
-    # A member that was replaced keeps its flags, but has another ID than they yield.
+    # A member that was replaced keeps its flags, but its ID no longer matches the one computed from
+    # them.
     local_urls = sorted(map(str, initial.members[initial.name]))
     for member in running.members if running.id == initial.cluster_id else ():
         if member.id != initial.local_id and sorted(member.peer_urls) == local_urls:

@@ -1,4 +1,4 @@
-"""The plain HTTP requests that a starting member sends to running ones, on their peer ports."""
+"""The HTTP requests that a starting member sends to running ones, on their peer ports."""
 
 from __future__ import annotations
 

@@ -103,16 +103,16 @@ async def restart_from_data_dir(
 
     Its ids are in the log, and the members of its cluster in the database. ``--initial-cluster``
     and the flags for discovery are ignored. ``resolve_identity`` is called only if the first start was
-    interrupted before it had written an entry. It must return the same ids as then.
+    interrupted before it had written an entry. It must return the same ids as in that start.
 
     Raises:
         BadDataDirectory: the files do not belong together, or belong to another member.
-        WALError, BackendError: a file cannot be opened, is damaged, or is in use.
+        WALError, BackendError: a file cannot be opened, is corrupt, or is in use.
     """
     with ExitStack() as stack:
         # All open files are closed again if one of the checks below fails.
         files = await _open_data_dir(config, loop, directories, stack, manifest=manifest)
-        # Remains of interrupted downloads and conversions.
+        # Left behind by interrupted downloads and conversions.
         files.snapshots.remove_temp_files()
         await _finish_snapshot_install(files)
         cluster = _load_membership(config, files)
@@ -137,7 +137,7 @@ async def restart_from_data_dir(
             member_id=cluster.local,
             cluster_id=cluster.id,
             converted=(directories.snap / BOLT_FILE_NAME).exists(),
-            # --force-new-cluster accepts what the log has lost.
+            # --force-new-cluster accepts the loss of log entries.
             fault=StorageFault.NONE,
             was_forced=is_forced or manifest.data.was_forced,
             max_learners=sorted({*(manifest.data.max_learners or ()), config.max_learners}),
@@ -358,7 +358,7 @@ def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, appli
                 "the database was just restored, but the log is from before that. If the member"
                 " has a --wal-dir, pass it to the restore, too"
             )
-    # As in etcd, the checksum of a record does not cover its type. An entry that is taken for a
+    # As in etcd, the checksum of a record does not cover its type. An entry that is misread as a
     # hard state has its index as the commit index, and its type as the term.
     entries, state = files.log.entries, files.log.hard_state
     term, _, commit = state
@@ -372,7 +372,7 @@ def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, appli
         raise UnusableDatabaseError(
             f"the database {path} ends at entry {applied}, before the snapshot at entry {snapshot_index}"
         )
-    # The log starts at entry 1 also if the member began with the data of a backup.
+    # The log starts at entry 1 even if the member's initial data came from a backup.
     can_replay = files.manifest.data.can_replay_log(config.max_learners)
     if commit and not (applied or files.was_converted or can_replay):
         raise UnusableDatabaseError(f"the database {path} is empty")
@@ -387,7 +387,7 @@ async def _resume_first_start(
     """Write the first entries, because the first start was interrupted before it did so. A member
     that joins a cluster writes none: its log stays empty until the leader sends entries."""
     files.manifest.update(log_is_complete=True)
-    # The flags of a member that joins again are those of its first start.
+    # A rejoining member still has the flags of its first start.
     if not config.is_new_cluster or files.manifest.data.joined:
         return MemoryStorage(), []
     try:
@@ -417,7 +417,7 @@ def _build_raft_storage(
     # An applied entry was committed, even if the log contains an older commit index.
     term, vote, commit = files.log.hard_state
     state = HardState(term, vote, max(commit, applied))
-    # The leader has sent the snapshot because the leftovers were not in its own log. Any entries
+    # The leader sent the snapshot because the stale entries were not in its own log. Any entries
     # written after the snapshot would have replaced them.
     entries = drop_stale_entries(files.log.entries, snapshot)
     if is_forced:

@@ -1,7 +1,7 @@
 """Compares lists of URLs by the hosts and ports that they refer to.
 
 One list may contain the name of a host, and the other its address. In that case, DNS is queried.
-Failed lookups are repeated for a while, because a member is often started before DNS knows its
+Failed lookups are retried for a while, because a member is often started before DNS knows its
 name.
 """
 
@@ -16,7 +16,7 @@ from kvorum.common.net.urls import URL, parse_ip, parse_url
 from kvorum.member.bootstrap.names import DnsResolver
 
 RESOLVE_TIMEOUT_SECONDS: Final = 30.0
-"""Seconds after which failed lookups are no longer repeated. This limit is shared by all names."""
+"""Seconds after which failed lookups are no longer retried. This limit is shared by all names."""
 
 RETRY_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two lookups of the same name."""
@@ -31,7 +31,7 @@ def format_quoted_list(texts: Iterable[str]) -> str:
 
 class UrlMatcher:
     """Compares lists of URLs. All comparisons share one time limit, which is ``timeout`` seconds
-    from now, and a cache of addresses. A failed lookup is repeated every ``interval`` seconds."""
+    from now, and a cache of addresses. A failed lookup is retried every ``interval`` seconds."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class UrlMatcher:
         self._address_cache: dict[str, str] = {}  # addresses by host name
 
     async def describe_mismatch(self, left: Sequence[str], right: Sequence[str]) -> str:
-        """Return an empty string if both lists refer to the same places, in any order. Otherwise,
+        """Return an empty string if both lists refer to the same endpoints, in any order. Otherwise,
         return the difference, in etcd's words."""
         if len(left) != len(right):
             return f"len({format_quoted_list(left)}) != len({format_quoted_list(right)})"

@@ -60,7 +60,7 @@ async def bootstrap(
     Raises:
         BadDataDirectory, BadInitialCluster, CannotJoin, DiscoveryFailed: the member cannot run with
             this directory, these settings, or this cluster.
-        WALError, BackendError: a file cannot be opened, is damaged, or is in use.
+        WALError, BackendError: a file cannot be opened, is corrupt, or is in use.
     """
     _reject_managed_directory(config)
     check_restore_is_finished(config)
@@ -90,11 +90,11 @@ async def bootstrap(
         )
     else:
         bolt_database = directories.snap / BOLT_FILE_NAME
-        # This is a directory of etcd without its log. Starting a new cluster here would hide the
+        # This is an etcd data directory without its log. Starting a new cluster here would hide the
         # data.
         if bolt_database.exists():
             raise make_missing_wal_error(bolt_database, directories.wal)
-        # Found out first, because the cluster would only say that it knows this member.
+        # Check this first, because the cluster would only report that it already knows this member.
         if has_applied_entries(directories.snap / DB_FILE_NAME):
             raise make_missing_wal_error(directories.snap / DB_FILE_NAME, directories.wal)
         if manifest.data.member_id:
@@ -116,7 +116,7 @@ async def bootstrap(
 
 
 def _clear_rejoin_request(config: ServerConfig, manifest: DataDirManifest) -> None:
-    """Delete the request to join again, now that the new member has a log."""
+    """Delete the rejoin request, now that the new member has a log."""
     request_path = Path(config.data_dir) / REJOIN_REQUEST_FILE
     if request_path.exists():
         manifest.update(last_fault=StorageFault.LOG_LOST, last_repair=time.time(), is_copy=True)

@@ -1,9 +1,9 @@
 """The connection between a member's two processes: messages in both directions, in order.
 
-Each side calls named functions of the other one, and either waits for the result (`request`) or does
-not (`notify`). All messages of one turn of the event loop are sent together. They consist of Python's
-basic types and are encoded with ``marshal``, which is several times as fast as JSON. Both processes
-run the same code, so there are no versions to consider.
+Each side calls named functions of the other one, and either waits for the result (`request`) or
+does not (`notify`). All messages of one event loop iteration are sent together. They consist of
+Python's basic types and are encoded with ``marshal``, which is several times as fast as JSON. Both
+processes run the same code, so there are no versions to consider.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MessageHandler = Callable[..., Any]
 class DisconnectedError(
     EtcdError, code=Code.UNAVAILABLE, message="kvorum: this member's sidecar process was restarted"
 ):
-    """Raised by `ProcessConnection.request` if the other process ends before it has answered."""
+    """Raised by `ProcessConnection.request` if the other process ends before it responds."""
 
 
 class RemoteError(EtcdError):

@@ -1,5 +1,5 @@
-"""A member's last words: why it stopped. The same JSON is kept in its data directory and sent to
-the other members."""
+"""A member's exit report, which says why it stopped. The same JSON is stored in its data directory
+and sent to the other members."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.jsontext import parse_json
 
 EXIT_REPORT_PATH: Final = "/kvorum/last-words"
-"""The path to which a member posts its last words."""
+"""The path to which a member posts its exit report."""
 EXIT_REPORT_FILE: Final = "member/last-words"
 """The file in the data directory. It has two lines: a `MemberIdentity`, then the `ExitReport`, if any."""
 MAX_REPORT_BYTES: Final = 8192
-"""Maximum size of encoded last words, in bytes."""
+"""Maximum size of an encoded exit report, in bytes."""
 MAX_TEXT_CHARS: Final = 300
-"""Maximum number of characters in a text. JSON needs up to 12 bytes for each."""
+"""Maximum number of characters in a text field. JSON needs up to 12 bytes for each."""
 FILE_SIZE_BYTES: Final = 2 * MAX_REPORT_BYTES
 """The constant size of the file in bytes, so that writing to it needs no new disk space."""
 WAL_WRITE_GRACE_SECONDS: Final = 2.0
-"""Seconds after the last words during which a write to the log may still finish."""
+"""Seconds after the exit report during which a write to the log may still finish."""
 
 
 class ExitReport(NamedTuple):
@@ -58,7 +58,7 @@ class MemberIdentity(NamedTuple):
 
 
 def decode_exit_report(data: bytes) -> ExitReport:
-    """Raises ValueError unless ``data`` contains valid last words."""
+    """Decode an exit report. Raises ValueError if it is invalid."""
     if len(data) > MAX_REPORT_BYTES:
         raise ValueError("too long")
     report = ExitReport(
@@ -90,7 +90,8 @@ def encode_exit_report_file(identity: MemberIdentity | None, report: ExitReport 
 
 
 def read_exit_report_file(data_dir: str) -> tuple[MemberIdentity | None, ExitReport | None]:
-    """Return the contents of the file. What is missing, unreadable or damaged is None."""
+    """Return the identity and the exit report in the file. Each is None if it is missing,
+    unreadable or corrupt."""
     identity = report = None
     with suppress(OSError, ValueError), open(Path(data_dir, EXIT_REPORT_FILE), "rb") as file:
         identity_line, _, report_line = file.read(FILE_SIZE_BYTES).partition(b"\n")
@@ -105,8 +106,8 @@ def read_exit_report_file(data_dir: str) -> tuple[MemberIdentity | None, ExitRep
 
 
 def has_run_since_exit(identity: MemberIdentity, report: ExitReport) -> bool:
-    """Whether the log was written after the last words. This happens if etcd has used the
-    directory, because it does not clear them."""
+    """Whether the log was written after the exit report. This happens if etcd has used the
+    directory, because etcd does not clear the report."""
     with suppress(OSError), os.scandir(identity.wal) as files:
         last_modified = max(
             (file.stat().st_mtime for file in files if file.name.endswith(".wal")), default=0

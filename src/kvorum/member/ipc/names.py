@@ -1,7 +1,7 @@
-"""Shortens the names that clients choose, before this package counts or stores them.
+"""Truncates client-supplied keys and names before they are counted or stored for statistics.
 
-Keys and user names can have several megabytes and thousands of parts, so this package only uses the
-first part of them. Separate types let a type checker find code that passes on the original name.
+Keys and user names can be megabytes long and have thousands of parts, so only their beginning is
+used. Separate types let a type checker find code that passes on an untruncated name.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What the sidecar process cannot read from files. The server process reports it once per second,
-and before each question that it passes on.
+"""Messages with the data that the sidecar process cannot read from files. The server process sends
+a report once per second, and before each request that it forwards.
 
-On the connection, all of these are plain tuples, because ``marshal`` does not support named ones.
+They are sent as ordinary tuples, because ``marshal`` does not support named tuples.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember
 
 OUTCOME_REJECTED, OUTCOME_EMPTY, OUTCOME_OK = range(3)
-"""The outcome of a request in the log: refused, or applied with an empty or another response."""
+"""The outcome of a request in the log: rejected, applied with an empty response, or applied with
+any other response."""
 LARGE_MESSAGE_BYTES: Final = 64 * 1024
-"""Every request or response of at least this many bytes is reported, and not only some."""
+"""Requests and responses of at least this size are always reported, not sampled."""
 MEMBER_CHANGED: Final = "member"
 LEADER_CHANGED: Final = "leader"
 MANY_KEYS_CHANGED: Final = "keys"
@@ -23,9 +24,10 @@ RECORD_REPAIRED: Final = "mended"
 
 
 class RevisionAuthorBatch(NamedTuple):
-    """Who wrote the revisions from ``first_revision`` on. ``writer_indexes`` has two bytes for each of them: an
-    index of ``writers``, or 0 if the writer is unknown. ``time`` is in Unix milliseconds, and was
-    when this member received the entries. ``is_timely`` is whether that was without delay."""
+    """The authors of the revisions from ``first_revision`` on. ``writer_indexes`` has two bytes per
+    revision: an index into ``writers``, or 0 if the writer is unknown. ``time`` is when this member
+    received the entries, in Unix milliseconds. ``is_timely`` means that they arrived without delay.
+    """
 
     first_revision: int
     time: int
@@ -36,10 +38,11 @@ class RevisionAuthorBatch(NamedTuple):
 
 
 class RpcSample(NamedTuple):
-    """A call that was examined, or a part of a stream. It represents ``calls`` similar ones.
+    """A sampled call, or part of a stream. It represents ``calls`` similar ones.
 
-    ``path`` is that of the method, and ``key`` the beginning of the first key in the request.
-    ``received`` and ``sent`` are bytes. ``steps`` is what took long, with its duration in seconds.
+    ``path`` is the method's path, and ``key`` the beginning of the first key in the request.
+    ``received`` and ``sent`` are in bytes. ``steps`` lists the slow steps, with their durations in
+    seconds.
     """
 
     path: str
@@ -56,17 +59,17 @@ class RpcSample(NamedTuple):
 
 
 class ClusterEvent(NamedTuple):
-    """A request in the log that is not only about keys, or another event. ``time`` is in Unix
+    """A request in the log that affects more than keys, or another event. ``time`` is in Unix
     seconds.
 
-    ``content`` is the encoded entry of a request. For the other kinds, it is:
+    For a request, ``content`` is the encoded entry. For the other kinds, it is:
 
     - `MEMBER_CHANGED`: the kind of change, the member's ID and its peer URLs
-    - `LEADER_CHANGED`: the leader's ID (0: none), the term, and whether this member leads, and was
-      asked to
-    - `RECORD_REPAIRED`: the revision of a record that was damaged, and the member that had a copy
-    - `MANY_KEYS_CHANGED`: the number of keys that a request has changed, how many of those that were
-      looked at were deleted, the number of these, and the first and the last of them
+    - `LEADER_CHANGED`: the leader's ID (0: none), the term, whether this member leads, and whether
+      leadership was transferred to it
+    - `RECORD_REPAIRED`: the revision of a corrupt record, and the member that supplied a copy
+    - `MANY_KEYS_CHANGED`: the number of keys that a request changed, the number of deletes among
+      the sampled keys, the size of the sample, and its first and last key
     """
 
     time: float
@@ -98,7 +101,7 @@ class ActivityReport(NamedTuple):
     writes: list[RevisionAuthorBatch]
     sampled: list[RpcSample]
     exact: list[RpcSample]
-    """Large messages, and what streams have transferred: all of them, and not only a sample."""
+    """All large messages and all stream traffic, without sampling."""
     slow_calls: list[RpcSample]
     """Calls that were slow enough to be logged."""
     finished_calls: dict[str, int]
@@ -135,7 +138,7 @@ def decode_activity_report(message: tuple[Any, ...]) -> ActivityReport:
 
 
 class ServerStatus(NamedTuple):
-    """The server's state at this moment, for the answers to clients' questions. Sizes are in
+    """The server's current state, which the sidecar needs to respond to clients. Sizes are in
     bytes."""
 
     leader: MemberID
@@ -158,7 +161,7 @@ class ServerStatus(NamedTuple):
     wal_stall_seconds: float
     """Seconds for which the log's disk has not responded."""
     exit_reports: list[bytes]
-    """The encoded last words of other members."""
+    """The encoded exit reports of other members."""
     last_entry: tuple[int, int]
     """The term and the index of the last entry in the log."""
     contacts: dict[MemberID, tuple[bool, float]]

@@ -1,4 +1,4 @@
-"""Requests to the sidecars of other members, which their servers pass on."""
+"""Requests to the sidecars of other members, which their servers forward."""
 
 from __future__ import annotations
 

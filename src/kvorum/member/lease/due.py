@@ -1,4 +1,4 @@
-"""Finds the leases that are due, among many that are usually renewed in time."""
+"""A priority queue of lease deadlines, for expiry and checkpoints."""
 
 from __future__ import annotations
 

@@ -476,7 +476,7 @@ class Lessor:
                 callback(NotPrimaryError())
 
     def take_expired(self, now: float, limit: int = 500) -> list[LeaseID]:
-        """Return the IDs of expired leases, at most ``limit``. The caller must have them revoked.
+        """Return the IDs of expired leases, at most ``limit``. The caller must revoke them.
 
         If a lease still exists after the retry interval, it is returned again. The result is empty
         unless this member is the primary.
@@ -557,7 +557,8 @@ class Lessor:
             self._leases[id] = Lease(id, max(ttl, self.limits.min_ttl), remaining)
 
     def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
-        """Note that the keys were also read from scratch. ``load_keys`` returns the keys of a lease."""
+        """Discard all attached keys after the store was restored. ``load_keys`` returns the keys of
+        a lease when they are first needed."""
         self._key_loader = load_keys
         self._lease_by_key = {}
         for lease in self._leases.values():

@@ -1,6 +1,6 @@
 """The members of the cluster and its version: IDs, the member list, and the rules for changing it.
 
-Start reading with ``member.py``, then ``cluster.py`` and ``quorum.py``.
+Start reading with ``member.py``, then ``cluster.py`` and ``reconfig_checks.py``.
 """
 
 from kvorum.member.membership.cluster import RaftCluster, UnsupportedClusterVersionError

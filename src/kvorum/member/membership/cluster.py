@@ -49,8 +49,8 @@ class RaftCluster:
     IDs in ``removed`` are never added again, because a removed member that is still running must
     not rejoin.
 
-    ``pending_replacement`` is a member that has yet to be added in the place of one that was just removed. Any
-    other change of the members cancels this.
+    ``pending_replacement`` is a member that has yet to be added to replace one that was just removed. Any
+    other membership change cancels this.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class RaftCluster:
         for key, _ in self._backend.range("members_removed", b"", None):
             self.removed.add(MemberID(int(key, 16)))
         pending = self._backend.get("meta", _PENDING_MEMBER_KEY)
-        # A restore from this database starts a new cluster, which has removed nobody.
+        # Restoring from this database starts a new cluster, which has no removed members.
         self.pending_replacement = (
             ClusterMember.from_json(pending) if pending and self.removed else None
         )
@@ -229,7 +229,7 @@ class RaftCluster:
         self._backend.put("members_removed", _encode_member_key(member), b"removed")
 
     def set_pending_replacement(self, member: ClusterMember | None) -> None:
-        """Store ``pending_replacement``. Call this after every change of the members."""
+        """Store ``pending_replacement``. Call this after every membership change."""
         if member is not None:
             self._backend.put("meta", _PENDING_MEMBER_KEY, member.to_json())
         elif self._backend.get("meta", _PENDING_MEMBER_KEY) is not None:

@@ -24,7 +24,7 @@ ConnectedPredicate = Callable[[MemberID], bool]
 
 
 def quorum_size(voters: int) -> int:
-    """Return how many of ``voters`` voters make a quorum."""
+    """Return the size of a quorum for this number of voters."""
     return voters // 2 + 1
 
 

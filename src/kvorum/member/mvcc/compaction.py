@@ -6,11 +6,11 @@ The work is done in small steps, with pauses for other work, in four phases:
    (``stored.scan_superseded_revisions``).
 2. A thread computes the compaction's hash, from a view that was created before any deletion.
 3. The revisions are deleted from the backend in order, with a commit after each batch. The last
-   batch also contains the mark ``finishedCompactRev``.
+   batch also contains the marker ``finishedCompactRev``.
 4. The revisions are removed from the index.
 
-A crash at any point does no harm. The mark ``scheduledCompactRev`` reaches the disk no later than
-the first deletion. If the two marks differ at startup, the whole compaction is repeated.
+A crash at any point does no harm. The marker ``scheduledCompactRev`` reaches the disk no later than
+the first deletion. If the two markers differ at startup, the whole compaction is repeated.
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
 Where most records are kept, a compaction therefore takes its time and leaves the disk to other
@@ -118,7 +118,7 @@ class Compaction:
         """
         backend = self._store.backend
         if self._should_save_hash and not self.abandoned:
-            # The hash is optional, and must not keep a compaction from deleting a damaged record.
+            # The hash is optional, and must not keep a compaction from deleting a corrupt record.
             with suppress(CorruptRecordError, errors.CorruptRecord):
                 await self._compute_and_save_hash()
         await backend.commit()  # the size of batches is based on the committed records
@@ -190,7 +190,7 @@ class Compaction:
             return False
         self.failpoint_delay += failpoint.evaluate("compactBeforeSetFinishedCompact").delay
         assert self.rev <= self._store.compact_rev, (self.rev, self._store.compact_rev)
-        # The mark must be in the same commit as the last deletions. Otherwise, a restart could
+        # The marker must be in the same commit as the last deletions. Otherwise, a restart could
         # repeat them.
         backend.put(Bucket.META, FINISHED_COMPACT_KEY, encode_rev_key(self.rev))
         self.failpoint_delay += failpoint.evaluate("compactAfterSetFinishedCompact").delay

@@ -24,8 +24,9 @@ KeyRange = tuple[bytes, bytes | None]
 
 
 class DeleteBatch:
-    """The live ones of some keys, with what is needed to delete them. It is valid until one of the
-    keys is written. All lists except ``leased_keys`` and ``long_keys`` have one item per key."""
+    """The live keys among those given, with the data needed to delete them. The batch is valid
+    until one of the keys is written. All lists except ``leased_keys`` and ``long_keys`` have one
+    item per key."""
 
     def __init__(self, keys: list[bytes], entries: list[KeyIndex]) -> None:
         are_live = [not is_deleted_entry(entry) for entry in entries]
@@ -53,7 +54,8 @@ class RangeDeletePlan:
         self._ends: list[bytes | None] = []
 
     def add_batch(self, batch: DeleteBatch, next_key: bytes | None) -> None:
-        """Add the keys of ``unread_ranges[-1]`` that are below ``next_key``, or with None, all of them."""
+        """Add the batch for the keys of ``unread_ranges[-1]`` below ``next_key``, or for all of
+        them if ``next_key`` is None."""
         start, end = self.unread_ranges.pop()
         if next_key is not None and next_key != end:
             self.unread_ranges.append((next_key, end))

@@ -1,14 +1,12 @@
 """The index: the revisions of each key, in key order.
 
-Most of it is in a file (``stored.py``), so that a member starts quickly, however many keys it has.
-Newer changes are in memory, in layers. Each layer takes precedence over those below it:
+Most of it is in a file (``disk_index.py``), so that a member starts quickly, however many keys it
+has. Newer changes are in memtables. Each layer takes precedence over those below it:
 
-=======  ========================================================================
-new      changes since the last write to the file started
-old      changes that are being written to the file; otherwise empty
-long     keys that are too long for the file, which always stay in memory
-stored   the file after the last write; None if nothing has been written yet
-=======  ========================================================================
+- active: changes since the last flush started
+- frozen: changes that are being flushed; otherwise empty
+- long keys: keys that are too long for the file, which always stay in memory
+- disk: the file after the last flush; None if nothing has been flushed yet
 
 As in etcd, a range is [key, end). If ``end`` is empty, the range is a single key. If ``end`` is one
 zero byte, it contains all keys from ``key`` on.
@@ -57,7 +55,7 @@ IndexPage = tuple[list[bytes], list[KeyIndex], bytes | None]
 """Consecutive keys of a range, their index entries, and where to continue (None: at the end)."""
 OPEN_RANGE_END: Final = b"\x00"
 KEYS_PER_PAGE: Final = 1000
-"""How many keys to look at together if it is unknown how many are needed."""
+"""How many keys to read at a time if it is unknown how many are needed."""
 _NO_LIMIT: Final = 1 << 62
 
 
@@ -282,7 +280,8 @@ class LayeredIndex:
         return self._add_tombstones(batch, main, sub)
 
     def _mark_deleted(self, keys: list[bytes]) -> None:
-        """Add ascending keys to ``dead``, which is much faster for all of them together."""
+        """Add ascending keys to the active memtable's ``deleted`` set. This is much faster than
+        adding them one by one."""
         if keys:
             layer = self._active
             layer.deleted = add_sorted_keys(layer.deleted, keys)
@@ -332,7 +331,7 @@ class LayeredIndex:
         keys, next_key = _merge_sorted_runs(runs, size, reverse)
         entries: list[KeyIndex | None] = []
         if disk_runs and len(keys) == len(runs[0]) and keys == runs[0]:
-            entries = disk_runs[0][1]  # type: ignore[assignment] # more than it may hold
+            entries = disk_runs[0][1]  # type: ignore[assignment] # lists are invariant
         elif disk_runs:
             disk_entries = dict(
                 chain.from_iterable(zip(*columns, strict=True) for columns in disk_runs)
@@ -342,7 +341,7 @@ class LayeredIndex:
         for get in [layer.newest.get for layer in self._memtables() if layer.newest]:
             entries = list(map(get, keys, entries) if entries else map(get, keys))
         assert all(entries), f"a key without an entry after {start!r}"
-        return keys, entries, next_key  # type: ignore[return-value] # None was looked for
+        return keys, entries, next_key  # type: ignore[return-value] # None was ruled out above
 
     def range(self, key: bytes, end: bytes, limit: int = 0) -> list[RevKey]:
         """Return the current revisions of the live keys in a range, in key order.
@@ -398,11 +397,10 @@ class LayeredIndex:
     def iter_revision_batches(
         self, key: bytes, end: bytes, bound: bytes, size: int
     ) -> Iterator[list[RevKey]]:
-        """Iterate over the revisions that a range contained once all revisions below `bound` were
-        made.
+        """Iterate over the revisions of a range as of just before `bound`, in key order.
 
-        They are in key order. Each slice is based on `size` entries. Between two slices, keys can
-        be put, deleted, and compacted up to that revision.
+        Each batch is based on `size` entries. Between batches, keys can be put, deleted, and
+        compacted up to that revision.
         """
         assert size > 0, size
         if not end:
@@ -413,7 +411,7 @@ class LayeredIndex:
         upper = None if end == OPEN_RANGE_END else end
         start: bytes | None = key
         while start is not None:
-            # The next slice starts at a key, not at a position, because keys can be added or
+            # The next batch starts at a key, not at a position, because keys can be added or
             # removed in between.
             _, entries, start = self._read_page(start, upper, size, include_deleted=True)
             yield _revisions_as_of(entries, bound, self._find_previous_entry)
@@ -509,7 +507,7 @@ class LayeredIndex:
     # Building the index from records at startup
 
     def replace_contents(self, other: LayeredIndex) -> None:
-        """Take over the content of another index. Reads in parts can continue."""
+        """Take over the content of another index. Chunked reads can continue."""
         self.disk, self._partial_flush_rev = other.disk, other._partial_flush_rev
         self._active, self._frozen, self._long_keys = other._active, other._frozen, other._long_keys
         self._delete_plans.clear()
@@ -518,8 +516,8 @@ class LayeredIndex:
         """Add records that the index does not contain yet, in revision order.
 
         Returns the size of the largest record in bytes. If the first record of a key is not its
-        first revision, a compaction has deleted the earlier ones. Raises Mismatch if the index is
-        `verify` and a record contradicts it.
+        first revision, a compaction has deleted the earlier ones. With `verify`, raises
+        IndexMismatchError if a record contradicts the index.
         """
         self._delete_plans.clear()
         max_size = 0
@@ -657,7 +655,7 @@ def _merge_sorted_runs(
     runs = [run for run in runs if run]
     if len(runs) == 1:
         return runs[0], next_key
-    # Python sorts ascending runs in linear time, which a set would have shuffled.
+    # Python sorts ascending runs in linear time. Deduplicating with a set would shuffle them.
     return list(dict.fromkeys(sorted(chain.from_iterable(runs)))), next_key
 
 

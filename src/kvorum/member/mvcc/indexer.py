@@ -3,13 +3,13 @@
 The file lags behind. The missing changes are in memory, and after a restart they are read from the
 records. Two conditions must therefore hold at all times, even after a power failure:
 
-- The index contains nothing that is missing from the records. Therefore a layer is written only
+- The index contains nothing that is missing from the records. Therefore a memtable is written only
   after its records have been committed.
 - A compaction deletes a record only if the index on disk knows the revision after it. Otherwise, a
   restart would find a key at a revision that no longer exists. Therefore the index is written
   before a compaction deletes anything.
 
-Both files contain an ID that shows that they belong together (`ownership`). Long operations are
+Both files contain an ID that shows that they belong together (``file_identity.py``). Long operations are
 split into steps, and others can write to the file between two steps.
 """
 
@@ -61,9 +61,9 @@ REBUILD_FLUSH_CHANGES: Final = 10 * FLUSH_THRESHOLD_CHANGES
 """The number of changes to write at a time while the whole index is being rebuilt. Each write of
 keys in random order rewrites most of the file's pages."""
 SUBPROCESS_MIN_CHANGES: Final = 10_000
-"""For fewer changes than this, starting another process takes longer than writing them."""
+"""For fewer changes than this, starting a subprocess takes longer than writing them."""
 SUBPROCESS_MIN_FILE_BYTES: Final = 16 << 20
-"""If the file has at least this size in bytes, another process handles the steps of a
+"""If the file has at least this size in bytes, a subprocess handles the steps of a
 compaction."""
 _RECORDS_PER_CHUNK: Final = 1000
 _ITEMS_FREED_PER_STEP: Final = 4000
@@ -89,14 +89,14 @@ class IndexFileManager:
         )
 
     def enable_subprocess(self) -> None:
-        """Use another process for future writes to the file.
+        """Use a subprocess for future writes to the file.
 
         It keeps running until `stop_subprocess` is called.
         """
         self._writer = SubprocessIndexWriter(self._file)
 
     async def stop_subprocess(self) -> None:
-        """Stop the other process until there is something to write again."""
+        """Stop the subprocess until there is something to write again."""
         if self._writer is not None:
             await self._backend.run_shielded(self._close_writer(self._writer))
 
@@ -284,7 +284,7 @@ class IndexFileManager:
     def _write_memtable(
         self, memtable: Memtable, checkpoint: IndexCheckpoint, *, paced: bool
     ) -> None:
-        """Write a layer to the file, creating the file if necessary."""
+        """Write a memtable to the file, creating the file if necessary."""
         if self._store.index.disk is None:
             self._file.create(INDEX_TABLES)
         parts_done = 0
@@ -306,7 +306,7 @@ class IndexFileManager:
             self._file.write(step, throttled=paced)
 
     async def _free_memtable(self, memtable: Memtable) -> None:
-        """Free the memory of a layer in steps, because freeing it all at once would block
+        """Free the memory of a memtable in steps, because freeing it all at once would block
         everything else."""
         # The sets cannot be emptied in steps. But freeing them is fast while other objects still
         # refer to their keys.

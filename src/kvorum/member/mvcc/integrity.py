@@ -35,7 +35,7 @@ def list_corrupt_revisions(reader: BackendReader) -> list[bytes]:
 
 def compute_content_checksum(store: StoreReader) -> int:
     """Return a checksum of all records that a client can read, at any revision. It does not depend
-    on how far a compaction has come. This blocks. Raises CorruptError, CorruptRecord."""
+    on how far a compaction has progressed. This blocks. Raises CorruptError, CorruptRecord."""
     oldest, checksum = max(store.compact_rev, 1), 0
     for revs in store.iter_revision_batches(b"\0", OPEN_RANGE_END, oldest, ROWS_PER_STEP):
         for rev in revs:
@@ -56,10 +56,10 @@ def _iter_committed_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
 
 
 def check_store_integrity(store: StoreReader) -> Iterator[None]:
-    """Check everything except the checksums of records. Damaged records are reported and skipped.
+    """Check everything except the checksums of records. Corrupt records are reported and skipped.
 
     Raises:
-        CorruptError: the database is damaged.
+        CorruptError: the database is corrupt.
         Mismatch, DamagedFile: the index is wrong, or the database has lost a compacted record.
     """
     store.reader.verify_bucket_checksums()
@@ -89,7 +89,7 @@ def _check_records_complete(store: StoreReader) -> Iterator[None]:
 
 def _check_record_indexed(store: StoreReader, rev: RevKey) -> None:
     record = store.reader.get_revision_if_intact(rev)
-    if record is None:  # it is damaged, or a compaction has just deleted it
+    if record is None:  # it is corrupt, or a compaction has just deleted it
         return
     key, index = decode_key(record), store.index
     if not index.accounts_for_revision(key, rev, store.compact_rev):
@@ -136,7 +136,7 @@ def _check_lease_attachments(store: StoreReader) -> Iterator[None]:
 
 
 def _read_indexed_record(store: StoreReader, key: bytes, rev: RevKey) -> bytes | None:
-    """Return the record that the index lists for a key, or None if it is damaged."""
+    """Return the record that the index lists for a key, or None if it is corrupt."""
     record = store.reader.get_revision_if_intact(rev)
     if not (store.reader.is_record_corrupt(rev) if record is None else decode_key(record) == key):
         raise IndexMismatchError(

@@ -1,4 +1,4 @@
-"""The index entry of a key: its newest revision, and the way to the older ones.
+"""The index entry of a key: its newest revision, and links to the older ones.
 
 An entry is a bytes object with the same layout in memory and in the index file. Only this module
 knows the layout:
@@ -11,16 +11,16 @@ bytes        field      meaning
 18 to 25     u64        create revision of the current generation, big-endian
 26 to 33     u64        version: the number of puts in the current generation
 34 to 41     u64        depth: how many revisions the key had before this one
-42 + 18 n    milestone  an older revision: the last one whose depth is a multiple of 8 ** (n + 1)
+42 + 18 n    skip link  an older revision: the last one whose depth is a multiple of 8 ** (n + 1)
 ===========  =========  =======================================================================
 
 For a key that was put once, without a lease, the entry consists only of the 17 bytes of the
-revision. Most keys are like this. The revision comes first, so ``found < before(n)`` compares whole
+revision. Most keys are like this. The revision comes first, so ``entry < rev_lower_bound(n)`` compares whole
 entries.
 
 Each later revision has a row in the table ``older``, which contains the previous entry of the key.
 The history of a key is therefore a linked list that starts at its end, and writing a key does not
-change anything old. The milestones speed up searches: any of a million revisions is found in at
+change anything old. The skip links speed up searches: any of a million revisions is found in at
 most 56 steps.
 
 For a deleted key, the create revision and the version have no meaning. The next put starts a new
@@ -46,7 +46,7 @@ KIND_LEASED: Final = b"l"
 _LEASED_BYTE: Final = KIND_LEASED[0]
 _TOMBSTONE_BYTE: Final = TOMBSTONE_MARK[0]
 HEADER_BYTES: Final = 42
-"""The offset of the first milestone."""
+"""The offset of the first skip link."""
 SKIP_LINK_BYTES: Final = REV_KEY_LEN + 1
 SKIP_FACTOR: Final = 8
 
@@ -118,7 +118,7 @@ def encode_tombstone_suffix(previous: KeyIndex) -> bytes:
 
 
 def _build_skip_links(entry: KeyIndex, depth: int) -> bytes:
-    """Return the milestones of the revision after `entry`, which is at `depth`."""
+    """Return the skip links of the revision after `entry`, which is at `depth`."""
     if not depth or depth % SKIP_FACTOR:
         return entry[HEADER_BYTES:]
     levels = 0
@@ -176,14 +176,14 @@ def live_revisions(entries: list[KeyIndex]) -> list[RevKey]:
 def revision_as_of(
     entry: KeyIndex, bound: bytes, find_previous: PreviousEntryLookup
 ) -> RevKey | None:
-    """Return the revision that a key had once all revisions below `bound` were made.
+    """Return the revision that a key had just before `bound`.
 
     `entry` is the current entry of the key. Returns None if the key did not exist then.
     """
     while entry >= bound:
         if len(entry) == REV_KEY_LEN:
             return None
-        # The milestones are sorted, and the last one is the oldest. Continue from the oldest
+        # The skip links are sorted, and the last one is the oldest. Continue from the oldest
         # revision that is still too new.
         offset = len(entry) - SKIP_LINK_BYTES
         while offset >= HEADER_BYTES and entry[offset : offset + SKIP_LINK_BYTES] < bound:

@@ -34,7 +34,8 @@ _VALUE_PREFIXES[0] = b""  # an empty value is omitted, including its tag
 _METADATA_PATTERN: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
-"""The three numbers of a put. A regular expression finds their end faster than Python code."""
+"""Matches the create revision, mod revision and version of a put. A regular expression finds their
+end faster than Python code."""
 _SHORT_RECORD_BYTES: Final = 1024
 """`truncate_record` does not parse records up to this size, in bytes."""
 _MAX_KEY_PREFIX_BYTES: Final = 11
@@ -93,7 +94,7 @@ def encode_tombstone(key: bytes) -> bytes:
 
 
 def read_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the number at offset ``offset``, and the offset after it.
+    """Return the number at ``offset``, and the offset after it.
 
     Raises IndexError if the data ends inside the number.
     """

@@ -1,6 +1,6 @@
-"""A part of the index that is in memory and contains the changes from a certain period.
+"""An in-memory layer of the index, with the changes between two flushes.
 
-What a layer knows about a key is newer than what is below it, in an older layer or in the file.
+Its entries take precedence over those below it, in an older memtable or in the file.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from kvorum.member.mvcc.tree import TreeSet
 
 
 class Memtable:
-    """The puts and deletes of a certain period.
+    """The puts and deletes between two flushes.
 
     The live keys of a range are those below the layer, plus those in ``added``, minus those in
     ``deleted``. This allows counting them without reading any.

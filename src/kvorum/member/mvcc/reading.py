@@ -1,4 +1,4 @@
-"""The reading half of the store, which can run in any process: see ``backend/reading.py``.
+"""The read-only part of the store, which can run in any process: see `BackendReader`.
 
 Reads never block: values that are not in memory are read from LMDB's memory map.
 """
@@ -55,7 +55,7 @@ class StoreSnapshot:
     """A snapshot of the store that contains all revisions below ``bound``.
 
     It lets a long read proceed in steps while writes continue. ``rev`` is the newest revision at
-    that time. The caller must keep a mark in ``Store.active_reads`` until the read is finished, so that
+    that time. The caller must keep a token in ``Store.active_reads`` until the read is finished, so that
     later compactions wait for it.
     """
 
@@ -67,7 +67,7 @@ class StoreSnapshot:
     def iter_revision_batches(self, key: bytes, end: bytes, size: int) -> Iterator[list[RevKey]]:
         """Iterate over the revisions of a range, in key order.
 
-        Each slice is based on `size` index entries.
+        Each batch is based on `size` index entries.
         """
         return self._store.index.iter_revision_batches(key, end, self.bound, size)
 
@@ -95,7 +95,7 @@ class StoreReader:
             self._read_compaction_marker(FINISHED_COMPACT_KEY),
             self._read_compaction_marker(SCHEDULED_COMPACT_KEY),
         )
-        # The newest revision may be known only from a mark. The last record may have been a
+        # The newest revision may be known only from a marker. The last record may have been a
         # tombstone at the compaction revision, which older versions of etcd delete. As in etcd, an
         # empty store is at revision 1.
         last = main_revision(self.reader.get_last_revision() or b"")
@@ -105,7 +105,7 @@ class StoreReader:
         return finished, scheduled
 
     def _read_compaction_marker(self, name: bytes) -> int:
-        """Return the revision in a compaction mark, or -1 if there is no such mark."""
+        """Return the revision in a compaction marker, or -1 if the marker does not exist."""
         value = self.reader.get(Bucket.META, name)
         return -1 if value is None else main_revision(value)
 
@@ -143,7 +143,7 @@ class StoreReader:
 
     def get_record_size(self, key: bytes) -> int:
         """Return the size of a key's current record in bytes, or 0 if the key does not exist or
-        its record is damaged."""
+        its record is corrupt."""
         rev = self.index.current_revision(key)
         return 0 if rev is None else len(self.reader.get_revision_if_intact(rev) or b"")
 
@@ -190,8 +190,8 @@ class StoreReader:
     ) -> Iterator[list[RevKey]]:
         """Iterate over the revisions of a range, in key order.
 
-        Each slice is based on `size` index entries. If `size` is 0, there is only one slice. A
-        caller that allows writes between two slices must keep a mark in ``reads``. Raises
+        Each batch is based on `size` index entries. If `size` is 0, there is only one batch. A
+        caller that allows writes between batches must keep a token in ``reads``. Raises
         errors.FutureRev and errors.Compacted like `range_kvs`.
         """
         main = self._resolve_read_revision(rev)

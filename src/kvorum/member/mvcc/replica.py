@@ -1,6 +1,6 @@
 """The store of another process, read from its files while it continues to write.
 
-Three rules keep both files consistent with each other (see ``indexer.py``):
+Three rules keep both files consistent with each other (see ``index/file_manager.py``):
 
 - The index contains nothing that is missing from the database. So the index is opened first.
 - A compaction deletes only records that the index on disk no longer needs. So if the index has
@@ -26,8 +26,8 @@ _RECORDS_PER_CHUNK: Final = 1000
 
 
 class ReadOnlyStore:
-    """``store`` has everything that was committed at the last `refresh`, and can be read until
-    `end_transactions`."""
+    """A read-only view of another process's store. ``store`` contains everything that was committed
+    at the last `refresh`, and can be read until `end_transactions` is called."""
 
     def __init__(self, database: ReadOnlyDatabase, tables: ReadOnlyIndexFile) -> None:
         self.database = database
@@ -38,7 +38,7 @@ class ReadOnlyStore:
         self.end_transactions()
 
     def switch_database(self, database: ReadOnlyDatabase) -> None:
-        """Read another database from now on, which has replaced the present one."""
+        """Switch to a database that has replaced the current one."""
         self.end_transactions()
         previous, self.database = self.database, database
         self.store.reader = BackendReader(database.path, database)

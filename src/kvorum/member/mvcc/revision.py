@@ -12,7 +12,7 @@ bytes       field  meaning
 17          ``t``  the tombstone mark, only if the key was deleted
 ==========  =====  =============================================================
 
-Therefore ``a < b`` compares two revisions, and ``a < before(n)`` means that the main revision of
+Therefore ``a < b`` compares two revisions, and ``a < rev_lower_bound(n)`` means that the main revision of
 ``a`` is below n.
 """
 
@@ -30,14 +30,15 @@ TOMBSTONE_MARK: Final = b"t"
 
 SCHEDULED_COMPACT_KEY: Final = b"scheduledCompactRev"
 FINISHED_COMPACT_KEY: Final = b"finishedCompactRev"
-"""The names of two marks in the backend, as in etcd.
+"""The keys of the two compaction markers in the backend, as in etcd.
 
 They contain the revisions of the last compaction that was scheduled, and of the last one that has
 finished.
 """
 
 pack_rev: Final = cast(Callable[[int, int, int], RevKey], Struct(">QBQ").pack)
-"""``pack_rev(main, SEPARATOR, sub)`` creates a RevKey. For hot paths; otherwise use `encode_rev_key`."""
+"""``pack_rev(main, REV_SEPARATOR, sub)`` creates a RevKey. For hot paths; otherwise use
+`encode_rev_key`."""
 _TOMBSTONE_SUFFIXES: Final = [bytes((byte,)) + TOMBSTONE_MARK for byte in range(256)]
 _pack_main: Final = Struct(">Q").pack
 
@@ -75,8 +76,8 @@ def is_valid_next_revision(previous: bytes, rev: bytes, compact_rev: int) -> boo
 def rev_lower_bound(main: int) -> bytes:
     """Return the boundary before a transaction.
 
-    ``rev_lower_bound(5)`` is greater than every revision of transaction 4, and less than every revision of
-    transaction 5.
+    ``rev_lower_bound(5)`` is greater than every revision of transaction 4, and less than every
+    revision of transaction 5.
     """
     return _pack_main(main)
 

@@ -68,8 +68,8 @@ class LeaseAttacher(Protocol):
         """Record that many keys were deleted."""
 
     def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None:
-        """Record that the keys were read from scratch. ``load_keys`` returns the keys that the index
-        file lists under a lease, and is called when they are needed."""
+        """Discard all attachments after the store was restored. ``load_keys`` returns the keys that
+        the index file lists under a lease, and is called when they are needed."""
 
 
 class NullLeaseAttacher:
@@ -139,7 +139,7 @@ class Store(StoreReader):
             job.abandoned = True
         self.compactions = deque()  # the task that runs the old compactions empties the old queue
         self.active_reads: set[object] = set()
-        """A mark for each read that continues while others write. Each compaction waits for the
+        """A token for each read that continues while others write. Each compaction waits for the
         reads that started before it. `restore` replaces this set, which tells a read that the
         store's content was replaced."""
         self.in_write_txn = False
@@ -248,7 +248,7 @@ class Store(StoreReader):
         self.compact_rev = Revision(rev)
         backend.put(Bucket.META, SCHEDULED_COMPACT_KEY, encode_rev_key(rev))
         job.failpoint_delay += failpoint.evaluate("compactBeforeCommitScheduledCompact").delay
-        # The mark must be on disk before the first deletion. See compaction.py.
+        # The marker must be on disk before the first deletion. See compaction.py.
         backend.commit_soon()
         job.failpoint_delay += failpoint.evaluate("compactAfterCommitScheduledCompact").delay
         self.compactions.append(job)

@@ -3,7 +3,7 @@
 =======  ==============================  =======================================================
 table    key                             value
 =======  ==============================  =======================================================
-live     a key that exists               its entry (``keyindex.py``)
+live     a key that exists               its entry (``key_index.py``)
 dead     a key that was deleted          its entry, until a compaction removes it
 older    a revision, except a key's      the entry that the key had before
          first
@@ -14,7 +14,7 @@ held     the ID of a lease, and a key    nothing
 fences   (below)
 meta     ``state``                       what the index covers
          ``begun``                       the same for a write that has not finished
-         ``owner``                       the ID of the database (``ownership.py``)
+         ``owner``                       the ID of the database (``file_identity.py``)
 =======  ==============================  =======================================================
 
 ``find_previous_entry`` grows only at its end, whatever keys are written.
@@ -79,7 +79,7 @@ MAX_DIRECT_COUNT: Final = 64
 MAX_DELETED_COUNT: Final = 1001
 """The maximum number of deleted keys that are counted in a range."""
 RANK_CACHE_SIZE: Final = 1000
-"""How many positions are cached, for repeated counts of the same ranges."""
+"""How many key ranks are cached, for repeated counts of the same ranges."""
 KEYS_PER_TXN: Final = 5000
 """How many keys are written in one transaction. LMDB keeps each changed page in memory and never
 releases it, which takes 20 MB if the keys are far apart."""
@@ -106,7 +106,7 @@ _fence_struct: Final = Struct(">QQ")
 _get_key: Final = itemgetter(0)
 
 FlushStep = Callable[[IndexTransaction], None]
-"""Writes a part of a layer in one transaction."""
+"""Writes one part of a memtable in one transaction."""
 FenceCount = tuple[bytes, int, int]
 """A key, and the number of live keys and of rows on the level below from there on. As a change,
 these numbers can be negative."""
@@ -118,7 +118,7 @@ class IndexCheckpoint(NamedTuple):
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
     whether the index matches the database. ``main`` is the store's revision at that time.
     ``max_record_size`` is the size of the largest record in bytes. ``database_id`` is the ID of the database (see
-    `ownership`).
+    ``file_identity.py``).
     """
 
     last_rev: RevKey
@@ -139,7 +139,7 @@ class DiskIndex:
             tables[OLDER_TABLE],
         )
         self._has_deleted = self._dead.row_count() > 0
-        self._rank_cache: dict[bytes, int] = {}  # the cached positions of keys
+        self._rank_cache: dict[bytes, int] = {}  # maps a key to the number of live keys below it
         self.live_count = self._live.row_count()
         """The number of live keys, except long ones."""
 
@@ -296,12 +296,12 @@ def _encode_lease_id(lease: int) -> bytes:
 def plan_flush_steps(
     memtable: Memtable, checkpoint: IndexCheckpoint, pace: Throttle, flush_id: bytes = b""
 ) -> list[FlushStep]:
-    """Return the steps for writing a layer to the file, each of which is a separate transaction.
+    """Return the steps for writing a memtable to the file, each of which is a separate transaction.
 
-    After some of the steps, only some of the keys have their newest entries. Therefore the first
-    step records that a write has started. If it is interrupted, the next start reads the records
-    again, and skips those that are already in the index. ``flush_id`` allows finding out later how many
-    parts were written.
+    Until the last step, only some of the keys have their newest entries. Therefore the first step
+    records that a flush has started. If the flush is interrupted, the next start reads the records
+    again, and skips those that are already in the index. ``flush_id`` identifies the flush for
+    `count_flushed_parts`.
     """
     # Without pauses, sort all keys at once, which takes a third of the time.
     size = len(memtable.newest) if pace is iter else _KEYS_PER_SORT
@@ -330,7 +330,7 @@ def write_database_id(tables: IndexTransaction, database_id: bytes) -> None:
 
 
 def count_flushed_parts(tables: IndexTransaction, flush_id: bytes) -> int:
-    """Return how many parts of the write with this mark are in the file."""
+    """Return how many parts of the flush with this ID are in the file."""
     progress = tables[META_TABLE].get(_FLUSH_PROGRESS_KEY) or b""
     return int.from_bytes(progress[len(flush_id) :], "big") if progress.startswith(flush_id) else 0
 
@@ -486,7 +486,7 @@ def scan_superseded_revisions(
 ) -> tuple[list[RevKey], bytes | None]:
     """Return some of the revisions up to `max_rev` that a compaction at `main` need not keep.
 
-    These are revisions that had a successor by then, and tombstones before `main`. A tombstone at
+    These are revisions that had been superseded by then, and tombstones before `main`. A tombstone at
     `main` must stay, because a watch may start there and must receive the delete. Also returns
     where to continue, or None at the end.
     """

@@ -1,6 +1,6 @@
-"""Writes the index to its file in another process (`backend.aside`).
+"""Writes the index to its file in a subprocess (`IndexSubprocess`).
 
-The other process receives a layer, and then writes it part by part on request. The steps of a
+The subprocess receives a memtable, and then writes it part by part on request. The steps of a
 compaction are also requested one at a time. Each of these is one transaction. If the member is
 killed, its next start must wait only for the current transaction, because LMDB allows one writer at
 a time.
@@ -24,8 +24,8 @@ from kvorum.member.mvcc.stored import (
 )
 from kvorum.member.mvcc.tree import add_sorted_keys
 
-SENT_ATTRIBUTES: Final = ("newest", "older", "names", "reborn", "leased", "long")
-"""The parts of a layer that are needed to write it."""
+SENT_ATTRIBUTES: Final = ("newest", "older", "added", "recreated", "leased", "long_keys")
+"""The attributes of a memtable that the subprocess needs in order to write it."""
 ENTRIES_PER_MESSAGE: Final = 10_000
 """The number of entries in one message.
 
@@ -34,7 +34,7 @@ Encoding them takes 2 ms, during which no other thread can run.
 
 
 class SubprocessIndexWriter:
-    """Sends requests to the other process. The methods raise OSError, like `IndexSubprocess.send_request`."""
+    """Sends requests to the subprocess. The methods raise OSError, like `IndexSubprocess.send_request`."""
 
     def __init__(self, file: DerivedIndexFile) -> None:
         self._subprocess = IndexSubprocess(file.path, __name__)
@@ -48,14 +48,14 @@ class SubprocessIndexWriter:
         return self._subprocess.token + self._write_count.to_bytes(8, "big")
 
     def send_memtable(self, memtable: Memtable, checkpoint: IndexCheckpoint) -> int:
-        """Send a layer, and return the number of parts in which it will be written."""
+        """Send a memtable, and return the number of parts in which it will be written."""
         self._write_count += 1
         for name in SENT_ATTRIBUTES:
             entries = getattr(memtable, name)
             items = iter(entries.items() if isinstance(entries, dict) else entries)
             while batch := list(islice(items, ENTRIES_PER_MESSAGE)):
-                self.call("add", name, batch)
-        return int(self.call("begin", self.write_id, *checkpoint))
+                self.call("add_entries", name, batch)
+        return int(self.call("start_write", self.write_id, *checkpoint))
 
     def call(self, name: str, *arguments: Any) -> Any:
         """Call a method of `MemtableWriter`, or run a step of a compaction."""
@@ -63,7 +63,7 @@ class SubprocessIndexWriter:
 
 
 class MemtableWriter:
-    """In the other process: the layer that it receives, and the parts in which it is written."""
+    """Runs in the subprocess: receives a memtable and writes it part by part."""
 
     def __init__(self, file: DerivedIndexFile) -> None:
         file.open_shared(INDEX_TABLES)
@@ -72,14 +72,14 @@ class MemtableWriter:
         self._parts: Iterator[FlushStep] = iter(())
 
     def add_entries(self, name: str, entries: list[Any]) -> None:
-        """Add some entries to the layer."""
-        if name == "names":  # they arrive in order, and building the tree at once is much faster
+        """Add a batch of entries to the memtable."""
+        if name == "added":  # they arrive in order, and building the tree at once is much faster
             self._memtable.added = add_sorted_keys(self._memtable.added, entries)
         else:
             getattr(self._memtable, name).update(entries)
 
     def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
-        """Start writing the layer, which is now complete. Return its number of parts."""
+        """Start writing the memtable, which is now complete. Return its number of parts."""
         parts = plan_flush_steps(self._memtable, IndexCheckpoint(*checkpoint), iter, write_id)
         self._memtable, self._parts = Memtable(), iter(parts)
         return len(parts)

@@ -7,17 +7,17 @@ from contextlib import suppress
 from typing import Final
 
 MAX_BACKOFF_FACTOR: Final = 10.0
-"""Maximum pause between two attempts, as a multiple of the first pause. A peer may stay unreachable
-forever, and each attempt can cost a handshake."""
+"""Maximum delay between two attempts, as a multiple of the initial delay. A peer may stay
+unreachable forever, and each attempt can cost a handshake."""
 
 
 class ReconnectBackoff:
     """Schedules attempts to connect to a peer.
 
-    Streams and posts share one pause, which doubles with each failure. So a peer that is down
-    receives about one connection per second, however many messages there are for it. The pause ends
-    when an attempt succeeds, or when the peer connects to this member. ``min_delay`` is the first
-    pause in seconds.
+    Streams and posts share one delay, which doubles with each failure. So a peer that is down
+    receives about one connection per second, however many messages there are for it. The delay is
+    reset when an attempt succeeds, or when the peer connects to this member. ``min_delay`` is the
+    initial delay in seconds.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, min_delay: float) -> None:
@@ -29,11 +29,12 @@ class ReconnectBackoff:
         """The loop time of the next attempt."""
         self._peer_responded = asyncio.Event()
         self.is_listening = False
-        """Whether the last attempt was a stream that the peer refused. It does so until it knows
-        this member, and only a post can bring it the entries that say so."""
+        """Whether the last attempt failed because the peer rejected a stream. A peer rejects
+        streams until it learns about this member, and only a post can deliver the entries that add
+        this member."""
 
     def try_start_attempt(self) -> bool:
-        """Whether an attempt may start now. If so, the next one has to wait for the pause."""
+        """Return whether an attempt may start now. If so, the next attempt is delayed."""
         now = self._loop.time()
         if now < self._next_attempt_at:
             return False

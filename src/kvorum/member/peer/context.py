@@ -39,13 +39,13 @@ class TransportTiming(NamedTuple):
     timeout."""
     idle: float = 5.0
     """Time without data after which a stream is closed. This is also the timeout for the response
-    to a probe, and for a peer to accept the next piece of a snapshot."""
+    to a probe, and for a peer to accept the next chunk of a snapshot."""
     heartbeat: float = 5.0 / 3.0
     """Interval between two link heartbeats on a stream: a third of ``idle``, so that one may be
     lost or late. It must be the same on all members, because each sends heartbeats for the other's
     ``idle``."""
     redial: float = 0.1
-    """Minimum interval between two attempts to open the same stream, and the first pause while a
+    """Minimum interval between two attempts to open the same stream, and the initial backoff while a
     peer is not responding (`ReconnectBackoff`)."""
     post: float = 5.0
     """Timeout for posting a message, including the response. etcd has none."""
@@ -63,8 +63,9 @@ class TransportTiming(NamedTuple):
 class TransportContext:
     """Settings and state shared by all parts of a transport.
 
-    ``time_ns`` returns Unix time in nanoseconds. ``perf_counter`` returns seconds, for measuring work within
-    one turn of the event loop, because the loop's own clock only advances between turns.
+    ``time_ns`` returns Unix time in nanoseconds. ``perf_counter`` returns seconds, for measuring
+    work within one event loop iteration, because the loop's own clock only advances between
+    iterations.
     """
 
     host: TransportHost
@@ -84,7 +85,7 @@ class TransportContext:
     The second argument is data that has already arrived. None while there is no listener."""
     _removal_notified: bool = False
     _unreachable: set[MemberID] = field(default_factory=set)
-    """Members to report as unreachable in the next turn of the event loop, because messages to them
+    """Members to report as unreachable in the next event loop iteration, because messages to them
     were lost."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -120,7 +121,7 @@ class TransportContext:
             await asyncio.wait(tasks)
 
     def deliver_messages(self, peer_state: PeerState, messages: Iterable[Message]) -> None:
-        """Pass the messages from a stream of ``peer_state`` to the host, except `IGNORED_STREAM_MSGS`."""
+        """Pass the messages from a peer's stream to the host, except `IGNORED_STREAM_MSGS`."""
         for message in messages:
             if message.type in IGNORED_STREAM_MSGS:
                 if message.type is MsgType.UNREACHABLE:
@@ -137,16 +138,16 @@ class TransportContext:
                 )
 
     def notify_removed(self) -> None:
-        """Tell the host that this member was removed from the cluster, as reported by a peer. Every
-        peer reports this, but the host is told only once."""
+        """Notify the host that this member was removed from the cluster, as reported by a peer.
+        Every peer reports this, but the host is notified only once."""
         if not self._removal_notified:
             self._removal_notified = True
             self.host.on_removed()
 
     def report_unreachable(self, member: MemberID) -> None:
-        """Tell the host that messages to a member were lost. This happens in the next turn of the
-        event loop, because the host may be inside `Transport.send` now, and only once for all
-        messages of this turn."""
+        """Notify the host that messages to a member were lost. The call is deferred to the next
+        event loop iteration, because the host may be inside `Transport.send` now. Reports within
+        one iteration are coalesced."""
         if not self._unreachable:
             self.loop.call_soon(self._flush_unreachable_reports)
         self._unreachable.add(member)

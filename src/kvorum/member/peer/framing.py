@@ -17,8 +17,8 @@ UINT64: Final = Struct(">Q")
 
 
 class FrameDecoder(ABC):
-    """Accepts pieces of any size, and decodes them only once ``_needed_bytes`` bytes have arrived. So a
-    large message in many small pieces is joined once, and not copied again for each piece.
+    """Accepts chunks of any size, and decodes them only once ``_needed_bytes`` have arrived. So a
+    large message in many small chunks is joined once, and not copied again for each chunk.
     ``limit`` is the maximum size of a message."""
 
     def __init__(self, limit: int = MAX_MESSAGE_BYTES) -> None:
@@ -32,7 +32,7 @@ class FrameDecoder(ABC):
         """How many bytes are needed to decode anything more."""
 
     def feed(self, data: bytes) -> list[Message]:
-        """Process a piece of the stream. Return the messages that it completes, without link
+        """Process a chunk of the stream. Return the messages that it completes, without link
         heartbeats.
 
         Raises DecodeError for invalid data. The decoder cannot be used afterwards.
@@ -58,13 +58,14 @@ class FrameDecoder(ABC):
 
     @abstractmethod
     def _decode_messages(self, buf: bytes, messages: list[Message]) -> int:
-        """Append the complete messages in ``buf`` to ``messages``, set ``_needed_bytes``, and return how much
-        of ``buf`` was decoded. The rest is passed again once there are ``_needed_bytes`` bytes."""
+        """Append the complete messages in ``buf`` to ``messages``, set ``_needed_bytes``, and
+        return how much of ``buf`` was decoded. The rest is passed again once enough bytes have
+        arrived."""
 
 
 def check_frame_size(size: int, limit: int) -> int:
     """Return the size that a frame announces, in bytes. Raises DecodeError if it exceeds ``limit``,
-    so that no memory is reserved for a false claim."""
+    so that no memory is allocated for a bogus size."""
     if size > limit:
         raise DecodeError(f"a frame announces {size} bytes, but the limit is {limit}")
     return size

@@ -62,15 +62,16 @@ class StreamKind(Enum):
 
 
 class HistoryID(NamedTuple):
-    """Unlike the cluster ID, this changes with every restore. `repair.history` explains the fields.
-    0 means that one is unknown."""
+    """Identifies a cluster's history. Unlike the cluster ID, it changes with every restore.
+    `repair.history` explains the fields. A field is 0 if it is unknown."""
 
     origin: int = 0
     first_revision: int = 0
 
     def conflicts_with(self, other: HistoryID) -> bool:
         """Whether the log of one member must not be applied to the database of the other."""
-        # These get the same log. If they were restored from different backups, a majority decides.
+        # Members with the same origin share a log. If they were restored from different backups,
+        # the majority decides.
         if self.origin == other.origin:
             return False
         revisions = {self.first_revision, other.first_revision} - {0}

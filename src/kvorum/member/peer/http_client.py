@@ -30,7 +30,7 @@ MAX_IDLE_CONNECTIONS: Final = 8
 IDLE_TIMEOUT_SECONDS: Final = 4.5
 """Seconds to keep an idle connection. etcd's peer port closes idle connections after 5 s. This
 client must close them earlier, because a request on a closing connection is lost, and only some
-requests can be repeated. The time is longer than `TransportTiming.probe`, so that each probe can reuse the
+requests can be retried. The time is longer than `TransportTiming.probe`, so that each probe can reuse the
 previous one's connection."""
 
 _RETRYABLE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
@@ -91,7 +91,7 @@ class HttpClient:
         one. If ``timeout`` is None, the caller has to limit the time.
 
         Raises ValueError if the URL, path or a header is malformed, and OSError if there is no
-        valid response: TimeoutError after ``timeout`` seconds, or ReplyTooLarge if the body exceeds
+        valid response: TimeoutError after ``timeout`` seconds, or ResponseTooLargeError if the body exceeds
         ``max_body`` bytes.
         """
         if self._closed:

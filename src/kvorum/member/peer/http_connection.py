@@ -26,9 +26,9 @@ waits."""
 
 
 class ResponseReceiver(Protocol):
-    """Receives the response to a request: first ``on_headers`` is called, then ``on_data`` for each piece of
-    the body, then ``on_complete``. ``on_error`` can be called at any time. Nothing is called after ``on_complete`` or
-    ``on_error``."""
+    """Receives the response to a request: first ``on_headers`` is called, then ``on_data`` for each
+    chunk of the body, then ``on_complete``. ``on_error`` can be called at any time. Nothing is
+    called after ``on_complete`` or ``on_error``."""
 
     def on_headers(self, status: int, headers: dict[str, str]) -> None:
         """Receive the status and headers. Header names are in lower case, and the values of
@@ -61,15 +61,15 @@ class HttpConnection(asyncio.Protocol):
         self._header_bytes = 0
         self._in_headers = True
 
-    # --- what the user calls --------------------------------------------------------------------
+    # --- public interface --------------------------------------------------------------------
 
     @property
     def is_busy(self) -> bool:
         return self._receiver is not None
 
     def start_request(self, receiver: ResponseReceiver, data: bytes) -> None:
-        """Send the headers of a request, and its body if ``data`` includes it. ``receiver``
-        receives the response.
+        """Send ``data``, which contains the headers of a request and optionally its body. The
+        response is passed to ``receiver``.
 
         Raises ConnectionResetError if the connection is closed.
         """
@@ -97,7 +97,7 @@ class HttpConnection(asyncio.Protocol):
         self.closed = True
         self.transport.abort()
 
-    # --- asyncio's calls ------------------------------------------------------------------------
+    # --- asyncio callbacks ----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -125,7 +125,7 @@ class HttpConnection(asyncio.Protocol):
             os_error = cause if isinstance(cause, OSError) else None
             self._abort_with_error(os_error or HttpClientError(f"malformed HTTP response: {error}"))
             if cause is not None and os_error is None:
-                raise cause from None  # a bug in the exchange, not an error of the server
+                raise cause from None  # a bug in the receiver, not a server error
         except HttpClientError as error:
             self._abort_with_error(error)
 
@@ -156,7 +156,7 @@ class HttpConnection(asyncio.Protocol):
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
-    # --- the parser's calls ---------------------------------------------------------------------
+    # --- parser callbacks ---------------------------------------------------------------------
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self._in_headers:
@@ -169,7 +169,7 @@ class HttpConnection(asyncio.Protocol):
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()
         if status < 200:
-            return  # an interim response, which the final one follows
+            return  # an interim response; the final response follows
         if self._receiver is None:
             raise HttpClientError("received a response without a request")
         self._status = status
@@ -190,7 +190,7 @@ class HttpConnection(asyncio.Protocol):
         self._finish_response()
 
     def _deliver_body_chunks(self) -> None:
-        """Pass all data from one read of the socket to the exchange at once. etcd sends a chunk for
+        """Pass all data from one read of the socket to the receiver at once. etcd sends a chunk for
         every message, and decoding is faster with many messages at a time."""
         chunks = self._chunks
         if chunks:
@@ -198,7 +198,7 @@ class HttpConnection(asyncio.Protocol):
             if self._receiver is not None:
                 self._receiver.on_data(chunks[0] if len(chunks) == 1 else b"".join(chunks))
 
-    # --- ends -----------------------------------------------------------------------------------
+    # --- completion -----------------------------------------------------------------------------
 
     def _is_body_close_delimited(self) -> bool:
         """Whether the response's body ends when the connection is closed, because it has neither a

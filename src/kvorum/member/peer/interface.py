@@ -25,7 +25,7 @@ class OutgoingSnapshot(NamedTuple):
     size: int
     """The size of the file, which is exactly the total size of ``chunks``."""
     chunks: AsyncIterator[bytes]
-    """The content of the file, in pieces."""
+    """The contents of the file."""
     raw: bool = False
     """Whether the file is one of Kvorum's LMDB databases, and not in bbolt's format."""
 
@@ -49,8 +49,8 @@ class Transport(Protocol):
         """Stop exchanging messages with a member."""
 
     def active_since(self, member: MemberID) -> float | None:
-        """Return since when the connection to the member has worked without failures, in seconds of
-        the loop's clock, or None if it does not work now."""
+        """Return the loop time since which the connection to the member has been working, or None
+        if it is down."""
 
     async def close(self) -> None:
         """Stop exchanging messages with all members. Queued messages are dropped."""
@@ -61,9 +61,9 @@ class TransportHost(Protocol):
 
     def receive(self, message: Message) -> None:
         """Process a raft message from a peer. The host passes it to its state machine in this or
-        the next turn of the event loop.
+        the next event loop iteration.
 
-        Raises RemovedMember if the sender was removed from the cluster, and WrongMember if the
+        Raises RemovedMemberError if the sender was removed from the cluster, and WrongRecipientError if the
         message is addressed to another member.
         """
 
@@ -72,7 +72,7 @@ class TransportHost(Protocol):
         format. The host moves or deletes the file. If this raises an exception, the transport
         deletes the file if it still exists.
 
-        Raises RemovedMember and WrongMember like `receive`, and SnapError or OSError if the
+        Raises RemovedMemberError and WrongRecipientError like `receive`, and SnapError or OSError if the
         database cannot be used or stored.
         """
 
@@ -99,7 +99,8 @@ class TransportHost(Protocol):
         index may lack some of the latest keys, but must not be ahead of the database."""
 
     def history_id(self) -> HistoryID:
-        """Return what is known of the member's history. Senders with another one are rejected."""
+        """Return the member's history ID, as far as it is known. Senders with a conflicting history
+        are rejected."""
 
     def is_removed(self, member: MemberID) -> bool:
         """Whether the member once belonged to the cluster and was removed."""

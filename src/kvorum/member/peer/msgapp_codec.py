@@ -132,9 +132,9 @@ class MsgAppDecoder(FrameDecoder):
         """The entries of a short append (``01``) that were read so far, or None between two
         frames."""
         self._remaining_entries = 0
-        """How many entries of this append are missing."""
+        """How many entries of this append have not been read yet."""
         self._remaining_bytes = 0
-        """The maximum total size of the missing entries, in bytes."""
+        """The maximum total size of the remaining entries, in bytes."""
 
     def _decode_messages(self, buf: bytes, messages: list[Message]) -> int:
         pos, size = 0, len(buf)

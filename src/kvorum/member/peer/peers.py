@@ -1,5 +1,5 @@
 """The connections to another member. A `Peer` belongs to the cluster's configuration as this member
-knows it, and a `UnknownPeer` does not."""
+knows it, and an `UnknownPeer` (etcd's "remote") does not."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ class PostRejectedError(Exception):
 def check_post_response(
     ctx: TransportContext, peer_state: PeerState, response: ClientResponse, url: str
 ) -> None:
-    """Raise PostError unless the peer has accepted what was posted to the URL ``url``. Notify the
+    """Raise PostRejectedError unless the peer has accepted what was posted to the URL ``url``. Notify the
     host if the peer reports that this member was removed from the cluster."""
     if response.status == 204:
         return

@@ -169,7 +169,7 @@ class RaftHttpTransport:
 
     async def close(self) -> None:
         """Stop exchanging messages with all members. Streams that peers have opened here are ended
-        regularly, so that the listener, which is closed next, does not have to wait for them."""
+        cleanly, so that the listener, which is closed next, does not have to wait for them."""
         self.closed = True
         for peer in self.peers.values():
             peer.stop()

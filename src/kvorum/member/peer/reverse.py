@@ -5,7 +5,7 @@ the peer on the streams that it has opened. But this member can neither open str
 messages nor send it a database. If member A cannot connect to member B, B connects instead:
 
 1. A writes a MsgUnreachable to the stream that B has opened. Members otherwise send this type only
-   to themselves, so earlier Kvorum releases ignore it. It is never sent to etcd members.
+   to themselves. It is never sent to etcd members.
 2. B connects to A at `REVERSE_PATH`, with the same headers as for a stream, and requests an upgrade.
 3. A responds with 101. From then on, A is the client on this connection: B serves it as if A had
    connected to B's peer port.
@@ -150,7 +150,7 @@ class _ReverseTransport(asyncio.Transport):
 
     def abort(self) -> None:
         self._writer.abort()
-        # As with other transports, the protocol is notified in a later turn of the event loop.
+        # As with other transports, the protocol is notified in a later event loop iteration.
         asyncio.get_running_loop().call_soon(self._on_connection_lost)
 
     def _on_writable(self) -> None:
@@ -173,7 +173,7 @@ class _ReverseTransport(asyncio.Transport):
 
 class ReverseDialResponder:
     """Connects to a peer that cannot connect to this member, one connection at a time.
-    ``ctx.serve`` then serves the connection."""
+    ``ctx.serve_connection`` then serves the connection."""
 
     def __init__(self, ctx: TransportContext, peer_state: PeerState) -> None:
         self._ctx = ctx

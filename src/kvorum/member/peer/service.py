@@ -81,7 +81,7 @@ def _has_too_many_fields(message: bytes) -> bool:
 
 
 def should_stream_body(request: HttpRequest) -> bool:
-    """Whether the listener should provide a request's body in pieces, as ``request.source``. This
+    """Whether the listener should provide a request's body in chunks, as ``request.source``. This
     is the case for databases, which are too large for memory."""
     return request.path in _UPLOAD_PATHS and request.method == "POST"
 
@@ -119,7 +119,7 @@ class PeerHttpHandler:
         self._routes[path] = handler
 
     def set_reverse_dial_listener(self, listener: GrpcServer) -> None:
-        """Have ``listener`` also serve the connections that this member opens for a peer's
+        """Use ``listener`` to serve the connections that this member opens for a peer's
         requests."""
         self._ctx.serve_connection = listener.adopt_connection
 
@@ -136,7 +136,7 @@ class PeerHttpHandler:
         return not_found_response() if handler is None else handler(request)
 
     def _find_prefix_handler(self, path: str) -> HttpHandler | None:
-        """Return the handler of the nearest path above that ends with a slash."""
+        """Return the handler of a route that ends with a slash and is a prefix of the path."""
         prefixes = (route for route in self._routes if route.endswith("/"))
         return next((self._routes[prefix] for prefix in prefixes if path.startswith(prefix)), None)
 

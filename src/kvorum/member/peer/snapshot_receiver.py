@@ -40,7 +40,7 @@ UNKNOWN_SENDER: Final = "UNKNOWN_SNAPSHOT_SENDER"
 _WRITE_BLOCK_BYTES: Final = 1024 * 1024
 """Bytes to collect before the thread writes them at once."""
 _MAX_CHUNKS_PER_WRITE: Final = 1024
-"""Maximum number of pieces to write at once, which is the limit of Linux's ``writev``."""
+"""Maximum number of chunks to write at once, which is the limit of Linux's ``writev``."""
 _LENGTH_PREFIX_BYTES: Final = 8
 """The size of the length that precedes the raft message."""
 _CHECKSUM_BYTES: Final = 4
@@ -220,7 +220,7 @@ class _SnapshotTempFile:
         """The current size of the file."""
         self._has_checksum = has_checksum
         self._checksum = 0
-        """The CRC-32C of these bytes, if ``has_checksum``."""
+        """The CRC-32C of the bytes written so far, if ``has_checksum`` is set."""
         self._ctx = ctx
         self._directory = directory
         self._thread = ThreadPool(1, "kvorum-receive-snapshot")
@@ -257,7 +257,7 @@ class _SnapshotTempFile:
         return self._path
 
     async def _write_in_background(self, block: list[bytes]) -> None:
-        """Have the thread write a block while the next one is being received."""
+        """Write a block in the thread while the next block is being received."""
         # At most one block is written while another is being collected. So a slow disk slows down
         # the sender instead of filling the memory.
         assert len(block) <= _MAX_CHUNKS_PER_WRITE, len(block)
@@ -327,7 +327,7 @@ class _SnapshotTempFile:
 
 async def _read_snapshot_message(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
     """Return the raft message at the start of the body, and the bytes of the database that arrived
-    in the same pieces.
+    in the same chunks.
 
     Raises DecodeError, and ConnectionError if the sender disconnects.
     """

@@ -4,7 +4,7 @@ etcd members receive a bbolt file. When a Kvorum member opens its streams, it re
 use Kvorum's own LMDB files. It receives two of them unchanged, at paths that etcd does not serve:
 first the key index, so that it does not have to build its own, and then the database. Each file is
 followed by a CRC-32C (4 bytes, little endian), because LMDB has no checksums that would detect
-damage.
+corruption.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ _SLOW_DISK_BYTES_PER_SECOND: Final = 10e6
 """The assumed write speed of a slow disk, in bytes per second."""
 
 _THROTTLE_BELOW_BYTES: Final = 64 << 20
-"""Smaller databases are sent with pauses. They arrive soon anyway, and at full speed they took CPU
+"""Databases below this size are throttled. They arrive soon anyway, and at full speed they took CPU
 time and disk bandwidth from client requests: the p99 latency of puts rose from 7 to 35 ms, but only
-to 15 ms with pauses."""
+to 15 ms with throttling."""
 _DELAY_SECONDS_PER_BYTE: Final = 0.01 / (1 << 20)
-"""Seconds of pause for each byte: 10 ms per MiB."""
+"""The throttling delay: 10 ms per MiB."""
 
 
 class _SnapshotUploadBody:
     """The body of the request that sends a database. It also adjusts the request's deadline: the
-    peer must accept each piece in time, but reading the database on this side may take as long as
+    peer must accept each chunk in time, but reading the database on this side may take as long as
     necessary."""
 
     def __init__(
@@ -186,7 +186,7 @@ class SnapshotSender:
         async with self._ctx.host.open_key_index(message) as index:
             if index is not None:
                 response = await self._post_snapshot(http, url, INDEX_PATH, index)
-                if response.status != 204:  # such as 404, from an earlier release
+                if response.status != 204:  # not fatal, because the index is optional
                     self._ctx.lg.info(
                         "the peer builds its own key index",
                         remote_peer_id=self._peer_state.id_hex,
@@ -224,7 +224,7 @@ class SnapshotSender:
         self._report_result(ok=False)
 
     def _report_result(self, *, ok: bool) -> None:
-        """Notify the host in the next turn of the event loop, because it may be inside
+        """Notify the host in the next event loop iteration, because it may be inside
         `Transport.send` now."""
         self._ctx.loop.call_soon(self._ctx.host.report_snapshot, self._peer_state.member, ok)
 

@@ -27,8 +27,7 @@ class PeerStatus:
         lg: Logger,
     ) -> None:
         self.active_since: float | None = None
-        """Since when the peer has been active, in seconds of the loop's clock, or None while it is
-        inactive."""
+        """The loop time at which the peer became active, or None while it is inactive."""
         self.has_working_stream: Callable[[], bool] = lambda: False
         """Whether there is a working stream in either direction."""
         self._peer = f"{peer:x}"

@@ -34,7 +34,7 @@ class _StreamRejectedError(Exception):
 
 
 class _StreamClosedError(Exception):
-    """The stream has ended regularly, because one side has closed it."""
+    """The stream has ended cleanly, because one side has closed it."""
 
 
 class StreamReader:
@@ -56,7 +56,7 @@ class StreamReader:
         self._task = ctx.spawn_task(self._run())
 
     def has_received_since(self, timestamp: float) -> bool:
-        """Whether the stream has received anything after a loop time."""
+        """Whether the stream has received anything after the given loop time."""
         return self._stream is not None and self._stream.last_received_at > timestamp
 
     def stop(self) -> None:
@@ -104,14 +104,14 @@ class StreamReader:
             self._stream = None
             stream.close()
         lg.warn("lost TCP streaming connection with remote peer", **self._log_fields, error=reason)
-        # A regular end does not mean that the connection is bad: the peer was stopped, or has a new
+        # A clean close does not mean that the connection is bad: the peer was stopped, or has a new
         # stream.
         if not isinstance(reason, _StreamClosedError):
             status.deactivate("read", self._kind.label, reason)
         return True
 
     async def _dial(self) -> _IncomingStream:
-        """Open a stream. Raises OSError or _Refused."""
+        """Open a stream. Raises OSError or `_StreamRejectedError`."""
         ctx, peer_state = self._ctx, self._peer_state
         dialer = self._dialer.choose_dialer()
         url = peer_state.picker.pick()
@@ -148,7 +148,7 @@ class StreamReader:
         return MsgAppDecoder(self._ctx.identity.member_id, self._peer_state.member)
 
     def _check_response(self, stream: _IncomingStream) -> None:
-        """Raise _Refused unless the response is a stream."""
+        """Raise `_StreamRejectedError` unless the response is a stream."""
         peer_id = self._peer_state.id_hex
         # A server that is not a member may return 200 for any request.
         if stream.status == 200 and SERVER_VERSION_HEADER.lower() in stream.headers:
@@ -192,11 +192,11 @@ class StreamReader:
 
 
 class _IncomingStream:
-    """One stream, as the exchange of an HTTP request whose response does not end.
+    """The `ResponseReceiver` of one stream, an HTTP response that does not end.
 
     ``started`` is done when the headers of a stream have arrived, or the complete response if it is
-    an error. ``ended`` receives the reason when the stream has ended, and so does ``started`` if it is
-    not done by then.
+    an error. ``ended`` receives the reason when the stream has ended, and so does ``started`` if it
+    is not done by then.
     """
 
     def __init__(
@@ -232,7 +232,7 @@ class _IncomingStream:
     def close(self) -> None:
         self._end_stream(_StreamClosedError("closed by this member"))
 
-    # --- the connection's calls -----------------------------------------------------------------
+    # --- connection callbacks -----------------------------------------------------------------
 
     def on_headers(self, status: int, headers: dict[str, str]) -> None:
         self.status = status
@@ -264,7 +264,7 @@ class _IncomingStream:
     def on_error(self, error: OSError) -> None:
         self._end_stream(error)
 
-    # --- ends -----------------------------------------------------------------------------------
+    # --- closing --------------------------------------------------------------------------------
 
     def _check_idle(self, grace_expired: bool) -> None:
         """End a stream that has received no data for `TransportTiming.idle`. ``grace_expired`` is set once `_IDLE_GRACE_SECONDS`

@@ -19,7 +19,7 @@ MAX_QUEUED_MESSAGES: Final = 4096
 """Maximum number of waiting messages, as in etcd."""
 
 BURST_BYTES: Final = 64 * 1024
-"""Bytes to encode in one turn of the event loop. Only a turn or two later does it become clear
+"""Bytes to encode in one event loop iteration. It takes another iteration or two to find out
 whether the socket accepts them. Until a message is encoded, it uses no memory, because it shares
 its entries with the log."""
 
@@ -52,8 +52,8 @@ class StreamWriter:
         self._encoder: MessageEncoder | MsgAppEncoder = MessageEncoder()
         self._queue: list[Message] = []
         self._paused = False
-        """Set after a burst that has left messages for a later turn. Nothing is written until
-        `_resume_writing`."""
+        """Set after a burst that has left messages for a later event loop iteration. Nothing is
+        written until `_resume_writing`."""
         self._next_index = self._last_commit = 0
         """The next entry for the peer, and the commit index, both at the end of the last burst."""
         self._heartbeat_timer: asyncio.TimerHandle | None = None
@@ -140,7 +140,7 @@ class StreamWriter:
         and the peer catches up anyway.
 
         Example: since the last burst, the peer has received 100 entries, and 30 new ones were
-        committed. It is catching up, because 100 >= LEAD * 30.
+        committed. It is catching up, because 100 >= MIN_CATCH_UP_RATIO * 30.
         """
         entries = message.entries
         if not entries or entries[-1].index > message.commit:
@@ -183,7 +183,7 @@ class StreamWriter:
         self._lg.warn("lost TCP streaming connection with remote peer")
 
     def _detach(self, *, end: bool) -> bool:
-        """Detach the stream, and drop waiting messages. With ``end``, the stream ends regularly for
+        """Detach the stream, and drop waiting messages. With ``end``, the stream ends cleanly for
         the peer. Return whether there was a stream."""
         response, self._response = self._response, None
         if response is None:

@@ -7,11 +7,11 @@ Algorithm" (Ongaro and Ousterhout), unless they are marked "thesis". Those refer
 The state machine does no I/O, starts no threads and has no clock. The server calls a ``RawNode``
 with ticks, messages and proposals, and then collects the work that results from them:
 
-    send(node.take_messages())      # appends leave before the local sync (thesis, section 10.2.1)
+    send(node.take_messages())      # appends go out before the local sync (thesis, section 10.2.1)
     write = node.take_unstable()    # write and sync it, then add it to the storage
-    send(node.persisted(write))     # may commit; releases votes and acknowledgements
+    send(node.on_persisted(write))  # may commit; releases votes and acknowledgements
     batch = node.take_committed()   # apply it
-    node.applied(batch[-1].index)
+    node.on_applied(batch[-1].index)
 
 The server can take further writes while earlier ones are in progress. It must follow these rules:
 
@@ -31,10 +31,10 @@ Differences from the paper
 
 Differences from etcd's raft
 ----------------------------
-- A sole voter answers reads only after it has committed an entry in its term, like any other
+- A sole voter serves reads only after it has committed an entry in its term, like any other
   leader, because the commit index on its disk may be out of date.
 - The number of waiting reads is limited. If a configuration change makes the quorum smaller, reads
-  that the new quorum has already confirmed are answered immediately.
+  that the new quorum has already confirmed are served immediately.
 - A lease does not prevent members from voting for their own leader if it campaigns again
   (``election.is_in_leader_lease``).
 
@@ -46,9 +46,9 @@ The modules, in reading order
   log.
 - ``core``: a member's state and roles.
 - ``step``: selects the function that handles a message. These functions are in ``election``,
-  ``following``, ``replication``, ``heartbeat``, ``reads`` (with ``read_only``) and ``membership``
+  ``follower``, ``replication``, ``heartbeat``, ``read_index`` (with ``read_only``) and ``membership``
   (with ``confchange``).
 - ``rawnode``: the interface to the server.
-- ``plausible``: the checks that the server applies to messages from peers before raft sees them.
-- ``codec``, ``wire``, ``sizes``: encoding, decoding and encoded sizes.
+- ``message_validation``: the server's checks of messages from peers, before raft sees them.
+- ``codec``, ``protobuf_wire``, ``entry_size``: encoding, decoding and encoded sizes.
 """

@@ -54,7 +54,7 @@ def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
     return members[value]
 
 
-# --- entries: the hot part
+# --- entries: the hot path
 
 
 # An entry starts with these fields, each a tag and a varint, followed by its data:
@@ -237,7 +237,7 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 def _parse_fields_by_number(buf: bytes) -> dict[int, tuple[int, bytes]]:
     """Return the value and content of each field; by default, 0 and b"".
 
-    Repeated fields keep the last.
+    If a field is repeated, the last occurrence wins.
     """
     values = {n: (value, buf[start:end]) for n, value, start, end in iter_fields(buf, 0, len(buf))}
     return defaultdict(lambda: (0, b""), values)
@@ -272,7 +272,7 @@ def encode_conf_change(cc: AnyConfChange | None) -> tuple[EntryType, bytes]:
     """Return the type and data of the entry that proposes ``cc``.
 
     None proposes to leave a joint configuration. It is encoded as empty data, so that no size limit
-    can refuse it.
+    can reject it.
     """
     if cc is None:
         return EntryType.CONF_CHANGE_V2, b""
@@ -376,7 +376,7 @@ _INT_FIELDS: Final = {
 _ID_FIELDS: Final = {0x10: "to", 0x18: "from_"}
 _TYPE_TAG: Final = 0x08
 _ENTRIES_TAG: Final = 0x3A
-_MAX_VARINT_BYTES: Final = 10  # the longest varint, in bytes
+_MAX_VARINT_BYTES: Final = 10
 
 
 class _MemberIDCache(dict[bytes, tuple[int, int]]):
@@ -435,7 +435,7 @@ def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Messag
 
 def _read_member_id(buf: bytes, pos: int, end: int) -> tuple[int, int]:
     """Return the member ID at ``pos``, and the position after it."""
-    # This close to the end of the message, there are no ten bytes to look up.
+    # The cache key is ten bytes long, but fewer bytes remain in the message.
     if pos + _MAX_VARINT_BYTES > end:
         return read_varint(buf, pos, end)
     value, length = _member_ids[buf[pos : pos + _MAX_VARINT_BYTES]]

@@ -40,7 +40,7 @@ class Config:
         Whether a member checks that it could win an election before it starts one, to avoid
         disrupting a working leader (thesis, section 9.6).
     read_only_option
-        How a leader verifies that it is still the leader before it answers reads. LEASE_BASED
+        How a leader verifies that it is still the leader before it serves reads. LEASE_BASED
         requires ``check_quorum``, which ends the lease of an isolated leader.
     disable_conf_change_validation
         Append configuration changes without checking whether they are valid. For callers that check

@@ -38,7 +38,7 @@ _TERM_SET_BY_CALLER: Final = frozenset(
 # term, a leader in a later term would ignore them as out of date.
 _MSGS_WITHOUT_TERM: Final = frozenset({MsgType.PROP, MsgType.READ_INDEX})
 
-# Messages of these types promise that a vote or entries are durable. They are sent once everything
+# Messages of these types confirm that a vote or entries are durable. They are sent once everything
 # that was unstable when they were created is on disk (thesis, section 3.8). Rejections wait as
 # well: they are rare, and may depend on a term that is not on disk yet.
 _MSGS_SENT_AFTER_APPEND: Final = frozenset(
@@ -185,7 +185,7 @@ class Raft:
         self.logger.info(f"{self.id:x} became candidate at term {self.term}")
 
     def become_pre_candidate(self) -> None:
-        """Ask for support without changing the term or the vote (thesis, section 9.6)."""
+        """Start a pre-vote without changing the term or the vote (thesis, section 9.6)."""
         self._check_transition(self.state is not StateType.LEADER, "leader -> pre-candidate")
         self.tracker.reset_votes()
         self.lead = NONE
@@ -219,7 +219,7 @@ class Raft:
         if not valid:
             raise InvariantViolationError(f"invalid transition [{transition}]")
 
-    # --- questions
+    # --- predicates
 
     def can_campaign(self) -> bool:
         """Whether this member can campaign: it must be a voter, not be waiting for a snapshot to be
@@ -235,7 +235,8 @@ class Raft:
         return self.can_vote_for(self.log.last_entry_id())
 
     def can_vote_for(self, last: EntryID) -> bool:
-        """Whether what this member may have lost allows a vote for a log that ends at ``last``."""
+        """Whether this member, which may have lost entries, can safely vote for a candidate whose
+        log ends at ``last``."""
         return not self.is_abstaining and last >= self.min_last_entry
 
     def has_committed_in_term(self) -> bool:

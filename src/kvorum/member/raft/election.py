@@ -39,7 +39,7 @@ _VOTE_RESPONSE_TYPES: Final = {
 
 
 def campaign_if_eligible(r: Raft, campaign_type: CampaignType) -> None:
-    """Start an election of the kind ``campaign_type``, if this member is allowed to campaign.
+    """Start an election of type ``campaign_type``, if this member is allowed to campaign.
 
     A member cannot campaign if it is already the leader, is not a voter, is waiting for a snapshot
     to be stored, or has committed configuration changes that it has not applied.
@@ -166,7 +166,7 @@ def on_vote_request(r: Raft, m: Message) -> None:
         r.send(Message(response_type, to=m.from_, term=r.term, reject=True))
         return
     r.logger.info(format_vote_log_line(r, m, "cast"))
-    # The response carries the term of the request. A pre-candidate asks about a term that no member
+    # The response carries the term of the request. A pre-candidate requests votes for a term that no member
     # has entered yet, and would ignore a response from an older term as late.
     r.send(Message(response_type, to=m.from_, term=m.term))
     if m.type is MsgType.VOTE:

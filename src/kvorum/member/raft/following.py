@@ -116,7 +116,7 @@ def _restore_snapshot(r: Raft, snapshot: Snapshot) -> bool:
 
 
 def _log_snapshot_action(r: Raft, snapshot: Snapshot, action: str) -> None:
-    """Log what happened to ``snapshot``, in etcd's words."""
+    """Log what happened to ``snapshot``, with etcd's wording."""
     last = r.log.last_entry_id()
     meta = snapshot.metadata
     r.logger.info(

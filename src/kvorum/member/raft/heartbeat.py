@@ -9,7 +9,7 @@ from kvorum.member.raft.types import NONE, Message, MsgType, StateType
 def broadcast_heartbeat(r: Raft) -> None:
     """Send every other member a heartbeat with the commit index and the number of the newest read.
 
-    The members repeat that number in their responses, which confirms the read (see ``read_only``).
+    The members echo that number in their responses, which confirms the read (see ``read_only``).
     """
     # Every heartbeat carries the number, because the first one after the read may be lost.
     context = r.read_only.heartbeat_context()

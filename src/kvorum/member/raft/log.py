@@ -35,7 +35,7 @@ class LogSlice(NamedTuple):
     """Consecutive entries from the log of the leader of ``term``, and the ID of the entry before
     them.
 
-    The following holds. For slices from other members, ``plausible`` checks it:
+    The following holds. For slices from other members, ``message_validation`` checks it:
 
     1. ``entries[i].index == prev.index + 1 + i``
     2. ``prev.term <= entries[0].term <= ... <= entries[-1].term <= term``
@@ -160,7 +160,7 @@ class RaftLog:
             index = Index(index - 1)
         return EntryID(NO_TERM, NO_INDEX)
 
-    # --- growing
+    # --- appending
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Store ``entries`` at their indexes, after the existing entries or in place of uncommitted
@@ -344,7 +344,7 @@ class RaftLog:
     def slice(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
         """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
 
-        Raises LogCompacted if ``lo`` is compacted.
+        Raises LogCompactedError if ``lo`` is compacted.
         """
         offset, unstable = self.offset, self.unstable
         if not lo <= hi <= offset + len(unstable):

@@ -27,7 +27,7 @@ from kvorum.member.raft.types import (
 
 
 def propose(r: Raft, entries: Sequence[Entry]) -> None:
-    """Append ``entries`` to the leader's log and replicate them. Raises ProposalDropped.
+    """Append ``entries`` to the leader's log and replicate them. Raises ProposalDroppedError.
 
     A configuration change that cannot be made now is replaced with an empty entry.
     """
@@ -104,7 +104,7 @@ def _format_conf_change(cc: ConfChangeV2) -> str:
 
 def _quote_bytes(data: bytes) -> str:
     """Put ``data`` in double quotes, as in etcd's log."""
-    # The double quote makes repr use single quotes around the whole.
+    # The leading double quote forces repr to use single quotes as delimiters.
     inner = repr(b'"' + data)[3:-1].replace("\\'", "'").replace('"', '\\"')
     return f'"{inner}"'
 
@@ -137,14 +137,14 @@ def maybe_auto_leave_joint(r: Raft) -> None:
 
 
 def apply_conf_change(r: Raft, cc: AnyConfChange) -> ConfState:
-    """Put a committed change in force. Raises ConfChangeError if it is invalid."""
+    """Apply a committed change. Raises ConfChangeError if it is invalid."""
     return switch_to_config(
         r, confchange.compute_new_config(r.tracker, r.log.last_index(), cc.as_v2())
     )
 
 
 def switch_to_config(r: Raft, new_config: ChangedConfig) -> ConfState:
-    """Put a configuration in force. A leader then steps down or continues with the new quorum."""
+    """Switch to a configuration. A leader then steps down or continues with the new quorum."""
     r.tracker.set_config(*new_config)
     config = r.tracker.config
     r.logger.info(f"{r.id:x} switched to configuration {config}")

@@ -24,16 +24,16 @@ from kvorum.member.raft.types import (
 
 MAX_TERM_JUMP: Final = 1 << 32
 """How far another member's term can be ahead. At one election per second, this is more than a
-century. No realistic number of forged messages with steps of this size can exhaust the 64 bits of a
+century. No realistic number of forged messages with jumps of this size can exhaust the 64 bits of a
 term."""
 
 MessageValidator = Callable[[Raft, Message], str]
 
 
 def validate_message(r: Raft, m: Message) -> str:
-    """Return why no member can have sent ``m`` to this one, for the log.
+    """Return the reason why ``m`` cannot have come from a member, for the log.
 
-    Return "" if ``m`` is plausible.
+    Return "" if ``m`` is valid.
     """
     kind = m.type
     validate = _VALIDATORS.get(kind)
@@ -45,12 +45,12 @@ def validate_message(r: Raft, m: Message) -> str:
     # Followers forward these messages, also for other members, and keep the original sender.
     if kind in _FORWARDED_MSGS:
         return f"it has term {m.term}, but its type has none" if m.term else validate(r, m)
-    if sender == r.id and kind is not MsgType.TRANSFER_LEADER:  # which contains the next leader
+    if sender == r.id and kind is not MsgType.TRANSFER_LEADER:  # its sender is the transferee
         return "it claims to come from this member"
     if m.term <= r.term:
         if not m.term:
             return "it has no term"
-        # A message from an older term is answered or ignored, whatever it contains.
+        # Raft never uses the content of a message from an older term.
         return validate(r, m) if m.term == r.term else ""
     if m.term - r.term > MAX_TERM_JUMP:
         return f"its term is {m.term}, far beyond the current term {r.term}"
@@ -74,7 +74,7 @@ def _validate_append(r: Raft, m: Message) -> str:
 
 
 def _validate_heartbeat(r: Raft, m: Message) -> str:
-    """Check the commit index. A leader sends none that this member has not acknowledged."""
+    """Check the commit index. A leader only sends indexes that this member has acknowledged."""
     last = r.log.last_index()
     return f"it commits entry {m.commit}, but the log ends at {last}" if m.commit > last else ""
 

@@ -227,7 +227,7 @@ class Progress:
         return True
 
     def __str__(self) -> str:
-        # The format is etcd's, as in its recorded runs.
+        # The format must match etcd's test traces.
         parts = [f"{self.state} match={self.match} next={self.next}"]
         if self.is_learner:
             parts.append("learner")

@@ -75,7 +75,7 @@ class RawNode:
         election.campaign(self.raft)
 
     def propose(self, entries: Sequence[Entry]) -> None:
-        """Propose ``entries``. The leader sets their term and index. Raises ProposalDropped.
+        """Propose ``entries``. The leader sets their term and index. Raises ProposalDroppedError.
 
         Either all entries are accepted or none. A follower forwards them to its leader, without
         ``Entry.local``, and is not notified whether they arrived.
@@ -89,7 +89,7 @@ class RawNode:
             step(r, Message(MsgType.PROP, from_=r.id, entries=entries))
 
     def apply_conf_change(self, cc: AnyConfChange) -> ConfState:
-        """Put a committed change in force, and return the new configuration.
+        """Apply a committed change, and return the new configuration.
 
         Call this to apply its entry. To reject the change, do not call this method, or set the node
         IDs in the change to 0. Raises ConfChangeError if the change is invalid.
@@ -99,8 +99,8 @@ class RawNode:
     def step(self, m: Message) -> None:
         """Handle a message from a peer.
 
-        Raises StepPeerNotFound for a response from a member that is not in the configuration, and
-        ProposalDropped if a proposal cannot be accepted at the moment.
+        Raises StepPeerNotFoundError for a response from a member that is not in the configuration, and
+        ProposalDroppedError if a proposal cannot be accepted at the moment.
         """
         if m.type in RESPONSE_MSGS and m.from_ not in self.raft.tracker.progress:
             raise StepPeerNotFoundError

@@ -1,8 +1,8 @@
 """Holds reads back until a quorum has confirmed that the leader is still the leader.
 
 This implements section 6.4 of the thesis. A leader numbers the reads and remembers its commit index
-for each of them. Each heartbeat carries the number of the newest read, and each response repeats
-it. Once a quorum has repeated a number, that read and all earlier ones are confirmed:
+for each of them. Each heartbeat carries the number of the newest read, and each response echoes
+it. Once a quorum has echoed a number, that read and all earlier ones are confirmed:
 
     read 1, read 2, heartbeat (2), read 3, responses (2)    1 and 2 are confirmed, 3 waits
 """
@@ -20,9 +20,9 @@ from kvorum.member.raft.types import Message
 
 
 class ReadOnlyOption(Enum):
-    """How a leader verifies that it is still the leader before it answers reads.
+    """How a leader verifies that it is still the leader before it serves reads.
 
-    SAFE asks a quorum. LEASE_BASED assumes that no other member is elected while the followers hear
+    SAFE checks with a quorum. LEASE_BASED assumes that no other member is elected while the followers hear
     from this leader. That is true only if the clocks of all members run at about the same speed.
     """
 
@@ -41,12 +41,12 @@ _READ_NUMBER_BYTES = 8
 
 
 class ReadIndexQueue:
-    """The reads that a leader has received in its term and not answered yet, oldest first."""
+    """The reads that a leader has received in its term and not served yet, oldest first."""
 
     def __init__(self) -> None:
-        # The highest number that each member has repeated.
+        # The highest number that each member has echoed.
         self._acks: dict[MemberID, int] = {}
-        # The waiting reads, numbered from ``_confirmed + 1``.
+        # The waiting reads, numbered from ``_confirmed_count + 1``.
         self._waiting: deque[PendingRead] = deque()
         # The number of confirmed reads. Reads are numbered from 1, so this is also the number of
         # the last one.
@@ -69,7 +69,7 @@ class ReadIndexQueue:
         return (self._confirmed_count + len(self._waiting)).to_bytes(_READ_NUMBER_BYTES, "little")
 
     def acknowledge(self, member: MemberID, context: bytes) -> None:
-        """Note that ``member`` has responded to the heartbeat that carried ``context``.
+        """Record that ``member`` has responded to the heartbeat that carried ``context``.
 
         Ignores numbers that this leader has not assigned yet, and contexts that are not numbers.
         """

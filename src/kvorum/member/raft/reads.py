@@ -59,7 +59,7 @@ def _confirm_read(r: Raft, m: Message) -> None:
 
 
 def on_heartbeat_response(r: Raft, m: Message) -> None:
-    """Note which read a member has confirmed by repeating its number in a heartbeat response."""
+    """Record which read a member has confirmed by echoing its number in a heartbeat response."""
     if r.config.read_only_option is not ReadOnlyOption.SAFE or not m.context:
         return
     r.read_only.acknowledge(m.from_, m.context)

@@ -102,7 +102,7 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
     if m.reject:
         _on_append_rejected(r, m, pr)
         return
-    # A repeated acknowledgement does not increase ``match``. But if it answers a probe, it confirms
+    # A repeated acknowledgement does not increase ``match``. But if it responds to a probe, it confirms
     # that the logs match there, so replication can start.
     probe_acked = pr.state is ProgressState.PROBE and pr.match == m.index
     if not pr.maybe_update_match(m.index) and not probe_acked:
@@ -127,7 +127,7 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
 
 
 def _on_append_accepted(r: Raft, m: Message, pr: Progress) -> None:
-    """Handle an accepted append: free its place in the window, or start to replicate."""
+    """Handle an accepted append: free its slot in the window, or start to replicate."""
     if pr.state is ProgressState.PROBE:
         # A slow disk acknowledges old entries after a snapshot has arrived. Unlike etcd, keep
         # probing after that snapshot, because going back would send another one each time.

@@ -25,7 +25,7 @@ ProgressMessageHandler = Callable[[Raft, Message, Progress], None]
 def step(r: Raft, m: Message) -> None:
     """Advance the state machine by one message. ``m`` itself is not modified.
 
-    Raises ProposalDropped if ``m`` is a proposal that cannot be accepted at the moment.
+    Raises ProposalDroppedError if ``m`` is a proposal that cannot be accepted at the moment.
     """
     term = m.term
     # Term 0 means that the message has no term, or that this member sent it to itself. After this
@@ -125,13 +125,13 @@ def _on_older_term(r: Raft, m: Message) -> None:
 
 
 def _reject_leaderless_proposal(r: Raft, m: Message) -> None:
-    """Refuse a proposal because there is no leader."""
+    """Reject a proposal because there is no leader."""
     r.logger.info(f"{r.id:x} no leader at term {r.term}; dropping proposal")
     raise ProposalDroppedError
 
 
 def _forward_proposal(r: Raft, m: Message) -> None:
-    """Forward a proposal to the leader. Raises ProposalDropped if there is none."""
+    """Forward a proposal to the leader. Raises ProposalDroppedError if there is none."""
     if r.lead == NONE:
         _reject_leaderless_proposal(r, m)
     _forward_to_leader(r, m)
@@ -211,7 +211,7 @@ def forget_leader(r: Raft) -> None:
     if r.state is not StateType.FOLLOWER:
         return
     if r.config.read_only_option is ReadOnlyOption.LEASE_BASED:
-        # The leader answers reads without asking a quorum, and relies on followers not to vote
+        # The leader serves reads without contacting a quorum, and relies on followers not to vote
         # during its lease.
         r.logger.error("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
     elif r.lead != NONE:

@@ -1,4 +1,4 @@
-"""The copy in memory of the log that is on disk."""
+"""The in-memory copy of the log that is on disk."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class MemoryStorage:
     def entries(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
         """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
 
-        Raises LogCompacted if ``lo`` is compacted.
+        Raises LogCompactedError if ``lo`` is compacted.
         """
         first = self._first
         if lo < first:
@@ -60,7 +60,7 @@ class MemoryStorage:
         return slice_entries_by_size(self._entries, lo - first, hi - first, max_size)
 
     def term(self, index: Index) -> Term:
-        """Return the term at ``index``. Raises LogCompacted or LogUnavailable."""
+        """Return the term at ``index``. Raises LogCompactedError or LogUnavailableError."""
         offset = index - self._first
         if offset < 0:
             # The entry itself is compacted, but its term is needed to check the append that follows
@@ -85,7 +85,7 @@ class MemoryStorage:
         self._hard_state = state
 
     def apply_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace everything with ``snapshot``. Raises SnapshotOutOfDate if it is not newer."""
+        """Replace everything with ``snapshot``. Raises SnapshotOutOfDateError if it is not newer."""
         meta = snapshot.metadata
         current_index = self._snapshot.metadata.index
         # At index 0 there is no log yet. A new member can receive its first configuration this way.
@@ -103,7 +103,7 @@ class MemoryStorage:
     ) -> Snapshot:
         """Create, store and return a snapshot at ``index``, which must have been applied.
 
-        By default, the previous snapshot's configuration is kept. Raises SnapshotOutOfDate if the
+        By default, the previous snapshot's configuration is kept. Raises SnapshotOutOfDateError if the
         previous snapshot is not older.
         """
         current = self._snapshot.metadata
@@ -121,7 +121,7 @@ class MemoryStorage:
     def compact(self, index: Index) -> None:
         """Delete the entries up to and including ``index``, which must have been applied.
 
-        Raises LogCompacted if they were already deleted. The cost is proportional to the number of
+        Raises LogCompactedError if they were already deleted. The cost is proportional to the number of
         remaining entries, because the list moves them to its front.
         """
         if index < self._first:
@@ -138,7 +138,7 @@ class MemoryStorage:
     def append(self, entries: Sequence[Entry]) -> None:
         """Append consecutive ``entries``, replacing all stored entries from the first new index on.
 
-        Entries that are already compacted are skipped. Raises InvariantViolation if there would be
+        Entries that are already compacted are skipped. Raises InvariantViolationError if there would be
         a gap before the first one.
         """
         if not entries:

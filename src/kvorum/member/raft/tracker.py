@@ -81,7 +81,7 @@ class ProgressTracker:
         self.set_config(MembershipConfig(), {})
 
     def set_config(self, config: MembershipConfig, progress: ProgressMap) -> None:
-        """Put ``config`` in force. ``progress`` must contain all of its members."""
+        """Switch to ``config``. ``progress`` must contain all of its members."""
         members = config.voters | config.outgoing | config.learners
         assert progress.keys() >= members, (members, progress.keys())
         self.config = config

@@ -46,7 +46,7 @@ class LabeledEnum(IntEnum):
 
 
 # Go has no namespaces for constants, so etcd's names begin with their type. Operators search logs
-# for these names, and the recorded runs of etcd's raft (tests/unit/member/raft) contain them.
+# for these names, and the test traces of etcd's raft (tests/unit/member/raft) contain them.
 _LABEL_PREFIXES: Final = {
     "EntryType": "Entry",
     "MsgType": "Msg",
@@ -122,7 +122,7 @@ RESPONSE_MSGS: Final = frozenset(
         MsgType.PRE_VOTE_RESP,
     }
 )
-"""Responses, which ``RawNode.step`` refuses from members that are not in the configuration."""
+"""Responses, which ``RawNode.step`` rejects from members that are not in the configuration."""
 
 
 class StateType(LabeledEnum):
@@ -266,7 +266,7 @@ class ConfState(NamedTuple):
 
 
 class SnapshotMetadata(NamedTuple):
-    """The last entry that a snapshot includes, and the configuration that was in force at that
+    """The last entry that a snapshot includes, and the configuration that was in effect at that
     entry."""
 
     conf_state: ConfState = ConfState()

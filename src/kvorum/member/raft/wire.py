@@ -40,7 +40,7 @@ def read_varint(buf: bytes, pos: int, end: int) -> tuple[int, int]:
     if pos < end and buf[pos] < 0x80:
         return buf[pos], pos + 1
     value = shift = 0
-    # Ten bytes are enough for 64 bits. A longer varint is either damaged or an attack.
+    # Ten bytes are enough for 64 bits. A longer varint is either corrupt or an attack.
     while pos < end and shift < 70:
         byte = buf[pos]
         pos += 1
@@ -83,7 +83,7 @@ def iter_fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
             pos += _FIXED_SIZES[wire_type]
         else:
             raise DecodeError(f"wire type {wire_type} is not supported")
-        # Check the length before anybody uses the content, because a slice beyond the end would be
+        # Check the length before the caller uses the content, because a slice beyond the end would be
         # too short without raising an error.
         if pos > end:
             raise DecodeError("truncated field")

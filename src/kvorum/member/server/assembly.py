@@ -1,8 +1,8 @@
-"""Creates the parts of a server, in the order in which they depend on each other.
+"""Creates the server's components in dependency order.
 
-Each function creates one group of parts (see `parts`) and receives the groups created before it, so
-no part can be used before it exists. Parts that must call later ones receive methods of
-`EventDispatcher`. That object is created first, and connected to the parts last.
+Each function creates one group of components and receives the groups created before it, so no
+component can be used before it exists. Components that must call later ones receive methods of
+`EventDispatcher`. That object is created first, and connected to the components last.
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ lg = get_logger()
 
 
 class ServerDependencies(NamedTuple):
-    """The inputs for every group of parts: the server's external dependencies, and its `EventDispatcher`.
-    Simulations and tests pass other clocks and networks.
+    """The inputs for every group of components: the server's external dependencies, and its
+    `EventDispatcher`. Simulations and tests substitute their own clocks and networks.
 
     ``on_ready`` is called once the cluster knows this member's name and client URLs.
     ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
@@ -176,7 +176,7 @@ def close_files_on_error(boot_state: BootState, writer: WALWriter) -> Iterator[N
 def make_member_state(
     deps: ServerDependencies, wake_watches: Callable[[], None]
 ) -> StateComponents:
-    """Read the replicated state from the backend into memory. Raises DamagedDatabase."""
+    """Read the replicated state from the backend into memory. Raises `UnusableDatabaseError`."""
     config, backend, cluster = deps.config, deps.boot_state.backend, deps.boot_state.cluster
     lessor = Lessor(
         lambda key, value: backend.put("lease", key, value),
@@ -239,7 +239,7 @@ def make_member_state(
 def make_consensus_components(
     deps: ServerDependencies, state: StateComponents, writer: WALWriter
 ) -> ConsensusComponents:
-    """Create the parts that take a write from proposal to application, and those that serve
+    """Create the components that propose, replicate and apply writes, and those that serve
     linearizable reads. `RaftNode`, which drives the Raft state machine, needs both, so it is
     created last."""
     boot_state, loop = deps.boot_state, deps.loop
@@ -261,8 +261,8 @@ def make_consensus_components(
         users=AuthApplier(
             state.auth,
             state.token_config.tokens,
-            # The applier is created a few lines below, because it needs the state machine. Entries
-            # about users need its current position.
+            # The applier is created a few lines below, because it needs the state machine. Auth
+            # entries need the applied index.
             get_applied_index=lambda: applier.index,
             clock=state.token_config.clock,
             on_auth_toggled=lambda: applier.refresh_auth_state(),
@@ -311,13 +311,13 @@ def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
 def make_peer_components(
     deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> PeerComponents:
-    """Create the parts that exchange messages and snapshots with the other members, and give Raft
-    its transport."""
+    """Create the components that exchange messages and snapshots with the other members, and give
+    Raft its transport."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     events = deps.events
     source = OutgoingSnapshotSource(cluster, state.backend, loop)
-    # A received snapshot passes through these parts in order: the transport, `ServerTransportHost`, this
-    # installer, and `EventDispatcher`, which makes all parts read the new state.
+    # A received snapshot passes through the transport, `ServerTransportHost`, this installer, and
+    # finally `EventDispatcher`, which makes all components reload their state.
     installer = SnapshotInstaller(
         files=deps.boot_state.snapshots,
         backend=state.backend,
@@ -353,7 +353,7 @@ def make_maintenance_components(
     consensus: ConsensusComponents,
     peers: PeerComponents,
 ) -> MaintenanceComponents:
-    """Create the periodic work, the metrics, and the logging of slow requests."""
+    """Create the periodic tasks, the metrics, and the slow request log."""
     boot_state, events, spawn = deps.boot_state, deps.events, deps.events.tasks.spawn
     config, loop, telemetry = deps.config, deps.loop, deps.telemetry
     proposer, raft = consensus.proposer, consensus.raft
@@ -444,7 +444,7 @@ def make_cluster_coordinator(
     consensus: ConsensusComponents,
     maintenance: MaintenanceComponents,
 ) -> ClusterCoordinator:
-    """Create the parts that handle requests between members over HTTP: membership changes, lease
+    """Create the components that handle HTTP requests between members: membership changes, lease
     renewals and versions."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     proposer, reads, spawn = consensus.proposer, consensus.reads, deps.events.tasks.spawn
@@ -503,10 +503,10 @@ def make_cluster_coordinator(
 def subscribe_to_applied_batches(
     deps: ServerDependencies, components: ServerComponents, reporter: ActivityReporter
 ) -> None:
-    """Subscribe every part that reacts to applied batches.
+    """Subscribe every component that reacts to applied batches.
 
     The order matters. `Responder` comes first, so that a client receives the response to its write
-    before watchers see the change. `Responder` also marks the revisions that long responses have yet
+    before watchers see the change. `Responder` also pins the revisions that large responses have yet
     to read, and `CompactionRunner`, which comes later, must not delete these.
     """
     state, consensus, maintenance = components.state, components.consensus, components.maintenance
@@ -552,7 +552,7 @@ def subscribe_to_applied_batches(
 def make_auth_components(
     deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> AuthComponents:
-    """Create the parts that identify users and log clients in."""
+    """Create the components that authenticate clients."""
     config, auth, token_config = deps.config, state.auth, state.token_config
     return AuthComponents(
         authenticator=Authenticator(
@@ -566,8 +566,8 @@ def make_auth_components(
         logins=LoginHandler(
             auth,
             state.permissions,
-            # While password hashing occupies all processors, syncs of the log in the kernel would
-            # have to wait for one of them. So the writer is notified, and syncs in its own thread
+            # While password hashing saturates all CPUs, the kernel's asynchronous WAL syncs would
+            # have to wait for a CPU. So the writer is notified, and syncs in its own thread
             # meanwhile.
             PasswordHasher(
                 config.bcrypt_cost, deps.loop, on_busy_change=consensus.writer.set_cpu_saturated
@@ -582,7 +582,7 @@ def make_auth_components(
 def make_sidecar(
     deps: ServerDependencies, components: ServerComponents
 ) -> tuple[ActivityReporter, SidecarSupervisor]:
-    """Create what reports to the sidecar process, and what runs that process."""
+    """Create the sidecar's event reporter and its process supervisor."""
     reporter = ActivityReporter(components, deps.telemetry, deps.unix_time)
     handlers = SidecarIpcHandlers(
         components,
@@ -612,7 +612,7 @@ def make_sidecar(
 def make_corruption_checker(
     deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> CorruptionChecker:
-    """Create the checks that all members have the same keys."""
+    """Create the checker that verifies that all members have the same keys."""
     config, cluster = deps.config, state.cluster
     compact_check_enabled = config.feature_gates.is_enabled("CompactHashCheck")
     return CorruptionChecker(
@@ -638,7 +638,7 @@ def make_repair_service(
     members: MembershipManager,
     corruption: CorruptionChecker,
 ) -> RepairService:
-    """Create the parts that detect and repair damage."""
+    """Create the components that detect and repair corruption."""
     applier, metrics = consensus.applier, deps.telemetry.server
     checkpoints = ChecksumCheckpointTracker(
         state.digest,

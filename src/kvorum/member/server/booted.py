@@ -1,4 +1,4 @@
-"""The result of a start: the open files of a member, its ids, and the members that it knows."""
+"""The result of bootstrapping: a member's open files, its IDs, and the initial membership."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class BootState:
     ``snapshot_index`` is that of the snapshot at the start of the log, and never exceeds
     ``applied``. ``remotes`` are the members of a cluster that this member joins. The transport
     connects to them before the member list arrives through the log. ``was_converted`` is whether
-    this start has taken the directory over from etcd. ``removed_by_log`` are the members that
+    an etcd data directory was converted at startup. ``removed_by_log`` are the members that
     committed entries remove, as after ``--force-new-cluster``, even if ``cluster`` still has them.
     """
 
@@ -84,7 +84,7 @@ class MemberDirectories(NamedTuple):
 
     @classmethod
     def create(cls, config: ServerConfig) -> MemberDirectories:
-        """Create missing directories. Raises BadDataDirectory."""
+        """Create missing directories. Raises `BadDataDirectoryError`."""
         snap_dir, wal_dir = Path(config.snap_dir), Path(config.wal_path)
         # If the log's directory is a mount point, its parent may belong to another user.
         wal_location = wal_dir if wal_dir.exists() else wal_dir.parent
@@ -132,10 +132,10 @@ def _create_directory_durably(directory: Path) -> None:
 def open_backend(
     config: ServerConfig, loop: asyncio.AbstractEventLoop, snap_dir: Path, manifest: DataDirManifest
 ) -> Backend:
-    """Open the member's database, or create it if it does not exist. Raises DamagedDatabase,
-    BackendError."""
+    """Open the member's database, or create it if it does not exist. Raises `UnusableDatabaseError`
+    or `BackendError`."""
     path = snap_dir / DB_FILE_NAME
-    # Before anything is read, because LMDB may crash the process at a damaged page.
+    # Check before reading anything, because LMDB may crash the process on a corrupt page.
     check_database_files(path, manifest)
     try:
         backend = Backend(
@@ -146,7 +146,7 @@ def open_backend(
             synced=not config.unsafe_no_fsync,
         )
     except BackendError as error:
-        # The failure is reported, so the next start does not have to look for one.
+        # This error is reported normally, so the next startup need not check for a crash.
         remove_unclean_shutdown_marker(path)
         if isinstance(error, CorruptDatabaseError):
             raise UnusableDatabaseError(str(error)) from error

@@ -37,7 +37,7 @@ class BadDataDirectoryError(StartError):
 
 
 class UnusableDatabaseError(BadDataDirectoryError):
-    """Raised when a start finds the database missing, empty, outdated or damaged."""
+    """Raised at startup when the database is missing, empty, outdated or corrupt."""
 
 
 class DatabaseIndexMismatchError(UnusableDatabaseError):
@@ -74,7 +74,8 @@ LOG_LOSS_ERRORS: Final = (
     UnexpectedEOFError,
     LogLossError,
 )
-"""What a start raises if the log may lack something that this member has acknowledged."""
+"""The startup errors that mean that the log may lack something that this member has
+acknowledged."""
 
 
 class BadInitialClusterError(StartError):

@@ -1,4 +1,4 @@
-"""The parts of a server, grouped by what they do. They are created in `assembly`."""
+"""The components of a server, grouped by purpose. They are created in `assembly`."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ from kvorum.member.server.users.tokenkinds import TokenProviderConfig
 
 
 class StateComponents(NamedTuple):
-    """The replicated state, which committed entries change, and the parts that present it to
-    clients: response headers, watches, and long reads."""
+    """The replicated state, which committed entries change, and the components that present it to
+    clients: response headers, watches, and chunked reads."""
 
     backend: Backend
     cluster: RaftCluster
@@ -75,7 +75,7 @@ class StateComponents(NamedTuple):
 
 
 class ConsensusComponents(NamedTuple):
-    """The parts that take a write from proposal to application, and serve linearizable reads."""
+    """The components that propose, commit and apply writes, and serve linearizable reads."""
 
     writer: WALWriter
     proposer: Proposer
@@ -85,8 +85,8 @@ class ConsensusComponents(NamedTuple):
 
 
 class PeerComponents(NamedTuple):
-    """The parts that exchange Raft's messages and snapshots with other members. Everything else
-    that members ask of each other is in `cluster.cluster_work`."""
+    """The components that exchange Raft messages and snapshots with other members.
+    `ClusterCoordinator` handles all other requests between members."""
 
     list: TransportPeerUpdater
     heartbeats: LateHeartbeatDetector
@@ -98,7 +98,7 @@ class PeerComponents(NamedTuple):
 
 
 class MaintenanceComponents(NamedTuple):
-    """The parts for periodic work, and for counting and logging requests."""
+    """The components for periodic maintenance, request metrics and request logging."""
 
     metrics: ApplyMetricsRecorder
     watches: InstrumentedWatchHub
@@ -114,14 +114,14 @@ class MaintenanceComponents(NamedTuple):
 
 
 class AuthComponents(NamedTuple):
-    """The parts that identify users and log clients in."""
+    """The components that authenticate requests and handle logins."""
 
     authenticator: Authenticator
     logins: LoginHandler
 
 
 class ServerComponents(NamedTuple):
-    """All groups of parts, in the order in which they are created."""
+    """All groups of components, in the order in which they are created."""
 
     state: StateComponents
     consensus: ConsensusComponents

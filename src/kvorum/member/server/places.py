@@ -1,4 +1,5 @@
-"""Limits how many expensive jobs run at the same time, and shares them fairly between clients."""
+"""Limits how many expensive jobs run at the same time, and shares the slots fairly between
+clients."""
 
 from __future__ import annotations
 
@@ -11,12 +12,12 @@ from kvorum.common.rounds import FairQueue
 
 
 class JobLimiter:
-    """Runs at most ``max_running`` jobs at a time. The others wait in a queue, and waiting clients take
-    turns, no matter how many jobs each of them has.
+    """Runs at most ``max_running`` jobs at a time. The others are queued, and clients are served
+    round robin, no matter how many jobs each of them has.
 
-    With ``n`` clients waiting, each may have ``most / n`` jobs in the queue, so no client can fill
-    it up for the others. In the worst case, ``most * (1 + ln n)`` jobs wait: the first client had
-    the whole queue to itself, the second one half of it, and so on.
+    With ``n`` clients waiting, each may have ``max_queued / n`` jobs in the queue, so no client can
+    fill it up for the others. In the worst case, ``max_queued * (1 + ln n)`` jobs wait: the first
+    client had the whole queue to itself, the second one half of it, and so on.
     """
 
     def __init__(self, max_running: int, max_queued: int) -> None:
@@ -28,11 +29,11 @@ class JobLimiter:
     async def acquire_slot(
         self, client: object, deadline: float | None = None
     ) -> AsyncIterator[None]:
-        """Wait for a place, and keep it for the duration of the ``with`` block.
+        """Wait for a slot, and hold it for the duration of the ``with`` block.
 
         Raises:
             errors.RequestTooManyRequests: this client has already used its share of the queue.
-            errors.Timeout: no place became free before ``deadline`` (loop time).
+            errors.Timeout: no slot became free before ``deadline`` (loop time).
         """
         if self._free_slots:
             self._free_slots -= 1
@@ -54,20 +55,19 @@ class JobLimiter:
                 await waiter
         except BaseException as error:
             if waiter.done() and not waiter.cancelled():
-                # The place was assigned in the same turn of the loop in which this job gave up.
+                # The slot was assigned in the same event loop iteration in which this job gave up.
                 self._release_slot()
             if isinstance(error, TimeoutError):
                 raise errors.Timeout from None
             raise
 
     def _release_slot(self) -> None:
-        """Pass the place to the next waiting job. If there is none, the place becomes free."""
+        """Pass the slot to the next waiting job. If there is none, the slot becomes free."""
         while self._waiting:
             waiter = self._waiting.pop()
-            # A job that was cancelled or timed out stays in the queue until its turn comes, and is
-            # skipped here.
+            # A job that was canceled or timed out stays in the queue until it is skipped here.
             if not waiter.done():
-                # The place passes directly from one job to the next, so no new job can overtake the
+                # The slot passes directly from one job to the next, so no new job can overtake the
                 # queue.
                 waiter.set_result(None)
                 return

@@ -1,8 +1,9 @@
-"""Passes events from one part of a server to the others.
+"""Dispatches events from one server component to the others.
 
-Parts do not know each other. They report events to `EventDispatcher`, and this module alone decides which
-parts are notified of a new leader, a commit of the backend, a database received from the leader, or
-a failure. Applied entries are different: they have subscribers (`consensus.applied.AppliedBatchFeed`).
+Components do not reference each other. They report events to `EventDispatcher`, and this module
+alone decides which components are notified of a new leader, a backend commit, a database received
+from the leader, or a failure. Applied entries are different: they have subscribers
+(`AppliedBatchFeed`).
 """
 
 from __future__ import annotations
@@ -48,13 +49,13 @@ lg = get_logger(__name__)
 
 @dataclass(eq=False, repr=False)
 class EventDispatcher:
-    """Receives the events of all parts, and decides what each event causes.
+    """Receives events from all components, and decides how to react to each.
 
-    It is created before the parts, because they receive its methods. `attach_components` then hands it the
-    parts, and nothing may be reported before that.
+    It is created first, because the components use its methods as callbacks. No event may be
+    reported until `attach_components` has been called.
 
     The functions in ``leader_listeners`` are called when the leader changes or is lost. Those in
-    ``sync_listeners`` are called with the duration of each sync of the log, in seconds.
+    ``sync_listeners`` are called with the duration of each WAL sync, in seconds.
     """
 
     tasks: TaskManager
@@ -63,9 +64,9 @@ class EventDispatcher:
     or while applying an entry."""
     disk_metrics: DiskMetrics
     clock: Callable[[], float]
-    """Returns seconds since any starting point."""
+    """Returns monotonic time, in seconds."""
     report_error: ErrorReporter
-    """Called with errors that the member survives."""
+    """Called with non-fatal errors."""
 
     def __post_init__(self) -> None:
         self.feed = AppliedBatchFeed(self.report_error)
@@ -75,10 +76,10 @@ class EventDispatcher:
         self._leaderless_since = self.clock()
         # The last applied entry and the configuration that the current commit writes to disk.
         self._commit_point = (Index(0), Term(0), ConfState())
-        self._prior_commits = 0  # number of commits that were complete when that one began
+        self._prior_commits = 0  # commits completed before the current one began
 
     def attach_components(self, components: ServerComponents) -> None:
-        """Connect all parts, once they exist."""
+        """Attach the components, once all of them exist."""
         self._state, self._consensus, self._peers = (
             components.state,
             components.consensus,
@@ -239,8 +240,8 @@ class EventDispatcher:
             raft.wake()
 
     def record_backend_latency(self, operation: str, seconds: float) -> None:
-        """Record how long the backend took for something. `ApplyMetricsRecorder.record_backend_latency` lists the
-        names."""
+        """Record the duration of a backend operation. `ApplyMetricsRecorder.record_backend_latency`
+        lists the operations."""
         self._maintenance.metrics.record_backend_latency(operation, seconds)
         self._maintenance.slow_steps.record_step(f"{operation} of the database", seconds)
 
@@ -297,11 +298,11 @@ class EventDispatcher:
         self._peers.installer.install(snapshot)
 
     def restore_from_snapshot(self, snapshot: Snapshot) -> None:
-        """Make every part reload its state in memory, because the backend now contains the database
-        that the leader has sent.
+        """Reload the in-memory state of every component, because the backend now contains the
+        database that the leader has sent.
 
         Raises:
-            BadDataDirectory: the database ends before the entry of the snapshot.
+            BadDataDirectory: the database is older than the snapshot's index.
         """
         state = self._state
         meta = snapshot.metadata

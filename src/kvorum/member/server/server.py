@@ -1,4 +1,4 @@
-"""Starts, runs and stops one member. Its parts are created in `assembly`."""
+"""Starts, runs and stops one member. Its components are created in `assembly`."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Server:
         rng: Random | None = None,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
-        """Create all parts. From then on, the server owns the files of ``boot_state``.
+        """Create all components. From then on, the server owns the files of ``boot_state``.
 
         Args:
             make_transport: creates the connection to the other members.
@@ -110,7 +110,7 @@ class Server:
             on_ready=self._published.set,
             make_transport=make_transport,
             http=http,
-            # Members with the same sequence of timeouts would keep campaigning at the same moments.
+            # Members with the same sequence of timeouts would keep campaigning at the same time.
             rng=rng or Random(os.urandom(16)),
             unix_time=unix_time,
         )
@@ -146,7 +146,7 @@ class Server:
             self.insight = SidecarRequestForwarder(self.sidecar, state)
             self.disk = DiskAndCertStatus(deps.config)
             assembly.subscribe_to_applied_batches(deps, components, self.reporter)
-            # Connected last, because a commit is reported to parts that must exist by then.
+            # Connected last, because a commit is reported to components that must exist by then.
             backend = state.backend
             backend.pre_commit = events.before_commit
             backend.on_commit = events.after_commit
@@ -283,7 +283,7 @@ class Server:
             raise wal.write_error from None
 
     def get_peer_routes(self) -> dict[str, HttpHandler]:
-        """Return the handlers for the plain HTTP requests of other members, by path."""
+        """Return the handlers for the non-Raft HTTP requests from other members, by path."""
         coordinator = self.coordinator
         etcd_routes = PeerRoutes(
             cluster=self.state.cluster,
@@ -338,13 +338,13 @@ class Server:
     # Watches
 
     def _schedule_watch_sync(self) -> None:
-        """Schedule the next step for watches that need to read history. Each step takes one turn of
-        the event loop, so that requests are served in between."""
+        """Schedule the next step for watches that need to read history. Each step takes one event
+        loop iteration, so that requests are served in between."""
         self.loop.call_soon(self._sync_watches)
 
     def _sync_watches(self) -> None:
         try:
-            # There is more to read: continue in the next turn.
+            # There is more to read: continue in the next iteration.
             if self.maintenance.watches.sync_step():
                 self._schedule_watch_sync()
         except CorruptRecordError as corruption:
@@ -359,6 +359,6 @@ class Server:
             self.state.hub.abort_all_streams()  # so that clients watch at another member
 
     def _send_progress_notifications(self) -> None:
-        """Send the progress notices that are due. The hub returns the delay until the next ones."""
+        """Send the progress notifications that are due, and schedule the next ones."""
         delay = self.maintenance.watches.tick(self.loop.time())
         self.tasks.call_later(delay, self._send_progress_notifications)

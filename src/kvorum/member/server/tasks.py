@@ -85,13 +85,13 @@ class TaskManager:
                 caller.fail(Code.UNKNOWN, str(error))
 
         task = self.spawn(run_and_report_errors())
-        # If the task is cancelled before its first step, `run_and_report_errors` never awaits `coroutine`, and Python
+        # If the task is canceled before its first step, `run_and_report_errors` never awaits `coroutine`, and Python
         # would warn about a coroutine that was never awaited.
         task.add_done_callback(lambda _: coroutine.close())
         return task
 
     def cancel_timers(self) -> None:
-        """Cancel all timers. A callback that is already running in this turn of the loop still
+        """Cancel all timers. A callback that is already running in this event loop iteration still
         finishes."""
         self._timers_canceled = True
         for timer in self._timers.values():

@@ -29,7 +29,7 @@ from kvorum.member.snap.bolt_tree import (
 def update_bolt_buckets(path: Path, changes: Mapping[Bucket, BucketWrites]) -> None:
     """Apply ``changes`` to the buckets of the file at ``path``, creating buckets if necessary.
 
-    Each changed bucket is read and rewritten completely. Raises BoltError if the file is damaged,
+    Each changed bucket is read and rewritten completely. Raises BoltError if the file is corrupt,
     BoltLocked if it is in use, and OSError.
     """
     with BoltFile(path, exclusive=True) as file:

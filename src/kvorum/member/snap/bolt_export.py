@@ -1,4 +1,4 @@
-"""Exports a backend as a bolt file, which is produced piece by piece while it is being sent.
+"""Exports a backend as a bolt file, which is produced chunk by chunk while it is being sent.
 
 The receiver needs the size of the file first, and the first pages contain the position of the root.
 Both are known only after all pages have been laid out. Therefore the view is read twice. The first
@@ -22,7 +22,7 @@ from kvorum.member.snap.bolt_tree import (
 from kvorum.member.snap.bolt_writer import PAGE_SIZE
 
 CHUNK_BYTES: Final = 256 << 10
-"""The size in bytes at which a piece ends. A long value can make it larger."""
+"""The target size of an output chunk. A long value can make a chunk larger."""
 ITEMS_PER_BATCH: Final = 500
 """The number of items to lay out between two pauses.
 
@@ -30,7 +30,7 @@ This takes less than half a millisecond, during which the event loop may have to
 interpreter.
 """
 YIELD_SECONDS: Final = 0.00005
-"""How long the thread pauses after each chunk, in seconds, to let the event loop run.
+"""How long the thread pauses after each batch, in seconds, to let the event loop run.
 
 If the event loop is idle, the export still reaches two thirds of its full speed.
 """
@@ -39,9 +39,9 @@ RELEASE_INTERVAL_BYTES: Final = 32 << 20
 
 
 class BoltExporter:
-    """A view exported as a bolt file. This blocks, so use it in a thread. Raises the view's errors.
+    """Exports a view as a bolt file. This blocks, so use it in a thread. Raises the view's errors.
 
-    It needs memory for only a few pieces, whatever the size of the database.
+    It needs memory for only a few chunks, whatever the size of the database.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class BoltExporter:
     ) -> None:
         """Count the pages, which takes one or two seconds per gigabyte.
 
-        ``yield_gil`` is called after each chunk of items, to let other threads run.
+        ``yield_gil`` is called after each batch of items, to let other threads run.
         """
         self._view = view
         self._page_size = page_size
@@ -81,7 +81,7 @@ class BoltExporter:
         yield pages.drain_buffer()
 
     def _lay_out_pages(self, pages: PageAllocator) -> Iterator[None]:
-        """Add all buckets and the root to ``pages``, one chunk of items per step."""
+        """Add all buckets and the root to ``pages``, one batch of items per step."""
         last_release_page = pages.next_page
         batches = {
             bucket.encode(): exclude_kvorum_keys(bucket, self._view.chunks(bucket, ITEMS_PER_BATCH))

@@ -96,7 +96,7 @@ class ItemColumns:
         """
         keys = self.keys
         if keys and not (keys[0] > previous_key and all(map(lt, keys, keys[1:]))):
-            # Find the wrong key for the error message.
+            # Find the offending key for the error message.
             previous_keys = [previous_key, *keys]
             bad_index = next(i for i, key in enumerate(keys) if key <= previous_keys[i])
             raise ValueError(
@@ -238,7 +238,7 @@ class PageEncoder(PageAllocator):
         parts, self._parts = self._parts, []
         self._first_buffered_page = self.next_page
         data = b"".join(parts)
-        # If this were wrong by even one byte, all later pages would be in the wrong place.
+        # If this were wrong by even one byte, all later pages would be at the wrong offset.
         assert len(data) == expected, (len(data), expected)
         return data
 

@@ -17,7 +17,7 @@ from kvorum.member.snap.bolt_tree import (
 PAGE_SIZE: Final = 4096
 
 _WRITE_BUFFER_BYTES: Final = 1 << 20
-"""How many bytes of pages can wait in memory before they are written."""
+"""How many bytes of pages are buffered before they are written."""
 
 
 def write_bolt_file(path: Path, buckets: BoltContent, *, page_size: int = PAGE_SIZE) -> None:

@@ -92,7 +92,7 @@ def remove_partial_database(target: Path) -> None:
 
 
 class _ValidatingBoltReader:
-    """Reads a bolt file for `write_database`, and checks that etcd can have written it.
+    """Reads a bolt file for `write_database`, and checks that etcd could have written it.
 
     ``key_count`` counts the keys.
     """

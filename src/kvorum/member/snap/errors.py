@@ -19,4 +19,4 @@ class NoSnapshotError(SnapError):
 
 
 class CorruptSnapshotError(SnapError):
-    """Raised when a snapshot file is empty, truncated, damaged or unreadable."""
+    """Raised when a snapshot file is empty, truncated, corrupt or unreadable."""

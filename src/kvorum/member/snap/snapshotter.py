@@ -37,7 +37,7 @@ _DB_NAME_PATTERN: Final = re.compile(r"([0-9a-f]{16})\.snap\.db(?:-lock)?")
 """The name of a received database, or of LMDB's lock file next to it.
 
 LMDB creates the lock file when a Kvorum database is opened. It remains if the process is killed
-before the database is in its final place.
+before the database is moved to its final path.
 """
 
 lg = get_logger()
@@ -115,7 +115,7 @@ class SnapshotFiles:
 
     def purge(self, keep: int) -> list[Path]:
         """Delete the oldest snapshots until ``keep`` are left. Received databases are not counted,
-        because any number of them may be waiting for their installation: see `delete_dbs_before`.
+        because any number of them may be waiting to be installed: see `delete_dbs_before`.
 
         Returns the deleted files. Raises OSError.
         """
@@ -160,7 +160,7 @@ class SnapshotFiles:
                 path.unlink(missing_ok=True)
 
     def _read_or_quarantine(self, path: Path) -> Snapshot | None:
-        """Return the snapshot in a file. If the file is damaged, rename it and return None."""
+        """Return the snapshot in a file. If the file is corrupt, rename it and return None."""
         try:
             return read_snapshot(path)
         except CorruptSnapshotError as error:

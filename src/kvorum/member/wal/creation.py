@@ -33,9 +33,9 @@ def create_first_segment(directory: Path, header: bytes, segment_size: int) -> i
         if os.pwrite(fd, header, 0) != len(header):
             raise WALWriteError(path, "only part of the data was written", offset=0)
         # Sync the file before it gets its final name. Otherwise, a power failure could leave a log
-        # without its head.
+        # without its header.
         sync_file(fd)
-        # Only a file name that ends in .wal makes this a log, so every log has a complete head.
+        # Only a file name that ends in .wal makes this a log, so every log has a complete header.
         os.rename(path, directory / str(SegmentName(0, 0)))
     except Exception:
         remove_quietly(path)

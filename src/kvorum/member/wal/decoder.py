@@ -76,8 +76,8 @@ class Decoder:
     record, ``path`` and ``offset`` contain the position where the record ends, and ``crc`` contains
     the chain's value there. CRC records are checked, but not returned.
 
-    Raises `UnexpectedEOFError` for damage at the end that an interrupted write can cause, and
-    `CorruptLogError` for all other damage. In both cases, ``offset`` is the end of the last intact
+    Raises `UnexpectedEOFError` for corruption at the end that an interrupted write can cause, and
+    `CorruptLogError` for all other corruption. In both cases, ``offset`` is the end of the last intact
     record.
     """
 
@@ -128,7 +128,7 @@ class Decoder:
                 )
             length, padded_length, data_start, data_header = _frame_layouts[header]
             remaining = source.size - self.offset - FRAME_HEADER_SIZE
-            # Check this before reading, because a damaged length could require any amount of
+            # Check this before reading, because a corrupt length could require any amount of
             # memory.
             if padded_length > remaining or len(body := read(padded_length)) < padded_length:
                 source.file.seek(self.offset + FRAME_HEADER_SIZE)
@@ -160,7 +160,7 @@ class Decoder:
     ) -> tuple[int, bytes]:
         """Parse a record that does not have the usual encoding, and return (type, data).
 
-        Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the damage. That is
+        Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the corruption. That is
         possible only in the last segment, because the others were synced before the next one was
         created.
         """

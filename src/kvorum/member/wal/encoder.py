@@ -118,7 +118,7 @@ class Encoder:
         return batch
 
     def encode_snapshot(self, snapshot: SnapshotRecord) -> WriteBatch:
-        """Encode the record that a snapshot was saved.
+        """Encode the record that marks a snapshot as saved.
 
         The batch must be synced. As in etcd, it never contains a cut. Raises ValueError if the
         snapshot has no conf state.

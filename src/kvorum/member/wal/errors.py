@@ -44,7 +44,7 @@ class MissingSegmentError(WALError):
 
 
 class CorruptLogError(WALError):
-    """Raised for damage that an interrupted write cannot cause. `repair` never removes it."""
+    """Raised for corruption that an interrupted write cannot cause. `repair` never removes it."""
 
 
 class CRCMismatchError(CorruptLogError):
@@ -54,7 +54,7 @@ class CRCMismatchError(CorruptLogError):
 class UnexpectedEOFError(WALError):
     """Raised when a segment ends in the middle of a record, as after an interrupted write.
 
-    `repair` removes such a record from the last segment. In an earlier segment, it is damage.
+    `repair` removes such a record from the last segment. In an earlier segment, it means corruption.
     """
 
 

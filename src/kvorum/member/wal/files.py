@@ -73,7 +73,7 @@ def open_preallocated(path: Path, size: int) -> int:
     """
     fd = open_locked(path, os.O_RDWR | os.O_CREAT)
     try:
-        # A previous process may have written the head of a segment here without renaming the file.
+        # A previous process may have written the header of a segment here without renaming the file.
         os.ftruncate(fd, 0)
         preallocate(fd, size)
     except OSError:
@@ -147,7 +147,7 @@ def purge_oldest_files(
     for name in names[: max(0, len(names) - keep)][:limit]:
         path = directory / name
         try:
-            # The log keeps the segments locked that it would read after a restart.
+            # The log holds locks on the segments that it would need after a restart.
             fd = open_locked(path, os.O_WRONLY)
         except FileNotFoundError:  # deleted since it was listed
             continue

@@ -9,9 +9,9 @@ after another, in the order in which they were encoded::
 If the caller has a better way to sync a file, such as the kernel's asynchronous I/O, it can do so
 itself::
 
-    fd = log.begin([batch])
+    fd = log.begin_external_sync([batch])
     ...                                         # call fdatasync(fd) and measure the time
-    written, synced = log.finish(seconds, None)
+    written, synced = log.finish_external_sync(seconds, None)
 
 Responses and messages that depend on a batch must wait until ``write`` or ``finish_external_sync`` has returned.
 """
@@ -190,7 +190,7 @@ class WAL:
         """Read the log to its end, and make it ready for appending.
 
         Raises `UnexpectedEOFError` for a torn record at the end, which `repair_torn_tail` removes, and other kinds
-        of `WALError` for damage that must not be repaired. Everything after the last record is
+        of `WALError` for corruption that must not be repaired. Everything after the last record is
         overwritten with zeros.
 
         When this returns, everything that was read is on disk. That may not have been the case
@@ -214,7 +214,7 @@ class WAL:
         tail = self._segments[-1]
         assert decoder.path == sources[-1].path, (decoder.path, sources[-1].path)
         # An interrupted write may have left intact records after a length word of 0. Once new
-        # records have filled the gap, the next start would read the old ones as their successors.
+        # records have filled the gap, the next start would read the old ones as if they came next.
         try:
             zero_to_end(tail.fd, decoder.offset)
             if not self._no_fsync:
@@ -306,7 +306,7 @@ class WAL:
         return WriteSyncDurations(self._write_seconds, self._sync_seconds)
 
     def sync(self) -> WriteSyncDurations:
-        """Write and sync the batches that wait in memory (see `MAX_BUFFERED_BYTES`).
+        """Write and sync the buffered batches (see `MAX_BUFFERED_BYTES`).
 
         Raises `WALWriteError`.
         """
@@ -340,7 +340,7 @@ class WAL:
         return purge_oldest_files(self.directory, ".wal", max_wals, limit)
 
     def close(self) -> None:
-        """Write and sync everything that waits in memory, unless the log has failed, and close the
+        """Write and sync all buffered data, unless the log has failed, and close the
         files.
 
         No other thread may be writing at this point. Raises `WALWriteError`.
@@ -362,7 +362,7 @@ class WAL:
         self._offset = offset
         self._preallocator = Preallocator(self.directory, self._segment_size)
         if offset == 0:
-            # `repair_torn_tail` has truncated the tail completely. Every segment needs its head, because a
+            # `repair_torn_tail` has truncated the tail completely. Every segment needs its header, because a
             # later start may read the log from here.
             self._buffer_chunks([header := encoder.encode_segment_header()], len(header))
 
@@ -412,7 +412,7 @@ class WAL:
         """Check that a batch continues the log, and keep it in memory."""
         end = (self._segments[-1].name.sequence, self._offset + self._pending_size)
         position = (batch.sequence, batch.offset)
-        # After a restart, a batch in the wrong place would look like damage.
+        # After a restart, a batch at the wrong offset would look like corruption.
         assert position == end, f"batches are written out of order: one for {position} at {end}"
         self._buffer_chunks(batch.chunks, batch.size)
 
@@ -421,7 +421,7 @@ class WAL:
         self._pending_size += size
 
     def _flush(self) -> None:
-        """Write everything that waits in memory, without a sync."""
+        """Write all buffered data, without a sync."""
         if not self._pending:
             return
         data = b"".join(self._pending)
@@ -439,7 +439,7 @@ class WAL:
         """End the tail and start the next segment.
 
         Each step is synced before the next one. Wherever this is interrupted, every file with the
-        name of a segment has its head, and all segments except the last are complete.
+        name of a segment has its header, and all segments except the last are complete.
         """
         assert self._preallocator is not None
         self._flush()
@@ -460,7 +460,7 @@ class WAL:
         self._offset = len(cut.header)
         self._fdatasync(segment)
         path = self._segment_path(segment)
-        # The head is on disk, so the file can now become part of the log.
+        # The header is on disk, so the file can now become part of the log.
         os.rename(temp_path, path)
         # Sync the new name. Otherwise, a power failure could lose the file and the entries in it.
         sync_file(self._directory_fd)

@@ -15,7 +15,7 @@ from kvorum.common.log import get_logger
 from kvorum.member.wal.errors import LogNotFoundError, MissingSegmentError
 
 QUARANTINE_DIR_PREFIX: Final = "damaged-"
-"""The prefix of subdirectories in which a repair has set a log aside."""
+"""The prefix of subdirectories in which a repair has quarantined a log."""
 _NAME_PATTERN: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 lg = get_logger()

@@ -1,9 +1,9 @@
-"""Finds the last place in a segment from which the log after a snapshot can be read.
+"""Finds the last position in a segment from which the log after a snapshot can be read.
 
 At startup, a member needs only the entries after a snapshot, but their segment may start with 64 MB
 of older ones. To skip these, only their length words are read.
 
-The result is nevertheless reliable. The next entry after the place is one that the snapshot
+The result is nevertheless reliable. The next entry after that position is one that the snapshot
 includes. Everything that is needed must therefore come later: an entry replaces all earlier ones
 with the same or a higher index, and the record of a snapshot follows all entries that the snapshot
 includes.
@@ -21,7 +21,7 @@ from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.record import FRAME_HEADER_SIZE, RecordType, decode_length_word, parse_record
 
 MIN_SPACING_BYTES: Final = 1 << 14
-"""The minimum distance between two candidate places, in bytes."""
+"""The minimum distance between two candidate positions, in bytes."""
 _TYPE_OFFSET: Final = FRAME_HEADER_SIZE + 1
 """The offset of a record's type in its frame."""
 _NO_ENTRY: Final = 1 << 64
@@ -29,16 +29,16 @@ _NO_ENTRY: Final = 1 << 64
 
 
 def find_replay_start(source: ReadableSegment, index: Index) -> RecordBoundary | None:
-    """Return a late place in a segment that is followed by a hard state, then an entry up to
-    ``index``.
+    """Return a position in a segment that is followed by a hard state, and then by an entry whose
+    index is at most ``index``.
 
-    This is usually the last such place. Returns None if there is none, or if the segment is
-    damaged. In both cases, the whole segment must be read and checked.
+    This is usually the last such position. Returns None if there is none, or if the segment is
+    corrupt. In both cases, the whole segment must be read and checked.
     """
     offsets = _sample_offsets_before_hard_states(source)
     try:
         # Indexes can decrease where a leader has replaced entries. The result is still correct in
-        # this case, although it may not be the last possible place.
+        # this case, although it may not be the last possible position.
         position = bisect_right(
             offsets, int(index), key=lambda offset: _read_next_entry_index(source, offset)
         )
@@ -91,7 +91,7 @@ def _find_record_end(source: ReadableSegment, offset: int) -> RecordBoundary:
 def _read_next_entry_index(source: ReadableSegment, offset: int) -> int:
     """Return the index of the next entry after the record at ``offset``.
 
-    Raises ValueError or `WALError` if it finds damage.
+    Raises ValueError or `WALError` if it finds corruption.
     """
     decoder = Decoder([source])
     decoder.seek(_find_record_end(source, offset))

@@ -190,7 +190,7 @@ def read_log(directory: Path, snapshot: SnapshotRecord = INITIAL_SNAPSHOT) -> Re
             collector.collect()
         except UnexpectedEOFError as error:
             if error.path.name != str(selected[-1]):
-                raise  # an interrupted write can only damage the end of the log
+                raise  # an interrupted write can only corrupt the end of the log
         return collector.build_result()
 
 
@@ -222,7 +222,7 @@ def find_latest_snapshot(directory: Path) -> SnapshotRecord:
     the entries they replace are committed. Raises `WALError` or OSError.
 
     Segments are read from the newest back to the one that contains the snapshot. Older ones are not
-    needed at startup, so damage in them does not matter.
+    needed at startup, so corruption in them does not matter.
     """
     commit: int | None = None
     segments = names.list_segments(directory)
@@ -259,7 +259,7 @@ def _scan_snapshots_and_commit(
             elif kind == RecordType.STATE:
                 commit = codec.decode_hard_state(data).commit
     except UnexpectedEOFError:
-        if not allow_torn_tail:  # an interrupted write can only damage the end of the log
+        if not allow_torn_tail:  # an interrupted write can only corrupt the end of the log
             raise
     except ValueError as error:
         raise CorruptLogError(decoder.path, str(error), offset=decoder.offset) from error

@@ -115,7 +115,7 @@ def parse_record(record: bytes) -> tuple[int, int, bytes]:
 
 def infer_record_length(frame: bytes, crc: int) -> int:
     """Return the length of the record at the start of a frame, as encoded in the record; 0 if
-    damaged.
+    it is corrupt.
 
     ``crc`` is the value of the checksum chain before the record.
     """
@@ -132,7 +132,7 @@ def infer_record_length(frame: bytes, crc: int) -> int:
 
 
 def is_torn_write(frame: bytes, offset: int) -> bool:
-    """Whether an interrupted write may have damaged a record, according to etcd's rule.
+    """Whether an interrupted write may have corrupted a record, according to etcd's rule.
 
     ``frame`` is the record with its padding, which starts at ``offset`` in the file. The record is
     divided at the sector boundaries of the file. If one of the parts contains only zeros, that
@@ -140,7 +140,7 @@ def is_torn_write(frame: bytes, offset: int) -> bool:
     """
     pos = 0
     # The data of an intact record may also contain a sector of zeros, but this function is only
-    # called for damaged ones.
+    # called for corrupt ones.
     while pos < len(frame):
         end = min(pos + SECTOR_SIZE - (offset + pos) % SECTOR_SIZE, len(frame))
         if not any(frame[pos:end]):

@@ -19,12 +19,12 @@ def repair_torn_tail(directory: Path) -> bool:
     """Truncate the last segment after its last intact record. Keep a copy as ``<name>.broken``.
 
     Returns whether anything was removed. Raises `CorruptLogError`, without changing anything, if an
-    interrupted write cannot explain the damage. Also raises `LogNotFoundError`, `SegmentLockedError` and
+    interrupted write cannot explain the corruption. Also raises `LogNotFoundError`, `SegmentLockedError` and
     OSError.
     """
     path = directory / str(names.list_segments(directory)[-1])
     # The lock prevents this from modifying the log of a running member, whose last record may be
-    # incomplete without being damaged.
+    # incomplete without being corrupt.
     fd = open_locked(path, os.O_RDWR)
     try:
         lg.info("repairing", path=str(path))

@@ -1,7 +1,7 @@
 """Caches the parts of an entry's frame that depend only on the length of the entry.
 
 For entries of the same length, the bytes around them are the same except for the checksum. Fifteen
-out of sixteen checksums take five bytes as a varint, and the shapes assume this. Frames with
+out of sixteen checksums take five bytes as a varint, and the cached layouts assume this. Frames with
 shorter checksums are written by `record.encode_frame` and read by `record.parse_record`.
 """
 
@@ -80,8 +80,8 @@ class ReadFrameLayoutCache(dict[bytes, ReadFrameLayout]):
 
     def __missing__(self, header: bytes) -> ReadFrameLayout:
         length, padding = decode_length_word(int.from_bytes(header, "little"))
-        # Frames end at multiples of 8. A different length means that the word is damaged. ENDLESS
-        # is longer than any file.
+        # Frames end at multiples of 8. Any other length means that the word is corrupt.
+        # `INVALID_LENGTH` is longer than any file.
         padded_length = length + padding if padding == -length % 8 else INVALID_LENGTH
         layout = ReadFrameLayout(length, padded_length, *_locate_record_data(length))
         if len(self) >= MAX_CACHED_LAYOUTS:

@@ -1,1 +1,1 @@
-"""The async form of the recipes, from which the blocking one is generated."""
+"""The async recipes, from which the blocking ones are generated."""

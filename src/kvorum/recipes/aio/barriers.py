@@ -1,4 +1,4 @@
-"""Barriers: programs wait until all of them have arrived."""
+"""Barriers: processes wait until all of them have arrived."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ _ABANDONED_VALUE: Final = b"left"
 
 
 class AsyncBarrier:
-    """Like `threading.Barrier`, but for programs on several hosts. `wait` returns once the number
-    of waiting programs has reached ``parties``.
+    """Like `threading.Barrier`, but for processes on several hosts. `wait` returns once the number
+    of waiting processes has reached ``parties``.
     ::
 
         barrier = AsyncBarrier(db, "import/loaded", parties=3)
@@ -60,12 +60,12 @@ class AsyncBarrier:
         """Wait for the other parties. Return a number from 0 to ``parties - 1``, which is different
         for each party.
 
-        Raises Busy, which is a TimeoutError, if they have not all arrived within `timeout` seconds;
+        Raises WaitTimeout, which is a TimeoutError, if they have not all arrived within `timeout` seconds;
         by default, this waits indefinitely. This party then does not count.
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
-        whether it was released in the meantime, and otherwise arrives again. It may have counted
-        if it raises Lost, because that history was compacted, or Unavailable.
+        whether it was released in the meantime, and otherwise arrives again. It may have been counted
+        if it raises LeaseLost, because that history was compacted, or Unavailable.
         """
         context = RecipeCallContext(self._db, f"barrier {self._name!r}", timeout)
         arrivals: list[tuple[str, int]] = []

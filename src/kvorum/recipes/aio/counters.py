@@ -1,4 +1,4 @@
-"""Counters that several programs can change at the same time."""
+"""Counters that several processes can change at the same time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
 
 
 class AsyncCounter:
-    """A whole number that programs on several hosts can add to. It starts at 0.
+    """An integer that processes on several hosts can add to. It starts at 0.
     ::
 
         invoices = AsyncCounter(db, "invoices")
-        number = await invoices.add()  # 1, 2, 3, ...: no other program gets the same number
+        number = await invoices.add()  # 1, 2, 3, ...: no other process gets the same number
 
     Each addition takes effect exactly once, even if a server fails in the meantime. Additions
     happen one after another and need two requests each, so a counter is made for up to a few
@@ -35,8 +35,8 @@ class AsyncCounter:
     async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Add `amount`, which may be negative, and return the new value.
 
-        This waits for up to `timeout` seconds; by default, indefinitely. It then raises Busy if
-        other programs were always quicker, Unavailable if no server responded, or OutcomeUnknown
+        This waits for up to `timeout` seconds; by default, indefinitely. It then raises WaitTimeout if
+        other processes were always quicker, Unavailable if no server responded, or OutcomeUnknown
         if it could not find out whether the amount was added.
         """
         amount = check_int("amount", amount, INT64_MIN)

@@ -1,4 +1,4 @@
-"""Rate limits that apply to several programs together."""
+"""Rate limits that apply to several processes together."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
 
 
 class AsyncRateLimiter:
-    """Allows at most `limit` calls of `wait` in any period of `per` seconds, for all programs
+    """Allows at most `limit` calls of `wait` in any period of `per` seconds, for all processes
     together.
     ::
 
@@ -20,12 +20,12 @@ class AsyncRateLimiter:
         await mails.wait()
         send()
 
-    The calls may come in a burst, and waiting programs are served in no particular order. A call
+    The calls may come in a burst, and waiting processes are served in no particular order. A call
     counts from the moment when its request is sent, so a slow response shortens the gap to later
     calls. If a response is lost, that attempt may count without being used.
 
-    Each program applies its own `limit` to the calls of all programs, so you can change it at any
-    time. All programs must use the same `per`. The hosts' clocks must agree, because a clock
+    Each process applies its own `limit` to the calls of all processes, so you can change it at any
+    time. All processes must use the same `per`. The hosts' clocks must agree, because a clock
     that is a second off can shorten the period by a second. Each call needs three requests and
     leaves a key for `per` seconds, so the limiter is made for up to a few hundred calls per second.
     Do not create other keys that start with ``name + "/"``.
@@ -40,11 +40,11 @@ class AsyncRateLimiter:
     async def wait(self, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait until the limit allows one more call, even through outages, and count that call.
 
-        Raises Busy, which is a TimeoutError, if that does not happen within `timeout` seconds. By
+        Raises WaitTimeout, which is a TimeoutError, if that does not happen within `timeout` seconds. By
         default, this waits indefinitely; 0 checks once.
         """
         context = RecipeCallContext(self._db, f"the rate limit {self._name!r}", timeout)
-        # Calls are numbered, and each has a key with its time. This has the next number.
+        # Calls are numbered, and each has a key with its time. This key holds the next number.
         counter_key = Key(f"{self._name}/next")
         ttl = ceil(self._period)
         while True:

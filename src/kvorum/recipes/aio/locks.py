@@ -1,4 +1,4 @@
-"""Locks that several programs can hold at the same time."""
+"""Locks that several processes can hold at the same time."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from kvorum.recipes.places import Claim
 
 
 class AsyncSemaphore:
-    """Like `threading.Semaphore`, but for programs on several hosts. A limited number of programs
-    can hold a place at a time.
+    """Like `threading.Semaphore`, but for processes on several hosts. A limited number of processes
+    can hold a permit at a time.
     ::
 
-        licenses = AsyncSemaphore(db, "licenses", places=5)
+        licenses = AsyncSemaphore(db, "licenses", permits=5)
         async with licenses.take(timeout=60):
             render()
 
-    Programs get a place in the order in which they asked for it. If a holder dies, its place
+    Permits are granted in the order in which they were requested. If a holder dies, its permit
     becomes free after ``ttl`` seconds.
 
-    All programs must use the same number of `permits`. A holder that freezes for longer than ``ttl``
-    may continue without its place; `Claim` explains how to prevent late writes. Every waiting
-    program is notified whenever another one joins or leaves the queue, so no more than a few
+    All processes must use the same number of `permits`. A holder that freezes for longer than ``ttl``
+    may continue without its permit; `Claim` explains how to prevent late writes. Every waiting
+    process is notified whenever another one joins or leaves the queue, so no more than a few
     hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
@@ -43,13 +43,13 @@ class AsyncSemaphore:
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AbstractAsyncContextManager[Claim]:
-        """Wait for a free place, and hold it while the ``async with`` block runs.
+        """Wait for a free permit, and hold it while the ``async with`` block runs.
 
-        Raises Busy if there is none within `timeout` seconds. By default, this waits indefinitely;
-        0 tries once. If the program dies, the place becomes free after `ttl` seconds. If the place
-        is lost during the block, `on_lost` is called, and the end of the block raises Lost.
+        Raises WaitTimeout if there is none within `timeout` seconds. By default, this waits indefinitely;
+        0 tries once. If the process dies, the permit becomes free after `ttl` seconds. If the permit
+        is lost during the block, `on_lost` is called, and the end of the block raises LeaseLost.
 
-        This keeps waiting through outages. After one that lasts longer than `ttl`, the program
+        This keeps waiting through outages. After one that lasts longer than `ttl`, the process
         continues at the end of the queue.
         """
         prefix = f"{self._name}/"
@@ -71,16 +71,16 @@ class AsyncReadWriteLock:
         files = AsyncReadWriteLock(db, "files")
         async with files.read():
             ...
-        async with files.write(timeout=60) as place:
-            await db.commit(Put("files/newest", "7"), when=place.entry)
+        async with files.write(timeout=60) as claim:
+            await db.commit(Put("files/newest", "7"), when=claim.entry)
 
-    Programs get the lock in the order in which they asked for it, so readers cannot keep a writer
+    Processes get the lock in the order in which they requested it, so readers cannot keep a writer
     waiting forever. If a holder dies, its lock is released after ``ttl`` seconds. Go's ``RWMutex``
     for etcd uses the same keys, and respects these locks.
 
     A holder that freezes for longer than ``ttl`` may continue without the lock; `Claim` explains
-    how to prevent late writes. A reader that also asks for the write lock waits for itself. Every
-    waiting program is notified whenever another one joins or leaves the queue, so no more than a
+    how to prevent late writes. A reader that also requests the write lock waits for itself. Every
+    waiting process is notified whenever another one joins or leaves the queue, so no more than a
     few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 

@@ -67,7 +67,7 @@ class AsyncPartitions:
 
         During an outage, this waits for up to `timeout` seconds; by default, indefinitely. If no
         server can be reached for `ttl` seconds during the block, the partitions are lost: `on_lost`
-        is called, and the end of the block raises Lost. Join again to continue.
+        is called, and the end of the block raises LeaseLost. Join again to continue.
 
         Raises ValueError if a running worker uses a different `count`.
         """
@@ -100,7 +100,7 @@ class AsyncPartitionAssignment:
         self._count = count
         self._lease = lease
         self._tokens: dict[int, int] = {}
-        """The token of each partition that the program may work on."""
+        """The token of each partition that the process may work on."""
         self._releasing: list[Entry] = []
         """Partitions whose release may have been sent. Until a server has confirmed it, the request
         can still take effect, so they cannot be kept even if the share has grown again."""
@@ -110,8 +110,8 @@ class AsyncPartitionAssignment:
         and return those that it now has, in order. Call this regularly, between units of work,
         because new workers get no partitions until the others have called it.
 
-        If the worker has no partition, this waits for one, and raises Busy after `timeout` seconds;
-        by default, it waits indefinitely. Raises Lost if the worker's lease was lost. After an
+        If the worker has no partition, this waits for one, and raises WaitTimeout after `timeout` seconds;
+        by default, it waits indefinitely. Raises LeaseLost if the worker's lease was lost. After an
         error, continue only with partitions that are still ``held``.
         """
         context = RecipeCallContext(
@@ -145,7 +145,7 @@ class AsyncPartitionAssignment:
 
     def _compute_share(self, state: CommitResult) -> int:
         """Return how many partitions this worker should have. The oldest workers get the
-        remainder. Raises Lost if it is no longer one of the workers."""
+        remainder. Raises LeaseLost if it is no longer one of the workers."""
         workers = [e for key, e in state.found.items() if key.startswith(f"{self._name}/workers/")]
         # A worker with a different count is about to be rejected.
         workers = [entry for entry in workers if entry.text == str(self._count)]
@@ -157,7 +157,7 @@ class AsyncPartitionAssignment:
         return per_worker + (leases.index(self._lease.id) < remainder)
 
     def _update_tokens(self, retained: dict[int, Entry]) -> None:
-        """Update the tokens in place, because the program's `Partition` objects refer to them."""
+        """Update the tokens in place, because the process's `Partition` objects refer to them."""
         for number in self._tokens.keys() - retained.keys():
             del self._tokens[number]
         self._tokens.update({number: entry.mod_revision for number, entry in retained.items()})
@@ -180,6 +180,6 @@ class AsyncPartitionAssignment:
             await context.back_off()
 
     async def _wait_for_change(self, after: int, context: RecipeCallContext) -> None:
-        """Wait until a worker has come or gone, or a partition has changed hands."""
+        """Wait until a worker has joined or left, or a partition has changed hands."""
         async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
             await context.wait_for_event(changes)

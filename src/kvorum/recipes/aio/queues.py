@@ -128,8 +128,8 @@ class AsyncQueue(Generic[V]):
         """Take the first free job, or wait for one, even through outages. The job is finished when
         the ``async with`` block ends without an error.
 
-        Raises Busy, which is a TimeoutError, if there is no job within `timeout` seconds. By
-        default, this waits indefinitely; 0 checks once. Raises Lost at the end of the block if
+        Raises WaitTimeout, which is a TimeoutError, if there is no job within `timeout` seconds. By
+        default, this waits indefinitely; 0 checks once. Raises LeaseLost at the end of the block if
         another worker may have taken over the job, because no server could be reached for `ttl`
         seconds.
         """
@@ -138,7 +138,7 @@ class AsyncQueue(Generic[V]):
             free = await context.retry_while_unavailable(partial(self._find_free_jobs, context))
             job = None
             try:
-                # Not earlier, so that a waiting worker has no lease to renew.
+                # The lease is only granted now, so that an idle worker has none to renew.
                 async with context.hold_lease(partial(self._claim_job, free, context), ttl) as job:
                     if job is not None:
                         yield job
@@ -174,8 +174,8 @@ class AsyncQueue(Generic[V]):
             while True:
                 change = await context.wait_for_event(changes)
                 is_job = change.key.startswith(f"{self._name}/jobs/")
-                # A worker that has finished a job deletes it and then its mark, in one transaction.
-                # If only the mark is deleted, the job is free again.
+                # A worker that has finished a job deletes it and then its marker, in one transaction.
+                # If only the marker is deleted, the job is free again.
                 if change.entry is None:
                     if is_job:
                         finished_id = _parse_job_id(change.key)
@@ -191,9 +191,8 @@ class AsyncQueue(Generic[V]):
     async def _claim_job(
         self, free: list[Entry], context: RecipeCallContext, lease: Lease
     ) -> Job[V] | None:
-        """Take the first job that is still free. The job is written again, which counts the
-        attempts. It also shows a worker that continues too late that the job is no longer its
-        own."""
+        """Claim the first job that is still free. Rewriting the job's key counts the attempt, and
+        lets a previous worker that resumes late detect that it no longer owns the job."""
         for job in free:
             marker = Key(f"{self._name}/taken/{_parse_job_id(job.key)}")
             reads = Get(marker), Get(job.key)

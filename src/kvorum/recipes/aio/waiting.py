@@ -1,4 +1,4 @@
-"""How recipes wait for other programs, and for servers during an outage.
+"""How recipes wait for other processes, and for servers during an outage.
 
 This is the only module of the recipes that uses more than the client's public interface.
 """
@@ -42,11 +42,12 @@ _LEASE_CHECK_SECONDS: Final = 3.0
 _MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
 """Seconds during which conflicts are retried even with a shorter timeout, such as 0."""
 _MAX_BACKOFF_SECONDS: Final = 0.2
-"""Seconds to wait after a conflict, at most."""
+"""The maximum wait after a conflict."""
 
 
 def check_client_type(db: AsyncClient[T]) -> AsyncClient[T]:
-    """Return a recipe's client. Raises TypeError for anything else, including the other form."""
+    """Return a recipe's client. Raises TypeError for anything else, for example if blocking and
+    async classes are mixed."""
     if not isinstance(db, AsyncClient):
         raise TypeError(f"this recipe requires a kvorum.AsyncClient, not {type(db).__name__}")
     return db
@@ -76,17 +77,17 @@ class RecipeCallContext:
         """The client for this call. It is untyped, and its reads are never out of date."""
 
     def encode_value(self, value: object) -> bytes:
-        """Return a value as the program's client, which may be typed, would store it."""
+        """Return a value as the caller's client, which may be typed, would store it."""
         return self._view.encode_value(value)
 
     def to_typed_entry(self, entry: Entry) -> Entry[Any]:
-        """Return an entry as the program's client would have read it."""
+        """Return an entry as the caller's client would have read it."""
         return replace(entry, model=self._view.model)
 
-    # --- waiting for other programs -------------------------------------------------------------
+    # --- waiting for other processes ------------------------------------------------------------
 
     async def wait_for_event(self, changes: AsyncWatch[WatchEvent]) -> WatchEvent:
-        """Return the next change. Raises Busy or Lost."""
+        """Return the next change. Raises WaitTimeout or LeaseLost."""
         while True:
             remaining = self._clamp_to_deadline(_LEASE_CHECK_SECONDS)
             try:
@@ -95,14 +96,14 @@ class RecipeCallContext:
                 continue
 
     async def sleep_within_deadline(self, duration: float) -> None:
-        """Wait for this many seconds, or for the time that is left. Raises Busy if none is left."""
+        """Wait for this many seconds, or for the time that is left. Raises WaitTimeout if none is left."""
         await sleep(self._clamp_to_deadline(duration))
 
     async def back_off(self) -> None:
-        """Wait after another program was quicker. Raises Busy if the time is up."""
+        """Wait after a conflict with another process. Raises WaitTimeout if the time is up."""
         if monotonic() > self._started_at + _MIN_CONFLICT_RETRY_SECONDS:
             self._clamp_to_deadline(0)
-        # The pause is random, because programs that conflicted would otherwise conflict again.
+        # The delay is random, because processes that conflicted would otherwise conflict again.
         await sleep(random.uniform(0, self._conflict_backoff))
         self._conflict_backoff = min(self._conflict_backoff * 2, _MAX_BACKOFF_SECONDS)
 
@@ -122,7 +123,7 @@ class RecipeCallContext:
     # --- waiting for a server -------------------------------------------------------------------
 
     async def wait_before_retry(self, error: Error) -> None:
-        """Wait before the next attempt to reach a server. Raises Lost, and Unavailable if the time
+        """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the time
         is up or the client has never reached a server, in which case its address may be wrong."""
         if not self._view.session.revision:
             raise convert_error(error, Unavailable) from None
@@ -159,13 +160,13 @@ class RecipeCallContext:
     async def write_at_most_once(
         self, puts: list[Put], *, state: CommitResult, fence: str, prefix: str, when: list[TxnGuard]
     ) -> bool:
-        """Write the ``puts`` at most once, and return whether they were written. That requires
-        ``when`` to be true, and the key ``fence`` not to have changed since it was ``state``.
+        """Write ``puts`` at most once, and return whether they were written. That requires ``when``
+        to be true, and the key ``fence`` to be unchanged since ``state`` was read.
 
         If the response is lost, this overwrites the fence so that the request cannot succeed later,
-        and looks for the first step in the history of the prefix ``prefix``. No other program may
-        write that key with that value. Raises OutcomeUnknown if the time is up before that, or the
-        history has been compacted.
+        and searches the history of ``prefix`` for the first put. No other process may write that
+        key with that value. Raises OutcomeUnknown if the time is up before that, or the history has
+        been compacted.
         """
         unchanged = state.found.get(fence) or Key(fence).missing
         try:
@@ -213,7 +214,7 @@ class RecipeCallContext:
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncIterator[T]:
         """Hold a lease, and what ``acquire`` gets with it, while the block runs. If the lease is
-        lost before the block starts, start again with a new one, without telling the program."""
+        lost before the block starts, start again with a new one, without notifying the caller."""
         check_callback("on_lost", on_lost)
         entered: list[Lease] = []
 

@@ -1,1 +1,1 @@
-"""The blocking form of the recipes, generated from the async one."""
+"""The blocking recipes, generated from the async ones."""

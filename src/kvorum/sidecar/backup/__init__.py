@@ -1,23 +1,23 @@
 """Automatic backups: periodic full backups, and all changes between them.
 
-An archive is a directory, or a bucket on S3, Google Cloud or Azure. Each folder CLUSTER/TIMELINE in
+An archive is a directory, or a bucket on S3, Google Cloud or Azure. Each path CLUSTER/TIMELINE in
 it contains:
 
 ==================================================  ================================================
-``full/REVISION-TIME-CHANCE-CRC.db.zst``            a full backup, as written by ``etcdctl snapshot
+``full/REVISION-TIME-RANDOM-CRC.db.zst``            a full backup, as written by ``etcdctl snapshot
                                                     save``, complete at least up to REVISION
-``changes/AFTER-LAST-MARK-TIME-CHANCE-CRC.pb.zst``  a ``backuppb.Increment`` with the changes after
+``changes/AFTER-LAST-MARK-TIME-RANDOM-CRC.pb.zst``  a ``backuppb.Increment`` with the changes after
                                                     revision AFTER, up to LAST
-``tests/REVISION-TIME-CHANCE-CRC.json``             a successful test: everything up to REVISION was
+``tests/REVISION-TIME-RANDOM-CRC.json``             a successful test: everything up to REVISION was
                                                     read back, and matched the cluster
-``damaged/REVISION-MARK-TIME-CHANCE-CRC.json``      the object with this REVISION and TIME, whose
+``damaged/REVISION-MARK-TIME-RANDOM-CRC.json``      the object with this REVISION and TIME, whose
                                                     CRC is MARK, has failed a test
 ==================================================  ================================================
 
-The empty objects in ``CLUSTER/keys/`` are vouchers: members sign each other's public keys.
+The empty objects in ``CLUSTER/keys/`` are endorsements: members sign each other's public keys.
 
 CLUSTER is the cluster's id in hexadecimal. Everything up to the revision in the name was written by
-TIME, in UTC. CHANCE is random, so that two members never write the same name and nothing is ever
+TIME, in UTC. RANDOM is a nonce, so that two members never write the same name and nothing is ever
 overwritten. CRC is the CRC-32 of the object, so that objects cannot be mixed up. Names end in
 ``.age`` if the content is encrypted.
 
@@ -33,7 +33,7 @@ timeline. If that is impossible, because changes were lost or the cluster was re
 backup, it starts a new one. MARK is a checksum of revision LAST. Members compare it with their own
 history to check that they can continue the timeline.
 
-Read in this order: ``names.py``, ``timelines.py`` (which objects are needed to restore a revision),
-``increment.py`` (changes as bytes), ``archive.py``, ``signing.py``, ``listing.py`` (which objects
-are genuine), ``assembled.py`` (these objects as one database), ``loading.py``.
+Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a revision),
+``increment_codec.py`` (changes as bytes), ``archive.py``, ``signing.py``, ``listing.py`` (which objects
+are authentic), ``merged_view.py`` (these objects as one database), ``download.py``.
 """

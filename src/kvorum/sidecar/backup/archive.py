@@ -36,17 +36,17 @@ if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
 READ_CHUNK_BYTES: Final = 4 << 20
-"""Bytes to read at a time. If the connection breaks, only the current piece is read again."""
+"""Bytes to read at a time. If the connection breaks, only the current chunk is read again."""
 MIN_READ_CHUNK_BYTES: Final = 64 << 10
 _LIST_PAGE_SIZE: Final = 500
 """Number of names to process without a pause. This takes a few milliseconds."""
 _MAX_DEPTH: Final = 3
-"""Number of folders above a backup: those of its cluster, timeline and kind."""
+"""Number of directories above a backup: those of its cluster, timeline and kind."""
 _CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
 _UPLOAD_CONCURRENCY: Final = 4
 """Parts of an object to upload in parallel. Each takes 5 MiB of memory."""
 _RETRY_DELAYS_SECONDS: Final = (0.5, 1.0, 2.0, 4.0, 0.0)
-"""Seconds to wait after each failed attempt to read a piece."""
+"""Seconds to wait after each failed attempt to read a chunk."""
 # Stores describe errors in XML. Without a response from the store, the cause is the last quoted
 # text.
 _XML_MESSAGE_PATTERN: Final = re.compile(r"<Message>([^<\n]+)")
@@ -72,13 +72,13 @@ class StoredObjectInfo(NamedTuple):
 
 
 class Archive:
-    """An archive at ``url``, such as ``s3://bucket/folder`` or ``file:///backups``.
+    """An archive at ``url``, such as ``s3://bucket/prefix`` or ``file:///backups``.
 
     Args:
         recipient: the age public key to encrypt everything for.
         identity: the file with the age private key for reading encrypted backups.
         signed_by: the public keys to trust. By default, the oldest key in the archive is trusted.
-        make: create the directory of a ``file://`` archive if it does not exist.
+        create: create the directory of a ``file://`` archive if it does not exist.
 
     Raises:
         BackupError: the URL is not valid, or a library is missing.
@@ -129,7 +129,7 @@ class Archive:
         return sorted(int(name, 16) for name in names if _CLUSTER_ID_PATTERN.fullmatch(name))
 
     async def list_object_pages(self, directory: str) -> AsyncIterator[list[StoredObjectInfo]]:
-        """List everything in a folder, a few hundred objects at a time."""
+        """List everything in a directory, a few hundred objects at a time."""
         import obstore
 
         with self._wrap_store_errors("cannot be listed"):
@@ -160,10 +160,10 @@ class Archive:
         return True
 
     async def upload_and_verify(self, backup: BackupObject, source: Path) -> BackupObject:
-        """Write a file as a new object, then read it back to verify what the store has kept. Return
+        """Write a file as a new object, then read it back to verify what the store has saved. Return
         the backup with its name and size.
 
-        If reading fails, the next call for the same backup only retries the reading. Otherwise, a
+        If reading fails, the next call for the same backup only retries the read. Otherwise, a
         store that can be written but not read would fill up with copies.
         """
         written = self._unverified.pop(backup, None) or await self._encrypt_and_upload(
@@ -230,7 +230,7 @@ class Archive:
         )
 
     async def write_object(self, cluster: int, name: str, data: bytes) -> None:
-        """Write a small object into the folder of a cluster."""
+        """Write a small object into the directory of a cluster."""
         import obstore
 
         self._ensure_cluster_directory(cluster)
@@ -263,7 +263,7 @@ class Archive:
     async def _read_and_verify(
         self, backup: BackupObject, on_chunk: Callable[[Any], object]
     ) -> None:
-        """Call ``on_chunk`` with each piece, in a thread. Raises DamagedBackup at the end if the
+        """Call ``on_chunk`` with each chunk, in a thread. Raises DamagedBackup at the end if the
         content does not match the checksums in the name."""
         if not backup.size:
             raise CorruptBackupError(backup, "it is empty")
@@ -277,7 +277,7 @@ class Archive:
         while start < backup.size:
             chunk = await self._read_chunk(backup, start, min(length, backup.size - start))
             await asyncio.to_thread(consume_chunk, chunk)
-            # If only a short piece came through, request the next one with the same length. The
+            # If only a short chunk came through, request the next one with the same length. The
             # full length would probably fail again.
             start, length = start + len(chunk), max(len(chunk), MIN_READ_CHUNK_BYTES)
         if checksums.crc != backup.crc or backup.digest not in (
@@ -303,8 +303,8 @@ class Archive:
                 raise CorruptBackupError(backup, "it is missing") from None
             except Exception as error:
                 failure = error
-            # The library gives up on a request after 30 s, which is too short for large pieces on a
-            # slow line.
+            # The library gives up on a request after 30 s, which is too short for large chunks on a
+            # slow connection.
             length = min(length, max(length // 4, MIN_READ_CHUNK_BYTES))
             await asyncio.sleep(delay)
         with self._wrap_store_errors("cannot be read"):
@@ -329,17 +329,17 @@ class Archive:
             raise ArchiveError(f"{self.url} {problem}: {_extract_error_message(error)}") from None
 
 
-# The library cannot list a folder that contains a loop of symbolic links, or a name that is not
+# The library cannot list a directory that contains a loop of symbolic links, or a name that is not
 # valid UTF-8. Anyone who can add files could create one, and stop all backups and restores.
 
 
 def _list_subdirectories(archive: Path) -> list[str]:
-    """Return the names of the folders in an archive."""
+    """Return the names of the directories in an archive."""
     return [name for name in os.listdir(archive) if (archive / name).is_dir()]
 
 
 def _walk_local_files(archive: Path, directory: str) -> Iterator[StoredObjectInfo]:
-    """List the files in a folder of an archive, except symbolic links. Their time is the system's
+    """List the files in a directory of an archive, except symbolic links. Their time is the system's
     ctime, because owners can set the modification time freely."""
     pending = [directory]
     while pending:

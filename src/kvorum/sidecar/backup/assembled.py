@@ -75,8 +75,8 @@ class MergedBackupView:
             elif ttl and change.revision > increment.leases_at:
                 granted_later.add(lease_id)
             elif lease_id not in granted_later:
-                # The lease was revoked or expired after the wanted revision, or appears in a list
-                # that was made later. So it existed, or may have existed, at the wanted revision.
+                # The lease was revoked or expired after the target revision, or appears in a list
+                # that was made later. So it existed, or may have existed, at the target revision.
                 # The full backup may lack it, because its leases are slightly newer than its
                 # revision.
                 leases.setdefault(

@@ -86,7 +86,7 @@ class ClientBackupSource:
     async def connect(
         cls, transport: Transport, view: SessionView, unix_time: Callable[[], float]
     ) -> ClientBackupSource:
-        """Connect, and ask for the cluster's id. Raises the client's errors."""
+        """Connect, and fetch the cluster's id. Raises the client's errors."""
         status = await transport.run(view.call(STATUS, etcdserverpb.StatusRequest()))
         return cls(transport, view, status.header.cluster_id, unix_time)
 
@@ -139,7 +139,7 @@ class ClientBackupSource:
         start = bisect_left(
             self._items, rev_lower_bound(self._last_revision + 1), key=lambda item: item[0]
         )
-        # If nothing is left of a revision, its mark is 0, as in `MemberBackupSource`.
+        # If nothing is left of a revision, its checksum is 0, as in `MemberBackupSource`.
         self._revision_crc = compute_revision_crc(*self._items[0]) if start else 0
         if end is not None and self._revision_crc != end.revision_crc:
             raise HistoryGapError(
@@ -259,7 +259,7 @@ class ClientBackupSource:
         return watch.received_revision >= revision
 
     async def _fetch_lease_ttls(self, new_leases: dict[int, int]) -> list[pb.LeaseChange]:
-        """Ask for the TTLs of leases: without its lease, a key would never expire."""
+        """Fetch the TTLs of leases: without its lease, a key would never expire."""
         new_leases.pop(0, None)
         semaphore = asyncio.Semaphore(_TTL_REQUEST_CONCURRENCY)
 
@@ -305,7 +305,7 @@ class ClientBackupSource:
 
 
 def _translate_watch_error(error: BaseException | None) -> Exception:
-    """Return the error that a failed watch means for the backups."""
+    """Return the backup error that corresponds to a failed watch."""
     if isinstance(error, Compacted):
         return HistoryGapError(
             f"revisions up to {error.revision} were compacted before they were backed up"

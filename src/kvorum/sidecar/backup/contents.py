@@ -75,7 +75,7 @@ def _summarize_timeline(timeline: Timeline) -> pb.BackupTimeline:
 
 
 def _find_restorable_window(timeline: Timeline) -> tuple[int, int, int]:
-    """Return the start, the end and the last revision of the newest period in which any moment can
+    """Return the start, the end and the last revision of the newest period in which any point in time can
     be restored. It starts with a full backup, and no changes are missing from it. Of older periods,
     only full backups may have been kept."""
     newest = timeline.fulls[-1]

@@ -1,4 +1,4 @@
-"""Errors of backups."""
+"""Backup errors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.sidecar.backup.names import BackupObject
 
 
 class BackupError(Exception):
-    """Raised when a backup cannot be created, found or read. The message is meant for people, and
+    """Raised when a backup cannot be created, found or read. The message is meant for users, and
     may contain the archive's URL."""
 
     def __init__(self, message: str) -> None:
@@ -25,7 +25,7 @@ class NoMatchingBackupError(BackupError):
 
 
 class VerificationError(BackupError):
-    """Raised when a test finds that these objects cannot be used for a restore."""
+    """Raised when verification finds that these objects cannot be used for a restore."""
 
     def __init__(self, message: str, backups: Sequence[BackupObject]) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""Encode and decode changes."""
+"""Encode and decode incremental backups."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MAX_MEMORY_BYTES: Final = 128 << 20
 """Maximum bytes of changes in memory at once: the largest record, or all leases and users. An
 object that needs more was not written by a member."""
 PART_BYTES: Final = 256 << 10
-"""Bytes of records to encode at once. Python's global lock is held meanwhile."""
+"""Bytes of records to encode at once. The GIL is held meanwhile."""
 FALLBACK_TTL_SECONDS: Final = 60
 """The TTL, in seconds, for a lease that expired before its TTL could be requested."""
 LEASES_PER_PART: Final = 2000
@@ -39,7 +39,7 @@ class ChangeBatch(NamedTuple):
     """Everything written after revision ``after``, up to ``last``. ``revision_crc`` is the checksum of
     revision ``last``.
 
-    ``iter_records`` are the records, in lists. If leases were not followed continuously, ``leases`` starts
+    ``iter_records`` are the records, in lists. If leases were not tracked continuously, ``leases`` starts
     with a complete list, as of revision ``leases_at``. ``users`` has the buckets of users and roles
     if they changed, as of revision ``users_at``. ``has_more`` is set if further changes are ready to be
     taken.
@@ -100,9 +100,9 @@ def _split_records_into_messages(batches: Iterable[list[KeyValuePair]]) -> Itera
 
 
 class IncrementReader(NamedTuple):
-    """The changes in a file, read piece by piece to save memory.
+    """Reads the changes in a file, chunk by chunk to save memory.
 
-    Both methods raise DamagedBackup if the content does not match the file's name.
+    Both methods raise `CorruptBackupError` if the content does not match the file's name.
     """
 
     path: Path
@@ -151,7 +151,7 @@ class IncrementReader(NamedTuple):
 
 
 def _iter_partial_messages(path: Path) -> Iterator[pb.Increment]:
-    """Parse a message piece by piece. Each part consists of complete fields, and together they make
+    """Parse a message incrementally. Each part consists of complete fields, and together they make
     up the message."""
     buffer, needed = bytearray(), 1
     for chunk in iter_decompressed_chunks(path):

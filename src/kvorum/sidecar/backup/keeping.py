@@ -20,16 +20,19 @@ _PERIOD_FORMATS: Final = {"daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m"
 
 
 class RetentionPolicy(NamedTuple):
-    """Everything from the last ``keep_all_seconds`` seconds is kept. From before that, ``periodic`` gives the
-    number of days, weeks or months to keep the first full backup of."""
+    """Which backups to keep.
+
+    Everything from the last ``keep_all_seconds`` is kept. Beyond that, ``periodic`` specifies for
+    how many days, weeks or months the first full backup of each is kept.
+    """
 
     keep_all_seconds: int
     periodic: tuple[tuple[int, str], ...]
 
 
 def parse_retention_policy(text: str) -> RetentionPolicy | None:
-    """Parse ``--backup-keep``. Return None for an empty text, which means that nothing is ever
-    deleted. Raises ValueError with a message for people."""
+    """Parse ``--backup-keep``. Return None for an empty string, which means that nothing is ever
+    deleted. Raises ValueError with a user-facing message."""
     if not text:
         return None
     keep_all_seconds, periodic = 0, list[tuple[int, str]]()
@@ -55,7 +58,8 @@ def find_expired_backups(
     ignored: they are not deleted, and do not count."""
     timelines = exclude_future_backups(timelines, now)
     cutoff = now - policy.keep_all_seconds
-    # A damaged backup must not displace an intact one, so the rules also apply without them.
+    # A corrupt backup must not displace an intact one, so the rules are also applied to the intact
+    # backups alone.
     intact = [timeline.exclude_backups(timeline.corrupt_backups) for timeline in timelines]
     retained = {
         *_select_first_full_per_period(timelines, policy),
@@ -76,7 +80,8 @@ def find_expired_backups(
         if backup not in retained
     ]
     expired += [test for timeline in timelines for test in timeline.tests if test.time < oldest]
-    # A note has the time of its object. It is deleted after that object, because sorting is stable.
+    # A corruption marker has the time of its object. It is deleted after that object, because
+    # sorting is stable.
     times = {backup.time for backup in expired} - {backup.time for backup in retained}
     expired += [
         marker

@@ -50,9 +50,9 @@ class BackupListing:
 
     @property
     def trusted_backups(self) -> list[BackupObject]:
-        """The signed backups, and all notes about damage, which can only make Kvorum promise less
-        and keep more. If some backups are encrypted, this includes unsigned test results, because
-        the person with the decryption key may not have a signing key."""
+        """The signed backups, and all corruption markers, which can only make Kvorum offer fewer
+        backups and retain more. If some backups are encrypted, this includes unsigned test results,
+        because the person with the decryption key may not have a signing key."""
         kinds = {BackupKind.CORRUPTION_MARKER}
         if any(backup.name.endswith(ENCRYPTED_SUFFIX) for backup in self.signed):
             kinds.add(BackupKind.TEST)
@@ -145,7 +145,7 @@ async def publish_key_endorsement(
 
 
 async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str) -> frozenset[str]:
-    """Return the trusted keys of the archive, and all keys that they vouch for. Without any trusted
+    """Return the trusted keys of the archive, and all keys that they endorse. Without any trusted
     key, start with ``oldest_key``."""
     trusted = set(archive.trusted_keys or filter(None, [oldest_key]))
     new_keys = trusted
@@ -165,7 +165,7 @@ async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str)
 
 async def _find_oldest_signing_key(archive: Archive, cluster: int) -> str:
     """Return the key that has been in the archive the longest; empty if there is none. Each member
-    vouches for its own key, and the store records when."""
+    endorses its own key, and the store records when."""
     oldest: KeyEndorsement | None = None
     async for endorsement in _iter_key_endorsements(archive, cluster):
         if endorsement.key == endorsement.endorser and (

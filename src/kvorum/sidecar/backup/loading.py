@@ -68,7 +68,7 @@ class BackupDownloader:
         )
 
     async def download_for_revision(self, timeline: Timeline, revision: int) -> RestoreChain:
-        """Download everything that is needed for a revision. If an object is damaged, use an older
+        """Download everything that is needed for a revision. If an object is corrupt, use an older
         full backup and the changes after it, if possible.
 
         Raises BackupError if that is not possible, or if the archive does not respond.
@@ -91,7 +91,7 @@ class BackupDownloader:
             timeline = timeline.exclude_backups(failed)
 
     async def _download_chain(self, chain: RestoreChain) -> list[BackupObject]:
-        """Download the objects, and return the damaged ones."""
+        """Download the objects, and return the corrupt ones."""
         semaphore, lock = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS), asyncio.Lock()
 
         async def download(backup: BackupObject) -> None:
@@ -99,8 +99,8 @@ class BackupDownloader:
                 await self._download_and_verify(backup, lock)
 
         backups = (chain.full, *chain.changes)
-        # Every download runs to completion, even if others fail. This way, all damaged objects are
-        # found at once, and nothing writes to the folder afterwards.
+        # Every download runs to completion, even if others fail. This way, all corrupt objects are
+        # found at once, and nothing writes to the directory afterwards.
         results = await asyncio.gather(*map(download, backups), return_exceptions=True)
         corrupt = []
         for result in results:
@@ -114,8 +114,8 @@ class BackupDownloader:
     async def _download_and_verify(
         self, backup: BackupObject, lock: AbstractAsyncContextManager[None] = _NO_LOCK
     ) -> None:
-        """Download and verify an object. It is unpacked when its ``lock`` comes, so that memory use
-        does not depend on the number of parallel downloads."""
+        """Download and verify an object. It is decompressed while holding ``lock``, so that memory
+        use does not depend on the number of parallel downloads."""
         path = self.local_path(backup)
         if path.exists():
             return

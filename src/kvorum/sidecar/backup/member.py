@@ -42,8 +42,8 @@ _AUTH_BUCKETS: Final = (Bucket.AUTH, Bucket.AUTH_USERS, Bucket.AUTH_ROLES)
 
 
 class MemberBackupSource:
-    """Provides the changes of a member. The owner passes on the server's reports, which have what
-    is not in the database."""
+    """Provides the changes of a member. The caller must forward the server's reports, which contain
+    the information that is not in the database."""
 
     def __init__(self, context: SidecarContext, writers: RevisionAuthorTracker) -> None:
         self.flush_needed = asyncio.Event()
@@ -52,7 +52,7 @@ class MemberBackupSource:
         self._writers = writers
         self._report_number = 0
         self._put_bytes = self._put_bytes_at_take = 0
-        """Bytes that were put, up to the last report and up to the last changes."""
+        """The total bytes put, as of the last report and as of the last `take_changes`."""
         self._last_revision = self._revision_crc = 0
         self._saved_revision = 0
         """Changes up to this revision are in files."""
@@ -91,7 +91,7 @@ class MemberBackupSource:
             self._progress.clear()
             await self._progress.wait()
 
-    # The source
+    # The `BackupSource` interface
 
     async def start_collecting(self, end: TimelineEnd | None) -> None:
         self.stop_collecting()
@@ -149,8 +149,8 @@ class MemberBackupSource:
         await files.refresh()
         until = int(files.committed_revision)
         with files.open_view() as view:
-            # In this order, there is a report of everything in the view, and nothing was deleted
-            # from it.
+            # This order ensures that everything in the view has been reported, and that nothing was
+            # compacted from it.
             await self._call_server("report")
             await self._check_not_compacted(after)
             batch = await asyncio.to_thread(_read_record_batch, view, after, until)
@@ -161,7 +161,7 @@ class MemberBackupSource:
             for event in lease_events
         ]
         leases_at = 0
-        # All leases that follow are reported.
+        # Once this source has caught up, the server's reports cover all further lease changes.
         has_more, self._has_caught_up = (
             batch.has_more or not self._has_caught_up,
             not batch.has_more,
@@ -226,8 +226,8 @@ class MemberBackupSource:
 
 
 class _RecordBatch(NamedTuple):
-    """Some records, and the ``revision_crc`` of their ``last`` revision. There may be ``has_more``. ``attached_leases``
-    has the leases of their keys, ``leases`` all leases, and ``users`` all users and roles."""
+    """A batch of records, with the checksum of their ``last`` revision. ``attached_leases`` has the
+    leases of their keys, ``leases`` all leases, and ``users`` all users and roles."""
 
     items: list[KeyValuePair]
     last: int
@@ -308,7 +308,7 @@ def _read_key_records(view: ReadView, after: int, until: int) -> list[KeyValuePa
         end = bisect_left(
             records, rev_lower_bound(main_revision(records[-1][0])), key=lambda item: item[0]
         )
-        # The last revision may be incomplete. If it is the only one, read on.
+        # The last revision may be incomplete. If it is the only one, keep reading.
         if size >= READ_BATCH_BYTES and end:
             return records[:end]
     if max(main_revision(previous), compacted, 1) < until:

@@ -1,4 +1,4 @@
-"""Convert what a person enters, a time or a revision, to a revision."""
+"""Resolve a user-supplied time or revision to a revision in the backups."""
 
 from __future__ import annotations
 
@@ -63,11 +63,11 @@ def _parse_time(text: str, now: datetime) -> datetime:
 async def resolve_restore_point(
     timelines: Sequence[Timeline], target: int | datetime | None, load: IncrementLoader
 ) -> tuple[Timeline, int]:
-    """Return the timeline and the revision for a moment. None means the newest revision.
+    """Return the timeline and the revision for a restore target. None means the newest revision.
 
     ``load`` reads changes, because object names contain the times of only some revisions.
 
-    Raises BackupError if the backups do not cover the moment.
+    Raises BackupError if the backups do not cover the target.
     """
     if not timelines:
         raise NoMatchingBackupError("there are no backups here")

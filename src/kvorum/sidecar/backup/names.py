@@ -31,7 +31,7 @@ _NAME_PATTERN: Final = re.compile(
 
 
 class BackupKind(Enum):
-    """What an object contains. The values are folder names."""
+    """What an object contains. The values are directory names."""
 
     FULL = "full"
     CHANGES = "changes"
@@ -43,11 +43,13 @@ class BackupObject(NamedTuple):
     """An object in an archive.
 
     Everything up to revision ``last`` was written by ``time``, in seconds since 1970. Changes start
-    after revision ``after``. ``revision_crc`` is the checksum of their last revision, and ``crc`` that of
-    the object as it is stored. Signed objects also have a ``digest``, and ``signer`` is the start
-    of the public key. ``is_signed`` is set once the signature was verified with a trusted key.
+    after revision ``after``. ``revision_crc`` is the checksum of their last revision (MARK in the
+    name), and ``crc`` that of the object as it is stored. Signed objects also have a ``digest``,
+    and ``signer`` is the start of the public key. ``is_signed`` is set once the signature was
+    verified with a trusted key.
 
-    A note about a damaged object has its ``last`` and ``time``, and its ``crc`` as ``revision_crc``.
+    A corruption marker has the ``last`` and ``time`` of the corrupt object, and stores that
+    object's ``crc`` in ``revision_crc``.
     """
 
     cluster: int
@@ -127,5 +129,5 @@ def format_compact_timestamp(time: float) -> str:
 
 
 def format_time(time: float) -> str:
-    """Format a time for people, in a form that the commands also accept."""
+    """Format a time for display, in a form that the commands also accept."""
     return f"{datetime.fromtimestamp(time, UTC):%Y-%m-%d %H:%M:%S}"

@@ -1,4 +1,4 @@
-"""Compress and encrypt files, in the formats of the programs ``zstd`` and ``age``."""
+"""Compress and encrypt files, in the formats of the ``zstd`` and ``age`` tools."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ MISSING_LIBRARIES_MESSAGE: Final = (
 MIN_FREE_BYTES: Final = 512 << 20
 """Bytes to leave free on a disk, because a member stops if it has no space for its log."""
 MAX_INLINE_ENCRYPT_BYTES: Final = 128 << 10
-"""Maximum bytes to encrypt in this process. This takes a few milliseconds, during which Python's
-global lock is held."""
+"""Maximum bytes to encrypt in this process. This takes a few milliseconds, during which the GIL is
+held."""
 _ZSTD_LEVEL: Final = 3
 DECOMPRESS_CHUNK_BYTES: Final = 1 << 20
 """Bytes to decompress at a time, whatever their compressed size."""
@@ -50,7 +50,7 @@ def open_compressed_writer(path: Path) -> Iterator[CompressedWriter]:
     """Write a compressed file. If an error occurs, the file is deleted."""
     import zstandard
 
-    # With this checksum, the ``zstd`` program can also detect damage, without Kvorum.
+    # With this checksum, the ``zstd`` tool can also detect corruption, without Kvorum.
     compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_checksum=True)
     try:
         with (
@@ -73,9 +73,9 @@ def check_free_space(file: IO[bytes]) -> None:
 
 
 def iter_decompressed_chunks(path: Path) -> Iterator[bytes]:
-    """Yield the content of a compressed file, in pieces of at most `DECOMPRESS_CHUNK_BYTES` bytes.
+    """Yield the content of a compressed file, in chunks of at most `DECOMPRESS_CHUNK_BYTES` bytes.
 
-    Raises ValueError if it is damaged. A truncated file is not detected here, but by the checksum
+    Raises ValueError if it is corrupt. A truncated file is not detected here, but by the checksum
     in the object's name.
     """
     import zstandard
@@ -102,7 +102,7 @@ def validate_age_recipient(key: str) -> None:
 
 def encrypt_file(source: Path, target: Path, recipient: str) -> None:
     """Encrypt a file. Large files are encrypted in another process, because the library does not
-    release Python's global lock."""
+    release the GIL."""
     if source.stat().st_size <= MAX_INLINE_ENCRYPT_BYTES:
         _encrypt_in_process(source, target, recipient)
         return

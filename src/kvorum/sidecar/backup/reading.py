@@ -1,7 +1,7 @@
 """Read a complete backup in a separate process, and compare it with the cluster.
 
-Arguments: URL, trusted keys, cluster, timeline, revision, compacted revision, folder. Output: the
-hash of all keys, or the names of the damaged objects.
+Arguments: URL, trusted keys, cluster, timeline, revision, compacted revision, directory. Output: the
+hash of all keys, or the names of the corrupt objects.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ NICENESS: Final = 15
 EXIT_ARCHIVE_ERROR: Final = 3
 """The exit code if the archive has failed, rather than a backup."""
 EXIT_CORRUPT: Final = 4
-"""The exit code if objects are damaged."""
+"""The exit code if objects are corrupt."""
 
 lg = get_logger()
 
@@ -74,7 +74,7 @@ async def verify_in_subprocess(
     except WorkerStalledError as error:
         raise ArchiveError(str(error)) from None
     finally:
-        # If this was cancelled, the process is still running and writing to the folder.
+        # If this was cancelled, the process is still running and writing to the directory.
         stopped.set()
         await asyncio.wait([task])
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
@@ -104,7 +104,7 @@ async def download_and_hash(
     downloader: BackupDownloader, timeline: Timeline, revision: int, compact_rev: int
 ) -> int:
     """Download everything up to a revision, and return its hash. Raises BackupError, which is
-    FailedTest if an object is damaged, even if an older backup can replace it."""
+    FailedTest if an object is corrupt, even if an older backup can replace it."""
     try:
         chain = await downloader.download_for_revision(timeline, revision)
     except NoMatchingBackupError as error:
@@ -123,7 +123,7 @@ async def write_corruption_markers(
     archive: Archive, timeline: Timeline, failure: VerificationError
 ) -> None:
     """Record in the archive which objects have failed a test, so that no listing offers them. If
-    the archive refuses, only log that: the damage is the more important error."""
+    the archive refuses, only log that: the corruption is the more important error."""
     already_marked = timeline.corrupt_backups
     try:
         for backup in failure.backups:

@@ -30,7 +30,7 @@ from kvorum.sidecar.insight.events import KIND_BACKUPS, SEVERITY_OK, SEVERITY_WA
 from kvorum.sidecar.insight.insight import InsightService
 
 SPOOL_DIRECTORY: Final = "backup"
-"""Name of the directory, inside the data directory, for files that wait to be uploaded."""
+"""Name of the directory, inside the data directory, for files waiting to be uploaded."""
 LISTING_CACHE_SECONDS: Final = 10.0
 """Seconds to cache the list of backups, so that many viewers do not cause many listings."""
 # Ranks of members: the one with the lowest rank takes the backups.
@@ -115,10 +115,10 @@ class MemberBackupService:
     async def _should_take_backups(self) -> bool:
         """Whether this member should take the backups. A follower is preferred to the leader, and
         the member that already takes them to others of the same rank. It continues until its
-        successor has started. So some changes may be stored twice, but none are lost if the archive
+        replacement has started. So some changes may be stored twice, but none are lost if the archive
         is not responding at that time."""
         now = self._context.loop.time()
-        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS` seconds. Do not ask the
+        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS` seconds. Do not poll the
         # other members each time.
         if now - self._polled_at >= POLL_INTERVAL_SECONDS - 1:
             self._polled_at = now
@@ -134,8 +134,8 @@ class MemberBackupService:
                 (report for report in reports if report.taking), self._active_member_report
             )
             if not local.taking:
-                # If the member that takes the backups is lost, its successor must know that the
-                # newest backup is damaged.
+                # If the member that takes the backups is lost, its replacement must know that the
+                # newest backup is corrupt.
                 self._scheduler.state.corruption = self._active_member_report.damage
             await self._endorse_peer_keys({report.signing_key for report in reports})
             if local.taking:
@@ -145,7 +145,7 @@ class MemberBackupService:
         return self._is_elected
 
     async def _endorse_peer_keys(self, keys: set[str]) -> None:
-        """Vouch for the keys of the other members, so that the key of any member is enough to
+        """Endorse the keys of the other members, so that the key of any member is enough to
         verify all backups."""
         cluster, signer = self._context.cluster_id, self._archive.signer
         assert signer is not None, "backups are not running"
@@ -224,7 +224,7 @@ class MemberBackupService:
 
     async def list_archive(self) -> pb.BackupsResponse:
         cluster, now = self._context.cluster_id, self._context.loop.time()
-        # A list from before a test would offer what the test has found to be damaged.
+        # A listing cached before a test would still offer the backups that the test found corrupt.
         corruption = self._scheduler.state.corruption
         if (
             now >= self._listed_at + LISTING_CACHE_SECONDS

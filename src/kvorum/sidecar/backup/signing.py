@@ -2,9 +2,9 @@
 
 Without signatures, anyone with write access to an archive could decide what a restore returns. Only
 names are signed, because the name of an object describes it and contains a digest of its content.
-So a listing shows which objects are genuine before any of them is read.
+So a listing shows which objects are authentic before any of them is read.
 
-Members also sign each other's keys. These vouchers are stored in the archive, so that one key is
+Members also sign each other's keys. These endorsements are stored in the archive, so that one key is
 enough to verify the backups of all members.
 """
 
@@ -32,7 +32,7 @@ from kvorum.sidecar.backup.names import SIGNATURE_LENGTH, SIGNER_LENGTH, BackupO
 from kvorum.sidecar.backup.packing import create_private_file
 
 KEYS_DIRECTORY: Final = "keys"
-"""Name of the folder for vouchers."""
+"""Name of the directory for key endorsements."""
 _DOMAIN_PREFIX: Final = b"kvorum backup "
 """Prefix of every signed text, so that signatures made for other purposes are not valid here."""
 _DIGEST_BYTES: Final = 24
@@ -45,7 +45,7 @@ _ENDORSEMENT_PATTERN: Final = re.compile(
 
 
 def is_public_key(text: str) -> bool:
-    """Whether a text has the form of a public key."""
+    """Whether a string has the form of a public key."""
     return _PUBLIC_KEY_PATTERN.fullmatch(text) is not None
 
 
@@ -96,7 +96,7 @@ class SigningKey:
         return backup._replace(name=name, signer=signer, is_signed=True)
 
     def endorse_key(self, cluster: int, key: str) -> str:
-        """Return the name of a voucher, which means that anyone who trusts this key can also trust
+        """Return the object name of an endorsement, which states that anyone who trusts this key can also trust
         ``key``."""
         text = f"{cluster:016x}/{KEYS_DIRECTORY}/{key}-{self.public_key}"
         return f"{text}-{self._sign_text(text)}"
@@ -119,8 +119,8 @@ def is_signed_by(backup: BackupObject, key: str) -> bool:
 
 
 class KeyEndorsement(NamedTuple):
-    """A statement by the key ``endorser`` that ``key`` can be trusted. The store has had it since
-    ``stored_at``, in seconds since 1970. Check `has_valid_signature` before you use it."""
+    """A statement by the key ``endorser`` that ``key`` can be trusted. ``stored_at`` is when the
+    store received it, in seconds since 1970. Check `has_valid_signature` before you use it."""
 
     name: str
     key: str

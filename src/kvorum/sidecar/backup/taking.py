@@ -90,7 +90,7 @@ class TimelineEnd(NamedTuple):
 
 
 class PendingUpload(NamedTuple):
-    """Changes that wait to be uploaded. Together with the files before it, this one contains
+    """Changes waiting to be uploaded. Together with the files before it, this one contains
     everything that was written before ``complete_until``, which is 0 if more changes were already
     waiting."""
 
@@ -126,7 +126,7 @@ class BackupSource(Protocol):
 
 
 _OPERATION_NAMES: Final = {BackupKind.FULL: "full backup", BackupKind.TEST: "test"}
-"""What can be requested, with its name in errors."""
+"""The operations that can be triggered on demand, with their names in error reports."""
 
 
 class BackupStatus:
@@ -138,7 +138,7 @@ class BackupStatus:
         self.last_full_at = 0.0
         self.last_verified_at = 0.0
         self.pending_bytes = 0
-        """Bytes that wait to be uploaded."""
+        """Bytes waiting to be uploaded."""
         self.errors: dict[str, str] = {}
         """Why the last attempt of each operation failed. Failed operations are retried."""
         self.corruption = ""
@@ -146,7 +146,7 @@ class BackupStatus:
 
 
 class BackupSchedule(NamedTuple):
-    """The schedule. ``full_interval`` is the interval between full backups, in seconds. Without ``retention``,
+    """``full_interval`` is the time between full backups, in seconds. Without ``retention``,
     nothing is deleted. ``verify`` is false for encrypted backups, because members cannot decrypt
     them."""
 
@@ -171,9 +171,9 @@ def _log_event(text: str, is_warning: bool) -> None:
 class BackupScheduler:
     """Takes the backups of one cluster.
 
-    ``directory`` is a directory for temporary files. ``should_take_backups`` returns whether this process should
-    take the backups, because only one member of a cluster does. ``on_event`` is called with each event
-    for people, and with whether it is a problem.
+    ``directory`` holds temporary files. ``should_take_backups`` returns whether this process should
+    take the backups, because only one member of a cluster does. ``on_event`` is called with each
+    user-facing message, and with whether it is a warning.
     """
 
     def __init__(
@@ -348,7 +348,7 @@ class BackupScheduler:
         return elapsed if elapsed > -TIMESTAMP_SLACK_SECONDS else inf
 
     async def _list_archive(self) -> BackupListing:
-        """List the archive, after making sure that it has a voucher for the signing key."""
+        """List the archive, after making sure that it has an endorsement of the signing key."""
         cluster, signer = self._source.cluster, self.archive.signer
         assert signer is not None, "_find_key was not called"
         for endorser in (signer, self._local_key):
@@ -357,7 +357,7 @@ class BackupScheduler:
         return await list_backups(self.archive, cluster, limit=MAX_UNSIGNED_LISTED)
 
     async def _build_and_check_timelines(self, listing: BackupListing) -> list[Timeline]:
-        """Return the timelines of the cluster, including files that wait to be uploaded."""
+        """Return the timelines of the cluster, including files waiting to be uploaded."""
         backups = listing.trusted_backups + [upload.backup for upload in self._upload_queue]
         # Two days of changes have about 35,000 names, which would block the event loop for 50 ms.
         all_timelines = await asyncio.to_thread(group_into_timelines, backups)
@@ -385,7 +385,7 @@ class BackupScheduler:
         all_timelines = await self._build_and_check_timelines(listing)
         self.state.last_verified_at = _last_verification_time(all_timelines)
         reason = ""
-        # Only changes have the mark that identifies a history.
+        # Only changes have the revision checksum that identifies a history.
         for timeline in reversed([timeline for timeline in all_timelines if timeline.changes]):
             end = timeline.changes[-1]
             try:
@@ -408,7 +408,7 @@ class BackupScheduler:
         self._newest_full = timeline.fulls[-1] if timeline.fulls else None
         self.state.last_full_at = self._newest_full.time if self._newest_full else 0
         if self.state.corruption:
-            # The member that found the damage may have stopped before it took another full backup.
+            # The member that found the corruption may have stopped before it took another full backup.
             self._requested.add(BackupKind.FULL)
         lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
 
@@ -416,7 +416,7 @@ class BackupScheduler:
         await self._source.start_collecting(None)
         self._timeline = generate_timeline_name(self._unix_time())
         # These times make a full backup and changes, even empty ones, due immediately. Another
-        # member needs the mark of the changes to continue this timeline.
+        # member needs the revision checksum of the changes to continue this timeline.
         self._last_increment_at = self.state.last_full_at = 0.0
         self._newest_full = None
         if reason:
@@ -425,7 +425,7 @@ class BackupScheduler:
             )
 
     async def _spool_increment(self, batch: ChangeBatch, complete_until: float) -> None:
-        """Write changes to a file that waits to be uploaded."""
+        """Write changes to a local file, and queue it for upload."""
         time, cluster = ceil(self._unix_time()), self._source.cluster
         if batch.after == batch.last:
             # Changes of leases or users may have the same revision as earlier changes, so that only
@@ -477,7 +477,7 @@ class BackupScheduler:
 
     def _load_signing_key(self) -> None:
         """Use this machine's own signing key, unless another one was configured. In that case, this
-        machine's key, if it exists, vouches for the configured one."""
+        machine's key, if it exists, endorses the configured one."""
         path = self._directory / KEY_DIRECTORY / "signing.key"
         if self.archive.signer is None:
             path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -527,8 +527,8 @@ class BackupScheduler:
         if self._pending_full is None or self._pending_full.timeline != self._timeline:
             cluster, timeline = self._source.cluster, self._timeline
             if self.state.last_full_at == ceil(self._unix_time()) + 1:
-                # If two full backups had the same time, the older one could be taken for the
-                # newest, and it may be damaged.
+                # If two full backups had the same time, the older one could be mistaken for the
+                # newest, and it may be corrupt.
                 await asyncio.sleep(1)
             started_at = self._unix_time()
             revision = await self._source.save_full_backup(path)
@@ -574,7 +574,7 @@ class BackupScheduler:
         if expired:
             lg.info("deleted old backups", count=len(expired))
 
-    # Tests
+    # Verification
 
     def _is_verification_due(self) -> bool:
         # After a failed test, try again: there may be a new backup by now.

@@ -41,7 +41,7 @@ class Timeline(NamedTuple):
     changes: tuple[BackupObject, ...]
     tests: tuple[BackupObject, ...]
     corruption_markers: tuple[BackupObject, ...] = ()
-    """Notes about objects that have failed a test."""
+    """Markers for the objects that have failed a test."""
 
     @property
     def corrupt_backups(self) -> frozenset[BackupObject]:
@@ -111,7 +111,7 @@ def _sort_timelines(timelines: Iterable[Timeline]) -> list[Timeline]:
 def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Timeline]:
     """Leave out backups that are dated in the future.
 
-    Either a clock was wrong, or someone wants them to be taken for the newest backups.
+    Either a clock was wrong, or someone wants them to be mistaken for the newest backups.
     """
 
     def drop_future(backups: Sequence[BackupObject]) -> tuple[BackupObject, ...]:
@@ -129,7 +129,7 @@ def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Ti
 
 def detect_cluster_id_conflict(timelines: Sequence[Timeline], since: float = 0.0) -> str:
     """Return a description of the problem if two clusters with the same id wrote to this archive
-    after ``since``; otherwise, return an empty text. Clusters have the same id if their peer URLs
+    after ``since``; otherwise, return an empty string. Clusters have the same id if their peer URLs
     and tokens are the same, for example in two separate networks."""
     longest: Timeline | None = None  # the longest of those that started earlier
     for timeline in sorted(timelines, key=lambda timeline: (timeline.start_time, timeline.name)):

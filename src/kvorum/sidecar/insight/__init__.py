@@ -1,4 +1,4 @@
-"""The service Insight, which tells operators who sends how much, what grows, which members lag
+"""The Insight service, which shows operators who sends how much, what grows, which members lag
 behind, what has changed, and what to do about it.
 
 etcd has no such service. ``proto/insightpb.proto`` defines its methods. All statistics are kept in
@@ -10,5 +10,5 @@ All of this runs in the member's sidecar process, so that it never delays a clie
 store from the member's files, and the server reports the rest every second
 (`kvorum.member.ipc.observed`).
 
-Start with `insight.py`. `questions.py` lists the class for each method.
+Start with `service.py`. `handlers/base.py` lists the handler for each method.
 """

@@ -1,4 +1,4 @@
-"""Who may see which fields in the responses of the service Insight.
+"""Who may see which fields in Insight responses.
 
 Every field must be listed below. Only root can see a field that is missing, and a test fails. Data
 that is derived from several responses must be derived only from what the user may see, as in
@@ -27,8 +27,8 @@ class AccessLevel(IntEnum):
 
 
 class _FieldVisibility(NamedTuple):
-    """The fields of a message, by who may see them. Only root sees the text of fields in
-    ``masked``. Other users see that there is one."""
+    """The fields of a message, grouped by who may see them. Only root sees the text of ``masked``
+    fields. Other users see a placeholder."""
 
     users: str = ""
     readers: str = ""
@@ -83,7 +83,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         root="user address",
     ),
     "insightpb.EventsResponse": _FieldVisibility("header events silent"),
-    # Only root sees most events: see `event_list`.
+    # Most events are visible only to root: see `handlers.events`.
     "insightpb.Event": _FieldVisibility(
         "time kind severity text member revision id", root="user prefix"
     ),
@@ -139,7 +139,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
 
 
 def redact_message(access_level: AccessLevel, message: Message) -> None:
-    """Remove all fields that this audience may not see from a message."""
+    """Remove from a message all fields that are not visible at this access level."""
     if access_level is AccessLevel.ROOT:
         return
     cleared, masked, nested = _get_redaction_rules(access_level, message.DESCRIPTOR)

@@ -1,4 +1,4 @@
-"""Implements the method Backups. `kvorum.sidecar.backup` takes the backups, if that is enabled."""
+"""Implements the Backups RPC. `kvorum.sidecar.backup` takes the backups, if that is enabled."""
 
 from __future__ import annotations
 

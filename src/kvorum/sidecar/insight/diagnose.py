@@ -1,4 +1,4 @@
-"""Implements the method Diagnose: what is wrong with the cluster, since when, and what to do."""
+"""Implements the Diagnose RPC: what is wrong with the cluster, since when, and what to do."""
 
 from __future__ import annotations
 
@@ -58,9 +58,10 @@ class DiagnoseHandler(InsightHandler):
         self._public_history = FindingHistory()
 
     async def handle_local(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
-        # After a suggested command has run, suggest the next one, however soon the request comes.
+        # Invalidate the cache when a suggested command has taken effect, so that the next one is
+        # suggested immediately.
         status = await self.context.fetch_status()
-        # Nor may a verdict outlast the leader or the connections on which it was based.
+        # A cached diagnosis is also stale once the leader or the connections have changed.
         connected = [
             member for member, (is_connected, _) in status.contacts.items() if is_connected
         ]
@@ -91,8 +92,8 @@ class DiagnoseHandler(InsightHandler):
         return _diagnose_with_history(await self._cached_state.get(), self._history)
 
     async def _collect_cluster_state(self) -> ClusterState:
-        """Return the scene as soon as the members have reported. Statistics take longest when the
-        cluster is busy, and the verdict must not wait for them."""
+        """Return the cluster state as soon as the members have reported. Statistics are slowest
+        when the cluster is busy, and must not delay the diagnosis."""
         loop = self.context.loop
         members_task = loop.create_task(self._fetch_member_reports())
         if self._statistics_task is None or self._statistics_task.done():
@@ -145,7 +146,7 @@ class DiagnoseHandler(InsightHandler):
 
 
 def redact_cluster_state(cluster: ClusterState) -> ClusterState:
-    """Return the part of a scene that every user may see. It does not include traffic."""
+    """Return the part of the cluster state that every user may see. It does not include traffic."""
     members = pb.MembersResponse(members=cluster.members)
     redact_message(AccessLevel.USERS, members)
     space = None

@@ -1,4 +1,4 @@
-"""Implements the method Events: what has changed, according to all members."""
+"""Implements the Events RPC: what has changed, according to all members."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def deduplicate_events(events: Iterable[pb.Event]) -> list[pb.Event]:
 
 
 def filter_events(events: Iterable[pb.Event], request: pb.EventsRequest) -> list[pb.Event]:
-    """Return the events that a request asks for. ``events`` must have the newest first."""
+    """Return the events that match a request. ``events`` must have the newest first."""
     until = request.until or float("inf")
     matching = (event for event in events if request.since <= event.time <= until)
     return list(islice(matching, min(request.limit or DEFAULT_LIMIT, MAX_EVENTS)))

@@ -51,7 +51,7 @@ MAX_TEXT_CHARS: Final = 1000
 FAST_POLLS_TO_RECOVER: Final = 30
 """A disk counts as fast again after half a minute without a slow sync."""
 
-# The numbers of Event.Kind and Severity. The module that defines them is only loaded on demand.
+# The values of Event.Kind and Severity. The module that defines them is only loaded on demand.
 KIND_MEMBERS, KIND_KEYS, KIND_USERS, KIND_SPACE, _, KIND_BACKUPS = range(6)
 SEVERITY_OK, _, SEVERITY_WARNING, SEVERITY_FAILING = range(4)
 
@@ -92,8 +92,8 @@ request."""
 
 @dataclass(eq=False, repr=False)
 class EventRecord:
-    """One event. ``time`` is a Unix time in seconds. While a user keeps changing keys, ``key_count``
-    grows, and ``updated_at`` is the time of the latest change."""
+    """One event. ``time`` is a Unix time in seconds. While a user keeps changing keys,
+    ``key_count`` grows, and ``updated_at`` is the time of the latest change."""
 
     time: float
     text: str
@@ -112,8 +112,8 @@ class EventRecord:
 
 
 class EventLog:
-    """Collects events. The server reports those that concern the cluster, and other parts of the
-    sidecar add theirs. The reports up to the number ``last_logged_sequence`` are in the log already."""
+    """Collects events. The server reports cluster events, and other parts of the sidecar add their
+    own. Reports up to ``last_logged_sequence`` have already been logged."""
 
     def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
         self.events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
@@ -306,7 +306,7 @@ def _decode_inner_request(event: ClusterEvent) -> Any:
 
 
 def _is_join_token_change(event: ClusterEvent, names: dict[str, Label]) -> bool:
-    """Whether a change of users or roles is part of a join token's normal life."""
+    """Whether a change of users or roles is part of a join token's normal lifecycle."""
     subjects = [names[field] for field in ("name", "user", "role") if field in names]
     if not subjects or not all(name.startswith(JOIN_USER_PREFIX) for name in subjects):
         return False

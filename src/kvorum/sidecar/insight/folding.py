@@ -21,8 +21,8 @@ from kvorum.member.ipc.names import KEY_SEPARATORS, Prefix
 PARENT_CACHE_SIZE: Final = 4096
 """Number of results of `get_parent_prefix` to cache, which takes at most two megabytes."""
 MAX_TOTAL_TO_OWN_RATIO: Final = 8
-"""A prefix is listed if at least one part in this many is not covered by longer prefixes in the
-list."""
+"""A prefix is listed only if its total is at most this multiple of the part that longer listed
+prefixes do not cover."""
 
 
 class Summable(Protocol):
@@ -77,13 +77,13 @@ def _is_printable_text(name: bytes) -> bool:
 def merge_smallest_totals(
     totals: dict[NameT, SumT], limit: int, get_parent: Callable[[NameT], NameT | None]
 ) -> float:
-    """Merge the smallest sums until at most ``limit`` are left. ``get_parent`` returns the name to which
-    to add a small sum, or None to keep it in any case. Return the size of the largest sum that was
+    """Merge the smallest totals until at most ``limit`` are left. ``get_parent`` returns the name
+    to merge a total into, or None if it must be kept. Return the size of the largest total that was
     merged."""
     largest = 0.0
     if len(totals) <= limit:
         return largest
-    # The number prevents names from being compared.
+    # The counter breaks ties, so names are never compared.
     heap = [
         (total.size, tiebreaker, name) for tiebreaker, (name, total) in enumerate(totals.items())
     ]
@@ -140,7 +140,7 @@ def sum_under_prefixes(
 def select_top_prefixes(sizes: Mapping[Prefix, float], limit: int) -> list[Prefix]:
     """Return at most ``limit`` prefixes that best explain the sizes, the largest first.
 
-    A single key is included only if it outweighs the keys beside it. A prefix is left out if longer
+    A single key is included only if it outweighs its siblings. A prefix is left out if longer
     ones in the list cover nearly all of it.
     """
     own_sizes = {

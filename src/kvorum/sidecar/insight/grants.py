@@ -1,4 +1,4 @@
-"""Remembers which user created each lease, because leases do not contain it."""
+"""Remembers which user created each lease, because lease records do not store the user."""
 
 from __future__ import annotations
 

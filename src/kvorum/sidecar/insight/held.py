@@ -1,4 +1,4 @@
-"""Implements the method Held: leases, and the locks and elections that are held with them.
+"""Implements the Held RPC: leases, and the locks and elections that are held with them.
 
 All etcd clients store locks in the same way. Each client that wants the lock creates a key
 `<name>/<lease in hex>`, attached to its lease. The oldest key holds the lock. Elections work the
@@ -32,12 +32,12 @@ from kvorum.sidecar.insight.written import fill_in_revision_authors
 MAX_LOCK_KEY_BYTES: Final = 1024
 """Maximum length of a lock's key. Longer keys are ignored."""
 LEASE_BATCH_SIZE: Final = 1000
-"""Number of leases for which to ask the server at once, which takes it about a millisecond."""
+"""Number of leases per request to the server. One batch takes about a millisecond."""
 
 
 class _LeaseInfo(NamedTuple):
-    """A lease. Only the leader knows how many seconds are ``remaining_ttl``, and whether a client has
-    ``renewed`` it."""
+    """A lease. Only the leader knows its ``remaining_ttl``, and whether a client has ``renewed``
+    it."""
 
     id: LeaseID
     granted_ttl: int
@@ -60,7 +60,7 @@ class _LeaseInfo(NamedTuple):
 
 
 class _LockQueueEntry(NamedTuple):
-    # This is the first field because places are sorted by it: the oldest key holds the lock.
+    # This is the first field because entries are sorted by it: the oldest key holds the lock.
     create_revision: int
     key: bytes
     lease: _LeaseInfo
@@ -96,7 +96,7 @@ class LeasesAndLocksHandler(InsightHandler):
         store = await self.context.files.refresh()
         leases = await self._load_leases(store)
         limit = clamp_limit(request.limit, 100)
-        # As in etcd, those that expire first come first. They expire unless somebody renews them.
+        # Sort by time to expiry, as etcd does.
         leases.sort(key=lambda lease: (lease.remaining_ttl or 0.0, lease.id))
         keys = _LeaseKeyIndex(store)
         if request.ending:
@@ -177,7 +177,7 @@ class _LeaseKeyIndex:
 def _build_lock_queues(
     leases: Sequence[_LeaseInfo], keys: _LeaseKeyIndex
 ) -> CooperativeTask[dict[bytes, list[_LockQueueEntry]]]:
-    """Return who has or wants each lock."""
+    """Return the holder and the waiters of each lock."""
     queues: dict[bytes, list[_LockQueueEntry]] = defaultdict(list)
     for lease in leases:
         suffix = b"/%x" % lease.id

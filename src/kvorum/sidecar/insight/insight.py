@@ -1,4 +1,4 @@
-"""The entry point of the service Insight, for requests from clients and from other members."""
+"""The entry point of the Insight service, for requests from clients and from other members."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
 
 
 class InsightService:
-    """Implements the methods of the service Insight."""
+    """Implements the methods of the Insight service."""
 
     def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
         self.context = context
@@ -42,7 +42,7 @@ class InsightService:
         self.sizes = SpaceUsageTracker(context.files, context.unix_time)
         self.disk = DiskAndCertStatus(context.config)
         self.backups: Any = None
-        """The component that takes this member's backups (`backups.BackupWork`), if enabled."""
+        """The component that takes this member's backups (a `BackupProvider`), if enabled."""
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
         self._handlers = create_handlers(self)
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
@@ -59,7 +59,7 @@ class InsightService:
             self._slow_disk_detector.poll()
 
     async def run_size_tracking(self) -> None:
-        """Keep counting what is in the database."""
+        """Keep the database's size statistics up to date."""
         while True:
             await asyncio.sleep(SCAN_STEP_INTERVAL_SECONDS)
             try:
@@ -88,8 +88,8 @@ class InsightService:
         return response.SerializeToString()
 
     async def _get_public_response(self, handler: InsightHandler, request: Message) -> Message:
-        """Return the overview, which all users except root share. So their requests cause little
-        work, however many there are."""
+        """Return the cached response that all non-root users share, so that their requests stay
+        cheap however many there are."""
         local = bool(getattr(request, "local", False))
         cached = self._public_responses.get((handler.method, local))
         if cached is None:
@@ -103,7 +103,7 @@ class InsightService:
         return await cached.get()
 
     async def handle_peer_request(self, method: str, body: bytes) -> HttpResponseTuple:
-        """Return what this member knows to another member."""
+        """Respond to another member with this member's local data."""
         handler = self._handlers.get(method)
         if handler is None or not handler.allows_peer_requests:
             return 404, b"404 page not found\n", []

@@ -1,5 +1,5 @@
-"""What all parts of the sidecar share: the member's settings, its store, and the way to its
-server."""
+"""State shared by all parts of the sidecar: the member's configuration, its store, and the
+connection to its server process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ServerProcessClient(Protocol):
         """Call one of its functions, and return the result. Raises EtcdError."""
 
     def notify(self, name: str, *arguments: Any) -> None:
-        """The same, without waiting."""
+        """Call one of its functions without waiting for the result."""
 
 
 class StoreProvider(Protocol):
@@ -50,8 +50,8 @@ class StoreProvider(Protocol):
 
 
 class SidecarContext:
-    """``member_id`` and ``cluster_id`` are IDs. The server has been running since the Unix time
-    ``started_at``. ``unix_time`` returns seconds since 1970."""
+    """State shared by all parts of the sidecar. ``started_at`` is the Unix time at which the server
+    started. ``unix_time`` returns seconds since 1970."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Adds the last words of members that have stopped to their reports."""
+"""Attaches the exit reports of stopped members to their member reports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.member.ipc.lastwords import ExitReport
 
 
 def exit_report_to_proto(exit_report: ExitReport) -> pb.LastWords:
-    """Convert last words. A cause that only a later release knows becomes OTHER."""
+    """Convert an exit report. A cause that only a later release knows becomes OTHER."""
     causes = dict(pb.LastWords.Cause.items())
     return pb.LastWords(
         member=exit_report.member,
@@ -22,8 +22,8 @@ def exit_report_to_proto(exit_report: ExitReport) -> pb.LastWords:
 
 
 def attach_exit_reports(reports: Sequence[pb.MemberReport]) -> None:
-    """Move the last words that any member has heard to the report of the member that sent them. The
-    newest ones count, unless some member knows that their sender has run since."""
+    """Move the exit reports that any member has received to the member report of their sender. The
+    newest one is used, unless some member knows that its sender has run since."""
     received = [exit_report for report in reports for exit_report in report.heard_words]
     newest = {
         item.member: item for item in sorted(received, key=lambda item: (item.time, item.withdrawn))

@@ -1,6 +1,6 @@
 """How each member was started, so that ``doctor`` can say how to start it again.
 
-A member that is down cannot report this. So each member asks the others whenever they connect, and
+A member that is down cannot report this. So each member queries its peers whenever they connect, and
 stores their responses in a file, because the whole cluster may be restarted in the meantime.
 """
 
@@ -53,7 +53,7 @@ class ProcessInfo(NamedTuple):
 
 
 def detect_launch_info(process: ProcessInfo, config: ServerConfig) -> pb.Launch | None:
-    """Return how a member was started, or None if it is embedded in another program."""
+    """Return how a member was started, or None if it is embedded in an application."""
     executable, *arguments = process.arguments or [""]
     if not executable.endswith(("kvorum", "etcd", "kvorum/__main__.py")):
         return None
@@ -143,7 +143,7 @@ def _read_text_or_empty(path: str) -> str:
 
 
 def read_launch_info_file(member_dir: str) -> list[pb.MemberReport]:
-    """Return what a member has stored, its own report last. A damaged file counts as empty.
+    """Return what a member has stored, its own report last. A corrupt file counts as empty.
 
     Only that last report has a command, and only if this user or root owns the file. Anybody else
     could use it to run a program as this user.
@@ -153,7 +153,8 @@ def read_launch_info_file(member_dir: str) -> list[pb.MemberReport]:
         flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
         with open(os.open(Path(member_dir, FILE_NAME), flags), "rb") as file:
             reports = list(pb.MembersResponse.FromString(file.read(MAX_FILE_BYTES) or b"").members)
-            # Through a link, a stranger could name a file of root's whose content it controls.
+            # With a hard link, an attacker could substitute a root-owned file whose content they
+            # control.
             stat = os.fstat(file.fileno())
             is_trusted = stat.st_uid in (0, os.geteuid()) and stat.st_nlink == 1
     except (OSError, DecodeError):
@@ -164,8 +165,8 @@ def read_launch_info_file(member_dir: str) -> list[pb.MemberReport]:
 
 
 class LaunchInfoTracker:
-    """The launches of this member and of the others. They are found by peer URL, because a member
-    that joins again keeps its URLs but gets a new ID."""
+    """Tracks how this member and its peers were launched. Peers are also looked up by peer URL,
+    because a member that rejoins keeps its URLs but gets a new ID."""
 
     def __init__(self, context: SidecarContext, peers: PeerClient) -> None:
         self.local: pb.Launch | None = None
@@ -177,7 +178,7 @@ class LaunchInfoTracker:
         self._wakeup = asyncio.Event()
 
     def observe(self, connected: Iterable[int]) -> None:
-        """Record which members are connected. One that was away may have been restarted."""
+        """Record which members are connected. A reconnected one may have been restarted."""
         current = set(connected)
         self._pending_peers = (self._pending_peers | (current - self._connected)) & current
         self._connected = current
@@ -192,7 +193,7 @@ class LaunchInfoTracker:
         return None
 
     async def run(self) -> None:
-        """Keep the launches up to date, until the sidecar exits."""
+        """Keep the launch info up to date, until the sidecar exits."""
         config = self._context.config
         pid, parent_pid, arguments = await self._context.server.request("process")
         files = map(
@@ -201,7 +202,7 @@ class LaunchInfoTracker:
         # The sidecar has inherited everything else from the member's process.
         process = ProcessInfo(pid, parent_pid, arguments, os.environ, os.getcwd(), *files)
         self.local = detect_launch_info(process, config)
-        # Without the dashboard, sidecars run only when needed, and asking would start them all.
+        # Without the dashboard, sidecars run only when needed, and a query would start them all.
         if self.local is None or config.ui == "off":
             return
         stored = await asyncio.to_thread(read_launch_info_file, config.member_dir)
@@ -251,7 +252,7 @@ def _build_member_report(member: ClusterMember, launch: pb.Launch) -> pb.MemberR
 
 def _write_launch_info_file(member_dir: str, reports: list[pb.MemberReport]) -> None:
     temp_path = Path(member_dir, f"{FILE_NAME}.part")
-    # If the disk is full, the launches are still in memory.
+    # If the disk is full, the launch info is still in memory.
     with suppress(OSError):
         temp_path.write_bytes(pb.MembersResponse(members=reports).SerializeToString())
         temp_path.replace(temp_path.with_name(FILE_NAME))

@@ -1,4 +1,4 @@
-"""Implements the method Members: what each member reports about itself, and others about it."""
+"""Implements the Members RPC: what each member reports about itself, and others about it."""
 
 from __future__ import annotations
 
@@ -253,9 +253,10 @@ def _parse_probe_time(body: bytes | None) -> float | None:
 
 
 def _compute_min_clock_offset(observed_offset: float, round_trip: float) -> float:
-    """Return the minimum difference between another clock and this one. The other clock was read at
-    some time during the ``round_trip`` after this one, and was ahead by ``observed_offset``. The exact time is
-    unknown, because connecting or loading modules may have taken most of it."""
+    """Return the smallest possible offset between a peer's clock and the local one. The peer's
+    clock was read at some point during ``round_trip`` seconds, and was ahead by
+    ``observed_offset``. The exact point is unknown, because connecting or loading modules may have
+    taken most of the time."""
     return sorted((observed_offset - round_trip, 0.0, observed_offset))[1]
 
 
@@ -271,7 +272,8 @@ def _set_replication_lag(reports: list[pb.MemberReport], status: ServerStatus) -
 
 
 def _sanitize_peer_report(member: ClusterMember, report: pb.MemberReport) -> pb.MemberReport:
-    """Validate a report. Who has sent it is known from the member list, whatever it claims."""
+    """Sanitize a report. The sender's identity is taken from the member list, not from the
+    report."""
     report.id, report.name = member.id, member.name or f"{member.id:x}"
     report.client_urls[:], report.peer_urls[:] = member.client_urls, member.peer_urls
     return sanitize_member_report(report)

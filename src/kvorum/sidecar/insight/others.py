@@ -25,7 +25,7 @@ FIRST_REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of the first request in seconds. It is longer because the other member may have to start
 its sidecar first."""
 PROBE_PATH: Final = "/raft/probing"
-"""The path at which every member's server process, and etcd, tells the time."""
+"""The path at which every member's server process, and etcd, reports its current time."""
 STALL_FACTOR: Final = 1.5
 """If a timeout takes this many times as long as it should, this member itself was not running."""
 ETCD_MEMBER_REASON: Final = "an etcd member"
@@ -33,8 +33,8 @@ ETCD_MEMBER_REASON: Final = "an etcd member"
 
 
 class PeerResult(NamedTuple):
-    """A member's response, and the ``duration`` that it took. If there is none, ``error`` has the
-    reason. For probes, ``sent_at`` is the Unix time of the request."""
+    """A member's response, and its ``duration`` in seconds. If there is no response, ``error`` has
+    the reason. For probes, ``sent_at`` is the Unix time of the request."""
 
     member: ClusterMember
     response: Any = None
@@ -53,9 +53,8 @@ class PeerClient:
     async def query_all_peers(
         self, method: str, request: Message, response_type: type[Message]
     ) -> list[PeerResult]:
-        """Send ``request`` to all other members. ``response_type`` is the type of their responses. This
-        takes at most `PEER_TIMEOUT_SECONDS` seconds, or `FIRST_REQUEST_TIMEOUT_SECONDS` the first time. Errors are returned as
-        ``error``."""
+        """Send ``request`` to all other members. This takes at most `PEER_TIMEOUT_SECONDS`, or
+        `FIRST_REQUEST_TIMEOUT_SECONDS` the first time. Failures are returned in ``error``."""
         body = request.SerializeToString()
         requests = (
             self._send_request(peer, method, body, response_type)
@@ -75,8 +74,8 @@ class PeerClient:
         return None
 
     async def probe(self, peer: ClusterMember) -> PeerResult:
-        """Check whether this member can reach another one, without involving its sidecar. The
-        answer is the body of the response. If there is neither an answer nor a ``reason``, this
+        """Check whether this member can reach a peer, without involving the peer's sidecar. The
+        result's ``response`` is the HTTP body. If it has neither a response nor an ``error``, this
         member was too busy to find out."""
         started_at, sent_at = perf_counter(), self._context.unix_time()
         tasks = [asyncio.ensure_future(self._probe_url(url)) for url in peer.peer_urls]
@@ -115,8 +114,8 @@ class PeerClient:
         *,
         response_type: type[Message],
     ) -> PeerResult:
-        """Send a request whose response may itself take `PEER_TIMEOUT_SECONDS` seconds. Wait for it only if
-        ``probe`` does not show that the member is unreachable."""
+        """Send a request that the peer may take `PEER_TIMEOUT_SECONDS` to handle. Stop waiting if
+        ``probe`` shows that the peer is unreachable."""
         body = request.SerializeToString()
         task = asyncio.ensure_future(
             self._send_request(
@@ -144,7 +143,7 @@ class PeerClient:
             if peer.id in self._contacted
             else FIRST_REQUEST_TIMEOUT_SECONDS
         )
-        # Noted before the response, so that the longer wait happens only once if a member is down.
+        # Record this up front, so that the longer timeout applies only once if a member is down.
         self._contacted.add(peer.id)
         try:
             async with asyncio.timeout(timeout):

@@ -15,7 +15,7 @@ RATE_WINDOW_SECONDS: Final = 10
 
 
 class HealthTracker:
-    """The measurements. ``fsync_latency`` records each sync of the log."""
+    """Tracks fsync latency, request rate, CPU usage, and when each peer was last seen."""
 
     def __init__(self, context: SidecarContext) -> None:
         self.fsync_latency = FsyncLatencyTracker()

@@ -1,4 +1,4 @@
-"""The base classes for the methods of the service Insight, and the list of all methods."""
+"""Base classes for the Insight service's RPC handlers, and the list of all handlers."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ MAX_RESPONSE_BYTES: Final = 1 << 20
 """Maximum size of all keys in a response, and also of all values, in bytes. A response has at least
 one row, even if that row is larger."""
 TIME_SLICE_SECONDS: Final = 0.01
-"""Seconds after which other requests get a turn."""
+"""Seconds after which other requests are allowed to run."""
 
 
 def clamp_limit(limit: int, default: int) -> int:
-    """Return the number of rows for a request's ``limit``. ``default`` is the default."""
+    """Return the number of rows for a request's ``limit``, or ``default`` if it has none."""
     return min(limit, MAX_ROWS) if limit > 0 else default
 
 
@@ -47,8 +47,8 @@ async def run_in_time_slices(steps: CooperativeTask[T]) -> T:
 
 
 class InsightHandler(ABC):
-    """Answers one ``method``. Other members may send requests if ``allows_peer_requests`` is set, although
-    their permissions are not checked."""
+    """Handles one ``method``. If ``allows_peer_requests`` is set, other members may call it,
+    without a permission check."""
 
     method: ClassVar[str]
     request_type: ClassVar[type[Message]]
@@ -75,12 +75,12 @@ class InsightHandler(ABC):
         return response
 
     def filter_public_response(self, request: Any, public_response: Any) -> Message:
-        """Return the part of the shared overview that a request asks for."""
+        """Return the part of the cached public response that matches a request."""
         return public_response  # type: ignore[no-any-return]
 
 
 class FanOutHandler(InsightHandler):
-    """A method that merges the responses of all members, unless the request has ``local``."""
+    """A handler that merges the responses of all members, unless the request has ``local``."""
 
     allows_peer_requests = True
 
@@ -117,7 +117,7 @@ class FanOutHandler(InsightHandler):
 
 
 def create_handlers(insight: InsightService) -> dict[str, InsightHandler]:
-    """Return the objects that implement the methods, by method name."""
+    """Return the handlers, by method name."""
     # These modules import the classes above.
     from kvorum.sidecar.insight.backups import BackupsHandler
     from kvorum.sidecar.insight.diagnose import DiagnoseHandler

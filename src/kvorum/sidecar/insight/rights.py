@@ -1,4 +1,4 @@
-"""Implements the method Rights: who can access the keys under a prefix, and through which roles."""
+"""Implements the Rights RPC: who can access the keys under a prefix, and through which roles."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _RoleAccess(NamedTuple):
 
 class PermissionsHandler(InsightHandler):
     """Who can read and write under a prefix. Users who can do neither are not listed, nor are
-    those of join tokens, unless somebody has given them other rights."""
+    join token users, unless they have been granted other permissions."""
 
     method = "Rights"
     request_type = pb.RightsRequest
@@ -92,7 +92,7 @@ def _list_permissions_for_prefix(
     key, end = prefix_range(prefix)
     requested = (key, None if end == OPEN_RANGE_END else end)
     access_by_role: dict[str, _RoleAccess] = {ROOT: _RoleAccess([requested], [requested])}
-    # The store can change during a pause.
+    # The store can change at each yield.
     roles, users = (
         backend.range(name, b"", None) for name in (Bucket.AUTH_ROLES, Bucket.AUTH_USERS)
     )

@@ -13,8 +13,7 @@ T = TypeVar("T")
 
 
 class CachedResult(Generic[T]):
-    """A result that is computed at most once every `CACHE_TTL_SECONDS` seconds, and shared between all
-    callers."""
+    """A result that is cached for `CACHE_TTL_SECONDS` and shared between all callers."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, compute: Callable[[], Awaitable[T]]

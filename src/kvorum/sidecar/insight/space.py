@@ -1,6 +1,6 @@
 """Tracks what fills the database, and what grows.
 
-The whole database is counted regularly (`space_count`), in small steps. Changes in between are
+The whole database is scanned regularly (`space_scan`), in small steps. Changes in between are
 added: all of them if there are few, otherwise a sample. Sizes are the space that records take in
 the file, so that they add up to its size.
 """
@@ -30,21 +30,21 @@ from kvorum.sidecar.insight.sizes import PrefixSizeTable, StorageUsage, estimate
 from kvorum.sidecar.insight.space_count import SpaceUsageScan
 
 POLL_INTERVAL_SECONDS: Final = 1.0
-"""Seconds between two looks at what was written."""
+"""Seconds between polls for new writes."""
 SCAN_STEP_INTERVAL_SECONDS: Final = 0.1
-"""Seconds between two steps of a count."""
+"""Seconds between two steps of a scan."""
 SCAN_STEP_SECONDS: Final = 0.01
-"""Duration of a step in seconds, so that a count takes a tenth of a processor's time."""
+"""Duration of a step in seconds, so that a scan takes a tenth of a processor's time."""
 FIRST_SCAN_DELAY_SECONDS: Final = 10.0
-"""Seconds between the start and the first count, because a starting member is busy."""
+"""Seconds between the start and the first scan, because a starting member is busy."""
 IDLE_FACTOR: Final = 20.0
-"""Minimum pause after a look or a count, as a multiple of the time that it took."""
+"""Minimum pause after a poll or a scan, as a multiple of the time that it took."""
 MIN_SCAN_INTERVAL_SECONDS: Final = 60.0
 
 MAX_SAMPLED_PREFIXES: Final = 128
 """Maximum number of prefixes whose earlier sizes are kept."""
 PREFIX_SAMPLE_INTERVAL_SECONDS: Final = 600
-"""Seconds between two records of the sizes."""
+"""Seconds between samples of the prefix sizes."""
 SECONDS_PER_DAY: Final = 86_400
 SECONDS_PER_MINUTE: Final = 60
 MIN_GROWTH_WINDOW_SECONDS: Final = 5
@@ -53,10 +53,10 @@ MIN_GROWTH_WINDOW_SECONDS: Final = 5
 LARGE_RECORD_BYTES: Final = 64 * 1024
 """Records of at least this many bytes are always counted."""
 _SAMPLING_STRIDES: Final = (1, 3, 7, 17, 41, 97, 229, 541, 1279)
-"""The sampling intervals: one in this many changes is looked at. These numbers are unlikely to
+"""The sampling intervals: one in this many changes is sampled. These numbers are unlikely to
 coincide with a pattern in the clients' writes."""
 MAX_CHANGES_PER_POLL: Final = 2000
-"""Number of changes to look at after each second."""
+"""Number of changes to sample in each poll."""
 
 
 class DbSizeSample(NamedTuple):
@@ -77,13 +77,14 @@ class PrefixSizeSample(NamedTuple):
 
 
 class SpaceUsageTracker:
-    """Follows the store, and counts it regularly. The owner calls `poll_and_scan` every `SCAN_STEP_INTERVAL_SECONDS` seconds.
+    """Tracks writes to the store, and scans it regularly. The owner calls `poll_and_scan` every
+    `SCAN_STEP_INTERVAL_SECONDS`.
 
-    ``sizes`` has the sizes by prefix, and ``scanned_at`` is the time of the last count, or None if
+    ``sizes`` has the sizes by prefix, and ``scanned_at`` is the time of the last scan, or None if
     there was none. ``minute_samples`` has the database's size for each minute of the last day, and
-    ``recent_samples`` has it in finer steps for the last two minutes. ``prefix_samples`` has the sizes of prefixes
-    for the last day. ``has_failed`` is whether a count has failed, in which case `run_first_scan_now` does not
-    start the next one.
+    ``recent_samples`` has it in finer steps for the last two minutes. ``prefix_samples`` has the
+    sizes of prefixes for the last day. If a scan ``has_failed``, `run_first_scan_now` does not
+    start another.
     """
 
     def __init__(
@@ -118,10 +119,10 @@ class SpaceUsageTracker:
         """What was written up to this revision is in the sizes, or will be counted."""
         self.prefix_samples.clear()
 
-    # What is written
+    # Writes
 
     def process_new_writes(self, store: StoreReader) -> None:
-        """Add what was written since the last call. If there were many changes, look at some."""
+        """Add what was written since the last call. If there were many changes, sample them."""
         if store.rev < self._revision:
             self._reset()  # the leader has sent another database
         new_revisions, start = store.rev - self._revision, rev_lower_bound(self._revision + 1)
@@ -156,7 +157,7 @@ class SpaceUsageTracker:
             delta = StorageUsage(
                 0 if old_size else weight, (new_size - old_size) * weight, old_size * weight
             )
-        # Keys that stand out have had their own entry since the last count. Others do not need one.
+        # Keys that stand out have had their own entry since the last scan. Others do not need one.
         key = decode_key(record)
         name = truncate_key(key)
         parent_prefix = get_parent_prefix(name)
@@ -166,11 +167,11 @@ class SpaceUsageTracker:
         if self._scan is not None:
             self._scan.on_key_changed(key, delta)
 
-    # Time
+    # Periodic work
 
     async def poll_and_scan(self) -> None:
-        """Look at the store if it is time, and do the next step of a count. This takes a small part
-        of the processor's time, however much is written."""
+        """Poll the store if that is due, and run the next step of a scan. This uses a small share
+        of the CPU, however much is written."""
         started_at = self._clock()
         if started_at >= self._next_poll_at:
             store = await self.files.get_recent_store()
@@ -185,7 +186,7 @@ class SpaceUsageTracker:
         self.advance_scan(SCAN_STEP_SECONDS)
 
     def record_due_samples(self) -> None:
-        """Update the records."""
+        """Record the size samples that are due."""
         now = self.unix_time()
         for samples, seconds in (
             (self.recent_samples, MIN_GROWTH_WINDOW_SECONDS),
@@ -211,7 +212,7 @@ class SpaceUsageTracker:
         )
 
     def advance_scan(self, seconds: float) -> None:
-        """Continue a count for this many seconds, if one is due."""
+        """Continue a scan for this many seconds, if one is due."""
         if self._scan is None:
             if self._clock() < self._next_scan_at or not self._has_changed_since_scan():
                 return
@@ -226,17 +227,17 @@ class SpaceUsageTracker:
         self._finish_scan(self._scan)
 
     def _has_changed_since_scan(self) -> bool:
-        """Whether anything has been written or compacted since the last count."""
+        """Whether anything has been written or compacted since the last scan."""
         last, store = self.last_scan, self.files.store
         return last is None or (last.revision, last.compacted) != (store.rev, store.compact_rev)
 
     def abort_scan(self) -> None:
-        """Give up a count. The next one begins later."""
+        """Abort the scan, and schedule another one for later."""
         self._scan, self.has_failed = None, True
         self._next_scan_at = self._next_poll_at = self._clock() + MIN_SCAN_INTERVAL_SECONDS
 
     async def run_first_scan_now(self) -> None:
-        """Do the first count now, because a request is waiting for it."""
+        """Run the first scan now, because a request is waiting for it."""
         self._next_scan_at = 0.0
         while self.scanned_at is None and not self.has_failed:
             self.process_new_writes(await self.files.get_recent_store())
@@ -265,5 +266,5 @@ class SpaceUsageTracker:
         is_first = self.scanned_at is None
         self.scanned_at = self.unix_time()
         if is_first:
-            # `record_due_samples` needs the time of the last mark, so there must be one.
+            # `record_due_samples` needs the time of the last sample, so there must be one.
             self._sample_prefix_sizes(self.scanned_at)

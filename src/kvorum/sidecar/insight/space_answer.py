@@ -1,4 +1,4 @@
-"""Implements the method Space: what fills the database, what grows, and when it will be full."""
+"""Implements the Space RPC: what fills the database, what grows, and when it will be full."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ reported quickly, and growth that every compaction reverses is ignored."""
 MIN_EXTRAPOLATION_SECONDS: Final = 600
 """Growth over fewer seconds than this is not extrapolated to a day."""
 MIN_SIZE_TO_ERROR_RATIO: Final = 8
-"""A size is shown if at most one part in this many can be missing."""
+"""A size is shown only if it exceeds this multiple of its maximum error."""
 FIRST_SCAN_WAIT_SECONDS: Final = 0.25
-"""Seconds that requests wait for the first count, from its start. With a million keys, the count
+"""Seconds that requests wait for the first scan, from its start. With a million keys, the scan
 takes longer."""
 
 
@@ -64,7 +64,7 @@ class PrefixGrowthView:
     def _select_hourly_samples(
         samples: Sequence[PrefixSizeSample], now: float
     ) -> list[PrefixSizeSample]:
-        """Return the newest mark that is at least an hour old, then two hours, and so on. If all
+        """Return the newest sample that is at least an hour old, then two hours, and so on. If all
         are younger, return the oldest one."""
         selected: list[PrefixSizeSample] = []
         for hours in range(1, SECONDS_PER_DAY // SECONDS_PER_HOUR + 1):
@@ -127,7 +127,7 @@ def estimate_growth_rate(
     samples: Sequence[DbSizeSample], current: DbSizeSample, available: float
 ) -> float | None:
     """Return the growth of the database in bytes per second, or None if it is not known yet. Short
-    bursts count only if they could fill the ``available`` bytes that are available."""
+    bursts count only if they could fill the ``available`` bytes."""
     rate = None
     for window in GROWTH_WINDOWS_SECONDS:
         older = [sample for sample in samples if sample.time <= current.time - window] or samples[
@@ -161,7 +161,7 @@ class SpaceUsageHandler(FanOutHandler):
         tracker, now = self.insight.sizes, self.context.loop.time()
         if tracker.scanned_at is None:
             if self._scan_task is None or self._scan_task.done():
-                # The count continues after the request, which is likely to be repeated.
+                # The scan continues after the request, which is likely to be repeated.
                 self._scan_task = self.context.loop.create_task(tracker.run_first_scan_now())
                 self._scan_started_at = now
             remaining = self._scan_started_at + FIRST_SCAN_WAIT_SECONDS - now
@@ -208,7 +208,7 @@ class SpaceUsageHandler(FanOutHandler):
         response.prefixes.extend(view.iter_prefix_sizes(names))
         last_scan = tracker.last_scan
         for seconds, revision in last_scan.revisions.items() if last_scan else ():
-            # If history has been compacted up to this revision since the count, it is already free.
+            # If history has been compacted up to this revision since the scan, it is already free.
             if last_scan and revision > tracker.files.store.compact_rev:
                 freed = last_scan.freed[seconds]
                 response.retentions.add(seconds=seconds, revision=revision, freed=freed)

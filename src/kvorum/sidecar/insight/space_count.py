@@ -1,4 +1,4 @@
-"""Counts the size of everything in the store, by prefix."""
+"""Scans the store to measure its space usage by prefix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BATCH_SIZE: Final = 8
 """Number of keys, or versions of one key, to count before checking the clock. Each may have to be
 read from disk."""
 LARGE_KEY_DIVISOR: Final = 1000
-"""A key has its own sum if it takes at least one part in this many of the database."""
+"""A key gets its own entry if it is larger than the database's size divided by this."""
 
 
 class SpaceUsageScan:

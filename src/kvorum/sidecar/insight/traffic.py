@@ -135,7 +135,7 @@ class TrafficRecorder:
         if self._is_among_slowest(call.seconds) and not is_duplicate:
             self._record_slow_call(sender, call)
 
-    # Time
+    # Intervals
 
     def end_interval(self) -> None:
         """Add the interval's counters to the `history`."""
@@ -194,8 +194,7 @@ def _get_traffic_source(call: RpcSample) -> TrafficSource:
 
 
 def _count_small_message_bytes(call: RpcSample) -> int:
-    """Return the bytes of a call, without those that are reported separately because there are so
-    many."""
+    """Return the bytes of a call, excluding large messages, which are reported separately."""
     received, sent = call.received, call.sent
     if call.path in _WRITE_METHODS and received >= LARGE_MESSAGE_BYTES:
         received = 0

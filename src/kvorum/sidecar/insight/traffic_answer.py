@@ -1,4 +1,4 @@
-"""Implements the method Traffic: who sends how much, and what is slow."""
+"""Implements the Traffic RPC: who sends how much, and what is slow."""
 
 from __future__ import annotations
 
@@ -224,7 +224,7 @@ def _has_filters(request: pb.TrafficRequest) -> bool:
 
 
 def matches_filters(sender: TrafficSource, filters: pb.TrafficRequest, *, ignore: str = "") -> bool:
-    """Whether a sender matches the request's filters, ignoring the filter ``ignore``."""
+    """Whether a sender matches the request's filters, except the one named by ``ignore``."""
     return (
         (ignore == "user" or filters.user in ("", sender.user))
         and (ignore == "address" or filters.address in ("", sender.address))

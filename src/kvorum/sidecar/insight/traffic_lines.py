@@ -37,7 +37,7 @@ class TimeGrid(NamedTuple):
 def make_time_grid(seconds: int, until: int, now: float) -> TimeGrid:
     """Return the steps for the last ``seconds`` before ``until``. The last step is incomplete."""
     seconds = min(max(seconds, INTERVAL_SECONDS), RETENTION_HOURS * 3600)
-    # Data older than `FINE_RETENTION_SECONDS` seconds is only available by the minute.
+    # Data older than `FINE_RETENTION_SECONDS` is only available by the minute.
     unit = (
         INTERVAL_SECONDS
         if now - until + seconds <= FINE_RETENTION_SECONDS + INTERVAL_SECONDS

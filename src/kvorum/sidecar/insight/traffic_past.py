@@ -13,7 +13,7 @@ from kvorum.member.ipc.names import Label, Prefix
 from kvorum.sidecar.insight.folding import get_parent_prefix, merge_smallest_totals
 
 INTERVAL_SECONDS: Final = 5
-"""Seconds of an interval."""
+"""Length of a recording interval."""
 SECONDS_PER_MINUTE: Final = 60
 FINE_RETENTION_SECONDS: Final = 900
 """Seconds for which single intervals are kept. Older data is kept by the minute."""
@@ -78,8 +78,9 @@ USAGE_FIELDS: Final = ("calls", "bytes", "errors", "seconds", "watches")
 
 
 class TrafficUsage:
-    """The total cost of some calls. ``seconds`` is their total duration, and ``times`` has their
-    number by `get_latency_bucket`. ``watches`` is the number of open watches, which is not kept."""
+    """The total cost of some calls. ``seconds`` is their total duration, and ``times`` is their
+    latency histogram (see `get_latency_bucket`). ``watches`` is the number of open watches, which
+    is not stored in the history."""
 
     __slots__ = ("bytes", "calls", "errors", "seconds", "times", "watches")
 

@@ -20,7 +20,7 @@ CACHE_TTL_SECONDS: Final = 10.0
 
 
 class OpenWatchCounter:
-    """Asks the server for the open watches."""
+    """Queries the server for the open watches."""
 
     def __init__(self, context: SidecarContext) -> None:
         self._context = context

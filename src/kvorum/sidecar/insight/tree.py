@@ -1,4 +1,4 @@
-"""Implements the method Tree: the next level of the tree of keys under a prefix.
+"""Implements the Tree RPC: the next level of the tree of keys under a prefix.
 
 This uses only the index. After each name, it jumps directly to the next one, so a million keys
 under a name cost as little as one.
@@ -94,7 +94,7 @@ def iter_prefix_children(
     where other requests can be handled."""
     start: bytes | None = prefix
     if after:
-        # After a key, continue with the next key. After a folder, skip all keys in it.
+        # After a key, continue with the next key. After a directory, skip all keys in it.
         is_key = _find_segment_end(after, prefix, separator) != len(after)
         start = after + b"\0" if is_key else _get_prefix_end(after)
     while start is not None:
@@ -134,7 +134,7 @@ def _iter_directory_entry(
     end = get_prefix_range_end(name)
     count = index.count(name, end)
     if count == 1 and separator != SEPARATORS[0]:
-        # A dot in the name of a single key does not create a folder.
+        # A dot in the name of a single key does not create a directory.
         ((key, revision),) = index.next_live_keys(name, 1)
         yield KeyTreeEntry(key, 1, revision)
     elif count:

@@ -1,4 +1,4 @@
-"""Implements the method Versions: the versions of one key, and who wrote them."""
+"""Implements the Versions RPC: the versions of one key, and who wrote them."""
 
 from __future__ import annotations
 

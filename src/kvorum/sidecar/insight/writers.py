@@ -121,8 +121,8 @@ class _RevisionTimeTable:
         self._times = array("q")
 
     def record(self, revision: int, now: int, *, is_exact: bool) -> None:
-        """Record that the revisions from this one on were written now or, if the time is not
-        ``is_exact``, at some earlier time."""
+        """Record that the revisions from this one on were written now if ``is_exact``, or else at
+        some earlier time."""
         times = self._times
         if times:
             last = times[-1]
@@ -172,7 +172,7 @@ class _RevisionTimeTable:
 
 
 class _RevisionAuthorTable:
-    """A number for each revision, which represents a user and an address, in blocks."""
+    """A writer ID for each revision, stored in blocks. An ID represents a user and an address."""
 
     def __init__(self) -> None:
         self._compressed_blocks: dict[int, bytes] = {}
@@ -182,9 +182,9 @@ class _RevisionAuthorTable:
     def _start_block(self, block: int, skipped: int) -> None:
         self._block = block
         self._writer_ids = array("H", bytes(2 * skipped))
-        self._writers = [(EMPTY_LABEL, EMPTY_LABEL)]  # that of _UNKNOWN
+        self._writers = [(EMPTY_LABEL, EMPTY_LABEL)]  # placeholder for _UNKNOWN_WRITER
         self._id_by_writer: dict[tuple[str, str], int] = {}
-        """The number of each writer."""
+        """The ID of each writer."""
 
     def record(self, writer_ids: array[int], writers: Sequence[tuple[str, str]]) -> None:
         """Record the writers of the next revisions. 0 is an unknown one."""
@@ -192,7 +192,7 @@ class _RevisionAuthorTable:
         while offset < len(writer_ids):
             batch = writer_ids[offset : offset + REVISIONS_PER_BLOCK - len(self._writer_ids)]
             offset += len(batch)
-            # Each block has its own numbers.
+            # Each block has its own writer IDs.
             block_ids = {
                 writer_id: self._intern_writer(writers[writer_id]) if writer_id else 0
                 for writer_id in set(batch)
@@ -247,7 +247,7 @@ class _RevisionAuthorTable:
         return runs
 
     def _load_block(self, block: int) -> tuple[array[int], list[tuple[Label, Label]]]:
-        """Return the numbers of a block, and the writers that they represent. Both are empty if the
+        """Return the IDs of a block, and the writers that they represent. Both are empty if the
         block has been deleted."""
         if block == self._block:
             return self._writer_ids, self._writers

@@ -1,4 +1,4 @@
-"""Implements the method Writers: who wrote a revision, according to all members."""
+"""Implements the Writers RPC: who wrote a revision, according to all members."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Damages real members in every pairwise combination of circumstances, and checks the repair.
+"""Corrupts real members under every pairwise combination of conditions, and checks the repair.
 
-`plan` lists the runs. For each, `origins` builds a cluster of `node`s, `workload` writes to it,
-`damage` changes the files of one member, and `run` plays the operator and checks the result.
-``python -m corruption.matrix`` does all runs; ``test_matrix.py`` does a few.
+`pairwise_cases` lists the cases. For each case, `cluster_builder` builds a cluster, `workload`
+writes to it, `file_corruption` corrupts the files of one member, and `case_runner` acts as the
+operator and checks the result. ``python -m tests.e2e.corruption.matrix`` runs all cases, and
+``test_corruption_matrix.py`` runs a few.
 """

@@ -1,4 +1,4 @@
-"""Does all runs of the matrix, or those given as arguments, and counts how they end."""
+"""Runs all cases of the corruption matrix, or those given as arguments, and counts the outcomes."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from tests.harness.seeds import get_session_seed
 
 
 def main() -> int:
-    parser = ArgumentParser(prog="python -m corruption.matrix", description=__doc__)
-    parser.add_argument("runs", nargs="*", help="such as new,missing,wal,leader,healthy,nobody")
+    parser = ArgumentParser(prog="python -m tests.e2e.corruption.matrix", description=__doc__)
+    parser.add_argument(
+        "runs", nargs="*", help="cases to run, such as new,missing,wal,leader,healthy,nobody"
+    )
     parser.add_argument("--seed", type=int, default=get_session_seed())
-    parser.add_argument("--jobs", type=int, default=6, help="runs at a time (default: 6)")
+    parser.add_argument("--jobs", type=int, default=6, help="parallel jobs (default: 6)")
     options = parser.parse_args()
     etcd, reason = ensure_etcd37()
     if etcd is None:
@@ -26,7 +28,7 @@ def main() -> int:
     cases = [CorruptionCase(*text.split(",")) for text in options.runs] or select_pairwise_cases(
         options.seed
     )
-    print(f"{len(cases)} runs with --seed={options.seed}", flush=True)
+    print(f"{len(cases)} cases with --seed={options.seed}", flush=True)
     outcomes: Counter[str] = Counter()
     # Each process must choose its own ports, and grpcio does not survive a fork.
     with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:

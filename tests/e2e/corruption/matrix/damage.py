@@ -1,4 +1,4 @@
-"""Changes the files of a stopped member as a bad disk, or a rollback, would."""
+"""Corrupts the files of a stopped member to simulate a bad disk or a rollback."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ _FILE_GLOBS = {
 def apply_corruption(
     kind: str, target: str, data_dir: Path, older_dir: Path, rng: random.Random
 ) -> None:
-    """Damage a file or a table in ``data_dir``. ``older_dir`` is an earlier copy of it."""
+    """Corrupt a file or table in ``data_dir``. ``older_dir`` is an earlier copy of the
+    directory."""
     if kind == "older-directory":
         copy_sparse_directory(older_dir, data_dir)
         return
@@ -58,13 +59,15 @@ def apply_corruption(
 
 
 def _get_used_size(path: Path) -> int:
-    """Return the size without the space that the log has allocated in advance."""
+    """Return a file's size, excluding the preallocated space of a WAL segment."""
     return read_wal_frames(path)[-1].end if path.suffix == ".wal" else path.stat().st_size
 
 
 def _list_page_offsets(path: Path, table: bytes | None) -> list[int]:
-    """Return the offsets of the pages that are in use, or of a table's leaves. An empty table only
-    has its row in the list of tables."""
+    """Return the offsets of all pages in use, or of a table's leaf pages.
+
+    An empty table has no pages, so the pages of the table list are returned instead.
+    """
     if path.suffix != ".mdb":
         return list(range(0, _get_used_size(path), PAGE_BYTES))
     with closing(_PageReader(path)) as pages:
@@ -91,7 +94,7 @@ def _flip_random_bit(page: bytes, rng: random.Random) -> bytes:
 def _choose_stale_page(
     path: Path, older: Path, table: bytes | None, rng: random.Random
 ) -> tuple[int, bytes]:
-    """Return an offset, and earlier content for the page there."""
+    """Return the offset of a random page, and outdated content to write there."""
 
     def make_page_reader(file: Path) -> Callable[[int], bytes]:
         with file.open("rb") as stream:
@@ -105,7 +108,7 @@ def _choose_stale_page(
             [start for start in offsets if read_current(start) != read_older(start)] or offsets
         )
         return offset, read_older(offset).ljust(len(read_current(offset)), b"\0")
-    # The worst case: the page had the same number, and belonged to the same table.
+    # Simulate the worst case: the stale page has the same page number and table.
     offset = rng.choice(offsets)
     return offset, read_current(offset)[:8] + read_older(
         rng.choice(_list_page_offsets(older, table))

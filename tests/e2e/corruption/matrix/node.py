@@ -1,4 +1,4 @@
-"""A member of a cluster with authentication and maybe TLS, and the calls that go only to it."""
+"""A member process with authentication and optional TLS, and a client for that member only."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth s
 
 
 class AdminCredentials(NamedTuple):
-    """The administrator. ``up_dir`` has the certificates if ``kvorum up`` made the cluster."""
+    """The administrator's credentials. ``up_dir`` holds the certificates of a ``kvorum up``
+    cluster."""
 
     user: str = "root"
     password: str = "for-the-matrix"
@@ -28,7 +29,8 @@ class AdminCredentials(NamedTuple):
 
 
 class AuthenticatedMember(MemberProcess):
-    """With ``up_dir``, the member is run by ``kvorum up``."""
+    """A member that tests call as the administrator. Runs with ``kvorum up`` if ``up_dir`` is
+    set."""
 
     def __init__(
         self, directory: Path, name: str, credentials: AdminCredentials, flags: list[str]
@@ -67,7 +69,7 @@ class AuthenticatedMember(MemberProcess):
         self.spawn()
 
     def read_output(self) -> str:
-        """Return what the current or last process has printed, without JSON's quoting."""
+        """Return the output of the most recent process, with JSON log lines converted to text."""
         lines = []
         for line in self.log_text()[self._log_start :].splitlines():
             try:
@@ -115,8 +117,10 @@ class AuthenticatedMember(MemberProcess):
         return str(self.call_with_token("", AUTHENTICATE, name=name, password=password).token)
 
     def call_with_retry(self, rpc: RpcMethod, *accepted_errors: str, **fields: Any) -> Any:
-        """Repeat a call until it succeeds, or fails with one of the ``accepted_errors`` messages, which
-        show that an earlier attempt has succeeded."""
+        """Retry a call until it succeeds or fails with one of the ``accepted_errors``.
+
+        Such an error usually means that an earlier attempt succeeded. The result is then True.
+        """
         errors = [""]
 
         def try_call() -> Any:
@@ -138,7 +142,10 @@ class AuthenticatedMember(MemberProcess):
         return bool(status.leader == status.header.member_id)
 
     def read_all_records(self) -> None:
-        """Request a hash like another member, which a learner allows, too. It may fail."""
+        """Make the member read all records by requesting a hash, and ignore errors.
+
+        Uses the peer endpoint, which also works on learners.
+        """
         connection = HTTPConnection(self.peer_url.partition("://")[2], timeout=10)
         with closing(connection), suppress(OSError, HTTPException):
             connection.request("GET", "/members/hashkv", b"{}")

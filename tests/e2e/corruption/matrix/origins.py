@@ -1,4 +1,4 @@
-"""Builds a cluster in which the victim's directory has a certain history."""
+"""Builds a cluster in which the victim's data directory has a given origin, such as a restore."""
 
 from __future__ import annotations
 
@@ -30,7 +30,11 @@ from tests.harness.wait import wait_for
 
 
 class MatrixCluster:
-    """``nodes`` are the current members. ``etcd`` is the path of etcd, if the run needs it."""
+    """The cluster for one case of the matrix.
+
+    ``nodes`` are the current members. ``etcd`` is the path of the etcd binary, if the case needs
+    it.
+    """
 
     def __init__(
         self, case: CorruptionCase, directory: Path, etcd: Path | None, *, snapshots: bool
@@ -52,12 +56,12 @@ class MatrixCluster:
     def close(self) -> None:
         for node in self._created:
             node.close()
-            # Each log allocates 128 MB.
+            # Free disk space: each WAL preallocates 128 MB.
             for wal_dir in node.directory.glob("**/wal"):
                 shutil.rmtree(wal_dir, ignore_errors=True)
 
     def get_admin_env(self) -> dict[str, str]:
-        """Return the variables with which kvorumctl acts as the administrator."""
+        """Return the environment variables that authenticate kvorumctl as the administrator."""
         variables = {"ETCDCTL_USER": f"{self.credentials.user}:{self.credentials.password}"}
         if self.credentials.up_dir is not None:
             variables["ETCDCTL_CACERT"] = self.credentials.up_dir.ca_cert_file
@@ -81,7 +85,7 @@ class MatrixCluster:
         return node
 
     def build(self) -> None:
-        """Start all members. Afterwards, they have the first part of the workload."""
+        """Start all members, and write the initial data of the workload."""
         case, victim = self.case, self.victim
         is_learner, is_etcd = case.role == "learner", case.others == "etcd"
         if case.origin == "etcd":
@@ -93,7 +97,7 @@ class MatrixCluster:
             )
             return
         joins = is_learner or case.origin in ("joined", "learner")
-        # Only Kvorum has `up`, so beside a learner, it stays the only Kvorum voter.
+        # etcd has no `up` command, so for that origin the first member is always Kvorum.
         first_node = (
             self._create_node("a", is_etcd=is_etcd and case.origin != "up") if joins else victim
         )
@@ -141,7 +145,8 @@ class MatrixCluster:
             self._start_initial_cluster([first_node])
 
     def force_new_cluster(self, node: AuthenticatedMember) -> None:
-        """Restart a member with the flag, and leave it in its settings, as operators often do."""
+        """Restart a member with ``--force-new-cluster``, and leave the flag set, as operators often
+        do."""
         node.stop()
         (node.data_dir / "member" / "forced-new-cluster").unlink(missing_ok=True)
         if node.up_dir is None:
@@ -207,7 +212,7 @@ class MatrixCluster:
         self.victim.launch()
 
     def _force_wal_purge(self, via: AuthenticatedMember) -> None:
-        """Fill a segment of the log with transactions that write nothing."""
+        """Make the victim purge its first WAL segment, by filling it with no-op transactions."""
         always_false = pb.Compare(key=b"k", target="VERSION", version=1)
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"k", value=b"x" * 1_400_000))
         for _ in range(SEGMENT_SIZE // 1_400_000 + 2):
@@ -218,7 +223,7 @@ class MatrixCluster:
             )
         self.wait_until_caught_up(self.victim)
         self.victim.stop()
-        self.victim.launch()  # which purges right away
+        self.victim.launch()  # members purge old segments at startup
 
         def is_purged() -> bool:
             return not self.victim.wal_files()[0].name.startswith("0" * 16)
@@ -263,7 +268,7 @@ class MatrixCluster:
     def is_caught_up(self, node: AuthenticatedMember) -> bool:
         with suppress(RpcFailedError):
             voter = self.get_running_voter()
-            # A learner cannot log in. It accepts the token once it has applied that entry.
+            # Learners cannot issue tokens, but accept a voter's token after applying its entry.
             token = voter.log_in(self.credentials.user, self.credentials.password)
             applied = voter.call_with_token(token, STATUS).raftAppliedIndex
             time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""The dimensions of the matrix, and a small set of runs that covers every pair of their values."""
+"""The dimensions of the matrix, and a small set of cases that covers every pair of their values."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ TARGET_TABLES: Final = (*map(str, Bucket), totals.TABLE_NAME)
 
 
 class CorruptionCase(NamedTuple):
-    """One combination. ``origin`` is how the damaged member's directory came to be; for a learner,
-    which can only have joined, it may be that of the cluster."""
+    """One combination of conditions.
+
+    ``origin`` is how the victim's data directory was created. A learner always joins an existing
+    cluster, so its ``origin`` may describe how the cluster was created instead.
+    """
 
     origin: str
     corruption: str
@@ -58,7 +61,7 @@ def list_valid_cases() -> list[CorruptionCase]:
 
 
 def select_pairwise_cases(seed: int) -> list[CorruptionCase]:
-    """Return runs that contain every possible pair. Each seed gives other runs."""
+    """Return cases that cover every valid pair of values. The selection depends on the seed."""
     rng = random.Random(seed)
     candidates = [(case, get_value_pairs(case)) for case in list_valid_cases()]
     missing = set().union(*(covered for _, covered in candidates))

@@ -1,4 +1,4 @@
-"""One run: damage a member, act as its supervisor and operator, and check the cluster."""
+"""Runs one case: corrupts a member, acts as its supervisor and operator, and checks the cluster."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ _REPAIR_MESSAGE = re.compile("damaged|index will be rebuilt|index does not match
 
 
 class RecoveryOutcome(StrEnum):
-    """How a run that passes ends. If several apply, the last one counts."""
+    """How the member recovered in a passing case. If several outcomes apply, the last one
+    counts."""
 
-    HARMLESS = "served; the damage was in nothing that the member needed"
+    HARMLESS = "served; only unused data was corrupted"
     REPAIRED = "repaired itself"
     WAITED = "refused until the other members were started"
     REPLACED = "refused; `member remove` and `member add` worked"
@@ -52,7 +53,8 @@ class RecoveryOutcome(StrEnum):
 def run_case(
     case: CorruptionCase, seed: int, directory: Path, etcd: Path | None
 ) -> RecoveryOutcome:
-    """Do a run in ``directory``, where the logs remain. Raises AssertionError, RpcFailed."""
+    """Run a case in ``directory``, and leave the logs there. Raises AssertionError or
+    `RpcFailedError`."""
     rng = random.Random(f"{seed} {case}")
     snapshots = case.target == "snap" or rng.random() < 0.5
     with closing(MatrixCluster(case, directory, etcd, snapshots=snapshots)) as cluster:
@@ -61,7 +63,7 @@ def run_case(
 
 
 def run_and_report_case(case: CorruptionCase, seed: int, etcd: Path) -> tuple[str, str]:
-    """Return the outcome and a line about it. The files of a run that fails are kept."""
+    """Run a case, and return its outcome and a summary line. Keep the files if the case fails."""
     directory, started_at = Path(tempfile.mkdtemp(prefix="kvorum-matrix-")), time.monotonic()
     try:
         outcome = run_case(case, seed, directory, etcd)
@@ -111,10 +113,10 @@ class _CaseRunner:
         assert len(members) == len(self.nodes)
         return {member.peerURLs[0]: member.isLearner for member in members}
 
-    # Before the damage
+    # Setup
 
     def _save_older_data_dirs(self) -> None:
-        """Keep an older version of each file, in which every table has rows."""
+        """Copy the data directories while every table has rows, for later rollbacks."""
         self.workload.force_index_and_snapshot_files(self.cluster.get_running_voter())
         self.workload.set_alarm(self.cluster.get_running_voter(), is_on=True)
         for node in self.corrupt_nodes:
@@ -126,7 +128,7 @@ class _CaseRunner:
         self.workload.set_alarm(self.cluster.get_running_voter(), is_on=False)
 
     def _assign_role_and_write(self) -> None:
-        """Assign the role, and write what the member that is down will lack."""
+        """Give the victim its role, and make the writes that a stopped member will miss."""
         cluster = self.cluster
         for node in self.stopped_nodes:
             node.stop()
@@ -150,7 +152,8 @@ class _CaseRunner:
         wait_for(try_move_leader, f"the leadership of {transferee.name}", interval=0.2)
 
     def _roll_back_single_member(self) -> RecoveryOutcome:
-        """Nothing can show this damage, so only check that the member is as it was."""
+        """Roll back a single member. This is undetectable, so check that it serves its old
+        state."""
         victim = self.victim
         earlier = victim.call_with_retry(RANGE, key=b"k", range_end=b"o").kvs
         self.workload.modify_all_tables(victim)
@@ -161,12 +164,13 @@ class _CaseRunner:
         assert victim.call_with_retry(RANGE, key=b"k", range_end=b"o").kvs == earlier
         return RecoveryOutcome.UNDETECTABLE
 
-    # The damage
+    # Corruption
 
     def _corrupt_and_restart(self) -> None:
         time.sleep(self.rng.uniform(0.3, 0.8))  # so that writes are in flight
         for node in self.corrupt_nodes:
-            # If a single member's log and database both lose their ends, nothing can show it.
+            # Stop a single member cleanly: losing the tail of both its WAL and its database would
+            # be undetectable.
             node.stop() if self.case.role == "single" else node.kill()
         for node in self.corrupt_nodes:
             older = node.directory / "older"
@@ -184,7 +188,7 @@ class _CaseRunner:
                 node.resume()
 
     def _interrupt_repair(self) -> None:
-        """Kill one side shortly after the repair has begun, and start it again."""
+        """Kill and restart the victim or another member shortly after the repair begins."""
         if self.case.killed == "nobody":
             return
         read_log = self.victim.read_server_log
@@ -197,7 +201,7 @@ class _CaseRunner:
         node.kill()
         node.launch()
 
-    # The supervisor and the operator
+    # Simulated supervisor and operator
 
     def _supervise_until_recovered(self) -> None:
         def is_recovered() -> bool:
@@ -208,7 +212,7 @@ class _CaseRunner:
 
         wait_for(is_recovered, "repair", timeout=RECOVERY_TIMEOUT_SECONDS, interval=0.3)
         self._start_stopped_members()
-        # Some damage is only found by the writes and reads.
+        # Some corruption is only detected when the data is read or written.
         for node in self.corrupt_nodes:
             node.read_all_records()
         time.sleep(1.0)
@@ -240,7 +244,7 @@ class _CaseRunner:
             self.outcomes.add(RecoveryOutcome.REPLACED)
         else:
             assert self.case.role == "single", (
-                f"{node.name} suggests giving up the others: {output}"
+                f"{node.name} suggests abandoning its peers: {output}"
             )
             command = self._prepare_lossy_recovery(command)
         for step in command.split(" && "):
@@ -284,14 +288,14 @@ class _CaseRunner:
             self.outcomes.add(RecoveryOutcome.RESTORED)
         return command.replace("BACKUP", str(self.backup))
 
-    # The result
+    # Final checks
 
     def _check_final_state(self) -> None:
         assert not self.workload.stale_reads, self.workload.stale_reads
         if self.case.role == "single" and self.workload.rewrite_corrupt_keys(self.victim):
             self.outcomes.add(RecoveryOutcome.REWRITTEN)
         if self.case.role == "learner":
-            self.cluster.promote_learner(self.victim)  # so that it handles all requests
+            self.cluster.promote_learner(self.victim)  # learners reject most requests
 
         def are_members_equal() -> bool:
             # A write that had timed out may be committed between two members' responses.

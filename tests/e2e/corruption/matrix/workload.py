@@ -1,4 +1,4 @@
-"""Writes to every table, and checks that each member has what was acknowledged."""
+"""Writes to every table, and checks that each member has all acknowledged writes."""
 
 from __future__ import annotations
 
@@ -48,19 +48,22 @@ ROLE_REVOKE = make_rpc_method("Auth", "RoleRevokePermission", "AuthRoleRevokePer
 USER_PASSWORD = "for-the-reader"
 KEY_COUNT = 40
 LOW_SNAPSHOT_COUNT = 25
-"""The value of ``--snapshot-count`` in the runs that set it."""
+"""The value of ``--snapshot-count`` in the cases that take frequent snapshots."""
 LIVE_LEASE_ID, REVOKED_LEASE_ID = 1001, 1002
 
 
 class VerifyingWorkload:
-    """``expected`` has the values that each key may have; None means that it may be missing."""
+    """Writes test data and verifies it.
+
+    ``expected`` maps each key to its allowed values. None means that the key may be missing.
+    """
 
     def __init__(self) -> None:
         self.expected: dict[bytes, set[bytes | None]] = {}
         self.stale_reads: list[str] = []
         self._numbers = count(1)
         self._lost_keys: set[bytes] = set()
-        self._revisions: dict[bytes, int] = {}  # of the last change to each key
+        self._revisions: dict[bytes, int] = {}  # the last revision of each key
 
     def _put(self, node: AuthenticatedMember, key: bytes, value: bytes, lease: int = 0) -> int:
         revision = node.call_with_retry(PUT, key=key, value=value, lease=lease).header.revision
@@ -71,7 +74,7 @@ class VerifyingWorkload:
         node.call_with_retry(COMPACT, "has been compacted", revision=revision, physical=True)
 
     def write_initial_data(self, node: AuthenticatedMember) -> None:
-        """Write what a backup, or etcd's database, will contain."""
+        """Write the users, leases and keys that exist before a backup or a migration from etcd."""
         users = {"reader": USER_PASSWORD, "leaver": USER_PASSWORD}
         if node.up_dir is None:
             users["root"] = node.credentials.password
@@ -89,7 +92,7 @@ class VerifyingWorkload:
             self._put(node, b"key-%02d" % number, b"first-%02d " % number * 20)
 
     def force_index_and_snapshot_files(self, node: AuthenticatedMember) -> None:
-        """Make all members write their index, and a snapshot if they take frequent ones."""
+        """Make all members write their key index, and a snapshot if ``--snapshot-count`` is low."""
         for _ in range(LOW_SNAPSHOT_COUNT + 1):
             revision = self._put(node, b"kept", b"")
         self._compact(node, revision - 5)
@@ -116,13 +119,13 @@ class VerifyingWorkload:
         node.call_with_retry(ALARM, action=action, memberID=1, alarm=pb.NOSPACE)
 
     def allow_loss_of_prefix(self, prefix: bytes) -> None:
-        """Accept that the keys with this prefix are missing or outdated, as the operator has."""
+        """Stop checking the keys with this prefix, because the operator has accepted their loss."""
         for key in list(self.expected):
             if key.startswith(prefix):
                 del self.expected[key]
 
     def allow_loss_of_revisions(self, revisions: Collection[int]) -> None:
-        """Accept that the changes of these revisions are lost, as ``salvage`` has reported."""
+        """Stop checking the keys last changed at these revisions, which ``salvage`` dropped."""
         for key, revision in list(self._revisions.items()):
             if revision in revisions:
                 self.expected.pop(key, None)
@@ -174,7 +177,7 @@ class VerifyingWorkload:
             self.stale_reads.append(f"{node.name} returned wrong values for {wrong_keys}")
 
     def rewrite_corrupt_keys(self, node: AuthenticatedMember) -> bool:
-        """Follow doctor's advice if records are damaged, and return whether any were."""
+        """Rewrite corrupt records as doctor advises, and return whether there were any."""
         if node.call_with_retry(HASH_KV, CorruptRecord.message) is not True:
             return False
         for key in list(self.expected):
@@ -193,7 +196,7 @@ class VerifyingWorkload:
         return response.header.revision, kvs, node.call_with_retry(HASH_KV).hash
 
     def check_non_key_tables(self, node: AuthenticatedMember) -> None:
-        """Check everything except the keys."""
+        """Check a member's users, roles, leases and alarms."""
         users = set(node.call_with_retry(USER_LIST).users)
         assert "leaver" not in users, f"{node.name} has a deleted user"
         assert list(node.call_with_retry(USER_GET, name="reader").roles) == ["reader"]

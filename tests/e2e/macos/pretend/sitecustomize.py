@@ -27,7 +27,7 @@ MISSING_ATTRIBUTES = {
     resource: "prlimit RUSAGE_THREAD",
     time: "CLOCK_BOOTTIME",
 }
-"""The missing names of each module. Those that end in an underscore are prefixes."""
+"""The attributes that each module lacks on macOS. Names that end in an underscore are prefixes."""
 MISSING_IN_LIBC = ("prctl", "mallopt", "malloc_trim")
 OPEN_MAX = 10240
 

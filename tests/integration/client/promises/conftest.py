@@ -1,4 +1,4 @@
-"""A cluster that something happens to all the time."""
+"""Cluster fixtures and continuous fault injection for the tests of the client's guarantees."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ Fault = Callable[[Cluster, random.Random], None]
 
 @pytest.fixture(scope="session")
 def duration_seconds(pytestconfig: pytest.Config) -> float:
-    """How long a story takes: a few seconds, or up to two minutes with --promise-seconds."""
+    """Duration of each fault injection test: a few seconds by default, or up to two minutes with
+    --promise-seconds."""
     return float(pytestconfig.getoption("promise_seconds"))
 
 
@@ -70,8 +71,10 @@ FAULTS = (
 def inject_faults(
     cluster: Cluster, seed: int, faults: tuple[Fault, ...] = FAULTS
 ) -> Iterator[list[str]]:
-    """While the body runs, one member after the other is killed, paused, cut off or compacted. The
-    list says what happened."""
+    """Kill, pause, isolate or compact one member at a time during the ``with`` block.
+
+    Yield a list that records the names of the injected faults.
+    """
     stop_event = threading.Event()
     injected: list[str] = []
     failures: list[BaseException] = []
@@ -99,7 +102,7 @@ def inject_faults(
 
 @pytest.fixture
 def faulty_cluster(cluster: Cluster, seed: int) -> Iterator[Cluster]:
-    """A cluster in trouble, until the test is over."""
+    """A cluster with random faults injected until the test ends."""
     with inject_faults(cluster, seed) as injected:
         yield cluster
     print(f"seed {seed}: {' '.join(injected)}")

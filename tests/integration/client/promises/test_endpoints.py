@@ -1,4 +1,4 @@
-"""Promises 4 and 5: wrong addresses, servers that fail, tokens that expire."""
+"""Client behavior with unreachable addresses, failing servers and expiring auth tokens."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from kvorum.testing import Cluster, Factory
 
 @pytest.fixture
 def silent_endpoint() -> Iterator[str]:
-    """Takes connections and never says anything."""
+    """An endpoint that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 @pytest.fixture
 def blackhole_endpoint() -> Iterator[str]:
-    """Does not even take them: what is sent there is dropped."""
+    """An endpoint whose listen backlog is full, so connection attempts are dropped."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -59,7 +59,9 @@ CLIENT_CALLS: dict[str, Callable[[Client], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", CLIENT_CALLS)
-@pytest.mark.parametrize("address", ["mute", "full", "127.0.0.1:1", "nobody.invalid:2379"])
+@pytest.mark.parametrize(
+    "address", ["silent_endpoint", "blackhole_endpoint", "127.0.0.1:1", "nobody.invalid:2379"]
+)
 def test_unreachable_address_fails_within_timeout(
     request: pytest.FixtureRequest, address: str, call: str
 ) -> None:
@@ -70,7 +72,7 @@ def test_unreachable_address_fails_within_timeout(
 
 @pytest.mark.slow
 def test_client_skips_unresponsive_endpoints(blackhole_endpoint: str, cluster: Cluster) -> None:
-    """And remembered: the others are not asked again."""
+    """The client remembers the working endpoint and does not retry the others."""
     with socket.create_server(("127.0.0.1", 0)) as silent_listener:
         silent_listener.setblocking(False)
         address = f"127.0.0.1:{silent_listener.getsockname()[1]}"
@@ -93,7 +95,7 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
     with Client(first.endpoint, user=login[0], password=login[1]) as db, db.watch() as changes:
         db.put("a", "1")
         first.kill()
-        db.get("a")  # a write would be in doubt if the end of the connection arrives after it
+        db.get("a")  # read first: a write that races the disconnect has an unknown outcome
         db.put("a", "2")
         assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]  # type: ignore[union-attr]
 
@@ -101,14 +103,15 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
 def test_client_does_not_use_discovered_address_of_another_cluster(
     kvorum_factory: Factory,
 ) -> None:
-    """A member may advertise one that means something else here, such as localhost."""
+    """A member may advertise an address, such as localhost, that leads to a different server from
+    the client's machine."""
     with kvorum_factory.member() as other, kvorum_factory.member() as member:
         with Client(member.endpoint, timeout=1) as db:
             db.with_options(timeout=60).put("a", "1")
             url = parse_endpoint(other.endpoint, secure=False)
             db._transport.session.endpoints.append(Endpoint(url, is_configured=False))
             member.kill()
-            # A write would be in doubt if the end of the connection arrives after it.
+            # Read first: a write that races the disconnect has an unknown outcome.
             with pytest.raises(Unavailable):
                 db.get("a")
             with pytest.raises(Unavailable):
@@ -128,14 +131,14 @@ SESSION_PLANS: dict[str, Callable[[Session], Plan[object]]] = {
 def test_token_is_not_sent_to_unverified_address(plan: str) -> None:
     url = parse_endpoint("localhost", secure=False)
     session = Session(ClientSettings((url,), token="secret"))
-    session.endpoint = Endpoint(url, is_configured=False)  # another call has moved on to it
+    session.endpoint = Endpoint(url, is_configured=False)  # as if another call had failed over
     first_step = next(SESSION_PLANS[plan](session))
     assert isinstance(first_step, SendStep)
     assert not first_step.metadata
 
 
 def test_member_discovery_is_retried_after_failed_login() -> None:
-    """A status needs none, unlike the list of members."""
+    """MemberList requires an auth token, but Status does not."""
     responses = {
         AUTHENTICATE.path: RpcError(Code.UNAVAILABLE, "etcdserver: no leader"),
         STATUS.path: b"",
@@ -167,7 +170,7 @@ def enable_auth_with_root_user(endpoint: str) -> None:
 
 @pytest.mark.slow
 def test_quorum_loss_is_not_reported_as_auth_error(kvorum_factory: Factory) -> None:
-    """The member cannot log anybody in then."""
+    """Without a quorum, the member cannot authenticate users."""
     with kvorum_factory.cluster(3, bcrypt_cost=4) as cluster:
         with Client(cluster.endpoints) as db:
             db.auth.add_user("root", password="pw")
@@ -179,7 +182,7 @@ def test_quorum_loss_is_not_reported_as_auth_error(kvorum_factory: Factory) -> N
         with Client(first.endpoint, user="root", password="pw", timeout=2.0) as db:
             with pytest.raises(Unavailable):
                 db.cluster.members()
-            with pytest.raises((Unavailable, OutcomeUnknown)):  # the login may take all the time
+            with pytest.raises((Unavailable, OutcomeUnknown)):  # the login may use up the timeout
                 db.put("a", "b")
 
 
@@ -199,9 +202,9 @@ def test_tokens_are_renewed_transparently(kvorum_factory: Factory) -> None:
             db.get("a")
         with Client(member.endpoint, user="root", password="secret") as db:
             db.put("a", "1")
-            time.sleep(1.5)  # the token's time is up
+            time.sleep(1.5)  # let the token expire
             db.put("a", "2")
-            db.auth.add_user("ada", password="x")  # the token is older than the newest change
+            db.auth.add_user("ada", password="x")  # makes the token's auth revision stale
             assert db.get("a", default="").text == "2"
             with db.watch("a") as changes:
                 db.put("a", "3")

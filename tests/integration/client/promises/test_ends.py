@@ -1,4 +1,4 @@
-"""Every way in which a program, a client or a process can end gives back what was held there."""
+"""Resources are released no matter how a process, event loop or client ends."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from contextlib import ExitStack
 from kvorum import Client
 db = Client({member.endpoint!r})
 stack = ExitStack()
-kept = stack.enter_context(db.{resource})
+resource = stack.enter_context(db.{resource})
 """
     result = subprocess.run(
         make_python_command(script), capture_output=True, timeout=TIMEOUT_SECONDS, check=True
@@ -63,10 +63,10 @@ def test_event_loop_shutdown_releases_resources(member: Member, db: Client) -> N
 import asyncio
 from kvorum import AsyncClient
 async def main():
-    global db, kept
+    global db, lock
     db = AsyncClient({member.endpoint!r})
-    kept = db.lock("L", ttl=600)
-    await kept.__aenter__()
+    lock = db.lock("L", ttl=600)
+    await lock.__aenter__()
 asyncio.run(main())
 """
     subprocess.run(make_python_command(script), timeout=TIMEOUT_SECONDS, check=True)
@@ -105,7 +105,7 @@ def test_call_finishing_after_close_leaks_no_connection(
 
 @pytest.mark.parametrize("endpoint", ["unix:/missing", "127.0.0.1:1"])
 def test_socket_is_closed_after_failed_connect(endpoint: str) -> None:
-    gc.collect()  # or the garbage of earlier tests would warn, too
+    gc.collect()  # avoid warnings about garbage from earlier tests
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", ResourceWarning)
         with Client(endpoint, timeout=0.1) as db, pytest.raises(Unavailable):
@@ -177,6 +177,6 @@ def test_mirror_reports_becoming_stale_and_fresh(cluster: Cluster) -> None:
         for member in others:
             member.resume()
         assert fresh.wait(TIMEOUT_SECONDS)
-        while mirror.age > 4:  # a busy machine may be late once more
+        while mirror.age > 4:  # on a busy machine, the mirror may go stale again
             time.sleep(0.01)
         assert mirror["a"].text == ""

@@ -1,5 +1,5 @@
-"""An exception, a cancellation or a fork between any two steps of a program: what it was taking,
-had or was giving back is given back all the same, and nothing is left of it here."""
+"""Inject an exception, cancellation or fork at every step of acquiring, holding and releasing a
+resource. The resource must still be released, and nothing may leak."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from tests.harness.portable import posix_only
 TTL_SECONDS: Final = 2
 TIMEOUT_SECONDS: Final = 60
 FORK_INTERVAL_LINES: Final = 5
-"""So many lines are between two forks, as each child takes its time. With 1, each line has one."""
+"""Forking is slow, so fork only at every Nth line. Set to 1 to fork at every line."""
 CLIENT_SOURCE_DIR: Final = str(Path(kvorum.client.__file__).parent)
 SourceLine = tuple[str, int]
 
 LOCK_IDS: Final = count()
-"""Each has a name of its own: one that was left behind is there until its time is up."""
+"""Gives each lock a unique name, because an abandoned lock remains until its lease expires."""
 RESOURCE_FACTORIES: Final[dict[str, Callable[[Any, int], Any]]] = {
     "lease": lambda db, ttl: db.lease(ttl=ttl),
     "lock": lambda db, ttl: db.lock(f"lock/{next(LOCK_IDS)}", ttl=ttl),
@@ -47,7 +47,7 @@ RESOURCE_FACTORIES: Final[dict[str, Callable[[Any, int], Any]]] = {
 
 
 class InjectedInterrupt(KeyboardInterrupt):
-    """Raised on purpose, as by Ctrl-C."""
+    """Simulates Ctrl-C."""
 
 
 @pytest.fixture(scope="module")
@@ -60,8 +60,10 @@ def member(kvorum_factory: Factory) -> Iterator[Member]:
 def trace_lines(
     on_line: Callable[[SourceLine], object], path_prefix: str = CLIENT_SOURCE_DIR
 ) -> Iterator[None]:
-    """Call a function before each line of the client's that this thread runs; or of one of its
-    files, which takes much less time."""
+    """Call `on_line` before each line of client code that this thread executes.
+
+    Restricting `path_prefix` to a single file is much faster.
+    """
 
     thread_id = threading.get_ident()
 
@@ -101,10 +103,10 @@ Scenario = Callable[[Member, str], None]
 
 
 def collect_executed_lines(member: Member, scenario: Scenario) -> dict[SourceLine, str]:
-    """Each line that stories of all kinds pass, with one of these."""
+    """Map each line that the scenario executes to a resource kind that reaches that line."""
     kind_by_line: dict[SourceLine, str] = {}
     for _ in range(2):
-        kind_by_line.clear()  # what is done once in a process, such as imports, is not done again
+        kind_by_line.clear()  # discard the first pass, which includes one-time work such as imports
         for kind in RESOURCE_FACTORIES:
             with trace_lines(lambda line, kind=kind: kind_by_line.setdefault(line, kind)):
                 scenario(member, kind)
@@ -113,9 +115,12 @@ def collect_executed_lines(member: Member, scenario: Scenario) -> dict[SourceLin
 
 @contextmanager
 def assert_no_leaks(member: Member) -> Iterator[None]:
-    """After the body, the server has no lease, and this process no new thread or file."""
+    """Check that the ``with`` block leaks no leases, threads or file descriptors.
+
+    Disable pytest's unraisable exception hook during the block, because it keeps objects alive.
+    """
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
-    original_hook, sys.unraisablehook = sys.unraisablehook, lambda _: None  # it would keep objects
+    original_hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
     try:
         yield
     finally:
@@ -140,7 +145,7 @@ def assert_no_leaks(member: Member) -> Iterator[None]:
 def call_once_at_line(
     point: SourceLine, action: Callable[[], object]
 ) -> Callable[[SourceLine], None]:
-    """Does something before a line is run for the first time."""
+    """Return a trace callback that calls `action` the first time `point` is reached."""
     pending = [action]
 
     def on_line(line: SourceLine) -> None:
@@ -188,7 +193,7 @@ def test_interrupted_watch_resumes_without_losing_events(member: Member) -> None
 
 
 class CancellationInjector:
-    """A coroutine whose task is cancelled at some of its steps, those where it has to wait."""
+    """Wraps a coroutine and cancels its task at the suspension points numbered in `cancel_at`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], cancel_at: range) -> None:
         self.coroutine = coroutine
@@ -238,7 +243,7 @@ async def _await_injector(injector: CancellationInjector) -> None:
 
 @contextmanager
 def freeze_gc() -> Iterator[None]:
-    """Meanwhile, children look for garbage in what is new, and not in all of pytest."""
+    """Freeze existing objects so that garbage collection in forked children skips pytest's heap."""
     gc.freeze()
     try:
         yield
@@ -247,23 +252,29 @@ def freeze_gc() -> Iterator[None]:
 
 
 def exit_child(_: Client) -> None:
-    """As at the end of a child that was forked in a body."""
+    """Exit normally, unwinding the ``with`` block in which the child was forked."""
     sys.exit()
 
 
 def use_client_in_child(db: Client) -> None:
-    """As in a child that another thread has forked: nobody there goes on with what was begun."""
+    """Use the client without resuming the interrupted operation, as if another thread had
+    forked."""
     db.put("child", "")
     with db.lease(ttl=TTL_SECONDS) as lease:
         assert lease.held
     os._exit(0)
 
 
-RESOURCE_LIFECYCLE_FILES: Final = ("background.py", "held.py", "holding.py", "keeping.py")
+RESOURCE_LIFECYCLE_FILES: Final = (
+    "background_runner.py",
+    "managed_resource.py",
+    "leased_resources.py",
+    "resource_lifecycle.py",
+)
 
 
 async def use_async_client_in_child(endpoint: str, parent_client: AsyncClient) -> None:
-    with suppress(RuntimeError):  # unless nobody had used it yet
+    with suppress(RuntimeError):  # raised if the parent has already used the client
         await parent_client.get("child")
     async with AsyncClient(endpoint) as db:
         await db.get("child")
@@ -272,8 +283,11 @@ async def use_async_client_in_child(endpoint: str, parent_client: AsyncClient) -
 @pytest.mark.slow
 @posix_only("fork")
 def test_async_client_survives_fork_at_any_line(member: Member) -> None:
-    """Each child works with a loop of its own and ends as those of multiprocessing do; the parent
-    has what it had. One that ends its copy of the loop breaks that of its parent, without us."""
+    """Each child runs its own event loop and calls ``os._exit``, as multiprocessing does. The
+    parent must keep its resources.
+
+    A child that closed the inherited loop would break the parent's loop even without Kvorum.
+    """
     exit_statuses: dict[SourceLine, int] = {}
     seen: set[SourceLine] = set()
 
@@ -291,7 +305,7 @@ def test_async_client_survives_fork_at_any_line(member: Member) -> None:
                     exit_statuses[line] = os.waitpid(child, 0)[1]
                     return
                 sys.settrace(None)
-                signal.alarm(TIMEOUT_SECONDS)  # ends a child that waits for ever
+                signal.alarm(TIMEOUT_SECONDS)  # kill the child if it hangs
                 try:
                     asyncio.run(use_async_client_in_child(member.endpoint, db))
                     gc.collect()
@@ -316,7 +330,7 @@ def test_async_client_survives_fork_at_any_line(member: Member) -> None:
 @pytest.mark.slow
 @posix_only("fork")
 def test_blocking_client_survives_fork_at_any_line(member: Member) -> None:
-    """The child ends, and the parent has what it had."""
+    """The child exits cleanly, and the parent keeps its resources."""
     points = [
         item
         for item in collect_executed_lines(member, use_resource_blocking).items()
@@ -337,14 +351,14 @@ def test_blocking_client_survives_fork_at_any_line(member: Member) -> None:
 def _fork_at_line(
     db: Client, kind: str, point: SourceLine, child_action: Callable[[Client], None]
 ) -> bool:
-    """Whether the child has come to an end without an error."""
+    """Fork when `point` is reached, and return whether the child exited successfully."""
     children = []
 
     def fork() -> None:
         children.append(os.fork())
         if not children[0]:
             sys.settrace(None)
-            signal.alarm(TIMEOUT_SECONDS)  # ends a child that waits for ever
+            signal.alarm(TIMEOUT_SECONDS)  # kill the child if it hangs
             child_action(db)
 
     try:

@@ -1,5 +1,5 @@
-"""Promise 3: a lost lease, lock or leadership is told at the latest when its time is up here; so
-that of those who believe that they have a lock there is never more than one."""
+"""The loss of a lease, lock or leadership is reported no later than its local expiry time, so at
+most one client believes that it holds a lock."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.testing import Cluster
 
 TTL_SECONDS = 2
 MIN_ACQUISITIONS = 4
-"""Locks that somebody must have had before the test may end, however great the trouble is."""
+"""The test runs until the lock has been acquired this many times, even if faults delay it."""
 
 
 def test_lock_never_has_two_holders(faulty_cluster: Cluster, duration_seconds: float) -> None:
@@ -70,7 +70,7 @@ def test_with_block_is_canceled_when_leadership_is_lost(cluster: Cluster) -> Non
             for member in cluster.members[:2]:
                 await asyncio.to_thread(member.pause)
             await asyncio.sleep(60)
-            raise AssertionError("it went on")
+            raise AssertionError("the block was not canceled")
 
     with pytest.raises(LeaseLost):
         asyncio.run(lead_without_quorum())

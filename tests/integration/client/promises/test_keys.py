@@ -1,5 +1,5 @@
-"""Promises 1, 2 and 5: what was written, and what watches tell of it, while members are killed,
-paused, cut off and compacted."""
+"""Writes, watches and mirrors stay consistent while members are killed, paused, isolated and
+compacted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SENTINEL_KEY = "last"
 
 
 class WriterThread(threading.Thread):
-    """Writes pairs of new keys, each once, and notes what it was told."""
+    """Writes each pair of new keys once, and records the reported outcome."""
 
     def __init__(self, db: Client, name: str, stop_event: threading.Event) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ def collect_events(db: Client, changes: list[WatchEvent]) -> None:
 
 
 async def collect_events_async(endpoints: list[str], changes: list[WatchEvent]) -> None:
-    """In pieces: each watch goes on from the revision that the one before had reached."""
+    """Collect events with a series of watches, each resuming where the previous one stopped."""
     async with AsyncClient(*endpoints) as db:
         after = 0
         while not changes or changes[-1].key != SENTINEL_KEY:
@@ -68,7 +68,7 @@ async def collect_events_async(endpoints: list[str], changes: list[WatchEvent]) 
                     if changes[-1].key == SENTINEL_KEY:
                         return
                 after = watch.revision
-                # Of a revision that was handed out in part, all comes again.
+                # The next watch repeats every event of a partly delivered revision.
                 while changes and changes[-1].revision > after:
                     changes.pop()
 
@@ -90,7 +90,7 @@ def test_watch_events_are_never_lost_duplicated_or_reordered(
         ]
         for thread in (*watchers, *writers):
             thread.start()
-        for writer in writers:  # a leader that is killed at once may take all first writes with it
+        for writer in writers:  # killing the leader too early could fail every write
             assert writer.has_written.wait(60)
         inject_member_faults(cluster, duration_seconds)
         stop_event.set()
@@ -106,7 +106,7 @@ def test_watch_events_are_never_lost_duplicated_or_reordered(
 
 
 def inject_member_faults(cluster: Cluster, seconds: float) -> None:
-    """Everything but a compaction that overtakes the watches: that ends them, rightly."""
+    """Kill, pause and isolate members. Do not compact, which could legitimately end the watches."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         leader = cluster.leader()
@@ -123,7 +123,7 @@ def inject_member_faults(cluster: Cluster, seconds: float) -> None:
 
 
 def read_final_entries(db: Client) -> list[Entry]:
-    """All that is there in the end."""
+    """Write the sentinel key and return all entries, retrying until the cluster is available."""
     while True:
         try:
             db.put(SENTINEL_KEY, "")
@@ -133,7 +133,7 @@ def read_final_entries(db: Client) -> list[Entry]:
 
 
 def check_write_outcomes(writers: Sequence[WriterThread], final: list[Entry]) -> None:
-    """What was told to the writers is true, and nothing was written twice."""
+    """Check that every reported outcome is correct and that no write was applied twice."""
     stored = {entry.key: entry for entry in final}
     duplicates = [entry for entry in final if entry.version != 1 and entry.key != SENTINEL_KEY]
     assert not duplicates
@@ -142,13 +142,13 @@ def check_write_outcomes(writers: Sequence[WriterThread], final: list[Entry]) ->
         for key, revision in writer.acknowledged.items():
             assert stored[f"{key}/a"].mod_revision == stored[f"{key}/b"].mod_revision == revision
         for key in writer.not_applied:
-            assert f"{key}/a" not in stored, f"{key} was called undone"
+            assert f"{key}/a" not in stored, f"{key} was reported as not applied"
         for key in writer.unknown:
             assert (f"{key}/a" in stored) == (f"{key}/b" in stored)
 
 
 def check_watch_events(changes: list[WatchEvent], final: list[Entry]) -> None:
-    """By the checker of watches. What is there was written once: it is all that happened."""
+    """Run the watch checker. Each key was written once, so `final` is the complete history."""
     writes = {
         revision: tuple(Event("put", entry_to_key_value(entry)) for entry in entries)
         for revision, entries in groupby(

@@ -1,4 +1,4 @@
-"""Promises 6 and 7: threads, forks, signals, loops."""
+"""Client behavior with threads, forks and signals."""
 
 from __future__ import annotations
 

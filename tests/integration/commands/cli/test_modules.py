@@ -1,4 +1,4 @@
-"""What a member has not loaded while nobody asks for it: most of a start is imports."""
+"""A member imports rarely used modules only on demand, because imports dominate startup time."""
 
 from __future__ import annotations
 

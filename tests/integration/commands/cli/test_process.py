@@ -1,4 +1,4 @@
-"""The process around a member: signals, deaths, exit codes, what reaches standard error."""
+"""The server process: signals, startup failures, exit codes and output on standard error."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import pytest
 
 from tests.harness.forked import get_fork_server
 
-# A server process whose member does what the test wants, so that rare moments come at once.
+# A server process with a fake member, so that tests can trigger rare conditions on demand.
 FAKE_SERVER_SCRIPT = """
 import asyncio, signal, sys
 from types import SimpleNamespace
-signal.signal(signal.SIGHUP, signal.SIG_DFL)  # which nohup ignores
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup may have set it to be ignored
 import kvorum.commands.cli.run as run
 from kvorum.commands.cli.server import main
 from kvorum.member.server.errors import BadInitialCluster, StartError
@@ -50,7 +50,7 @@ MINIMAL_ENV = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name
 class ServerProcess:
     def __init__(self, command: list[str], env: dict[str, str]) -> None:
         read_fd, write_fd = os.pipe()
-        self.stderr: IO[str] = open(read_fd)  # noqa: SIM115 - closed with the test
+        self.stderr: IO[str] = open(read_fd)  # noqa: SIM115 - closed at teardown
         with open(write_fd, "wb") as errors, open(os.devnull, "wb") as out:
             self.process = get_fork_server().spawn(command, env, out, stderr=errors)
         self.records: list[dict[str, Any]] = []
@@ -67,7 +67,7 @@ class ServerProcess:
         self.process.send_signal(signum)
 
     def wait_for_exit(self) -> int:
-        """The exit code; what was still unread of standard error is kept."""
+        """Read the remaining log records, and return the exit code."""
         self.records += [json.loads(line) for line in self.stderr]
         return self.process.wait()
 
@@ -93,7 +93,7 @@ def fake_server_factory(processes: list[ServerProcess], tmp_path: Path) -> Any:
         processes.append(process)
         return process
 
-    (tmp_path / "d/member").mkdir(parents=True)  # a real start makes it
+    (tmp_path / "d/member").mkdir(parents=True)  # a real member would create this
     return start_server
 
 
@@ -132,7 +132,7 @@ def test_signal_during_startup_exits_immediately(fake_server_factory: Any) -> No
 
 
 IGNORED_SIGNALS = "USR1 USR2 PIPE ALRM XCPU XFSZ VTALRM PROF WINCH IO PWR RTMAX CHLD CONT URG"
-"""What a running etcd 3.5.1 takes no notice of, each of them tried."""
+"""Signals that a running etcd ignores. Each was verified against etcd 3.5.1."""
 
 
 def test_server_ignores_same_signals_as_etcd(fake_server_factory: Any) -> None:
@@ -178,7 +178,7 @@ def test_failed_start_logs_one_fatal_line(
 
 
 def test_stderr_contains_only_log_records(fake_server_factory: Any) -> None:
-    """`wait_for_log` and `wait_for_exit` read every line as JSON."""
+    """`wait_for_log` and `wait_for_exit` fail on any line that is not JSON."""
     start = (
         "import logging, threading, warnings; "
         "logging.getLogger('asyncio').error('slow %s', 'callback'); "

@@ -1,4 +1,4 @@
-"""The command line as a whole, beside the real etcd; and one real member."""
+"""Test the server's command line, comparing it with etcd and running a real member."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def run_program(
 
 @pytest.fixture
 def in_process_cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The command line without what it does to the process around it."""
+    """Lets a test call `main` in this process without changing its signal handlers or logging."""
     monkeypatch.setattr(process, "configure_signals", lambda: None)
     monkeypatch.setattr(start, "configure_logging", lambda config: None)
     for variable in [name for name in os.environ if name.startswith(("ETCD_", "GOFAIL_"))]:
@@ -94,7 +94,7 @@ def test_closed_stdout_pipe_causes_silent_exit(kvorum: Path, args: list[str]) ->
 
 
 def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
-    """What a member writes to standard error would be written into that file."""
+    """If a file reused descriptor 2, the member's error output would be written into that file."""
     code = (
         "import os, sys; from kvorum.commands.cli.server import main; main(['--version']); "
         "sys.exit(os.open(os.devnull, os.O_RDONLY))"
@@ -185,7 +185,8 @@ def test_exit_code_matches_etcd(
 
 
 def run_server_subprocess(args: list[str]) -> int:
-    """For what the member itself refuses: a process of its own, since it prepares for serving."""
+    """Run the server and return its exit code. A subprocess is needed because the error is detected
+    only after process-wide setup."""
     command = [sys.executable, "-m", "kvorum.commands.cli.server", *args]
     result = subprocess.run(command, capture_output=True, text=True, check=False, env=MINIMAL_ENV)
     sys.stderr.write(result.stderr)
@@ -264,7 +265,7 @@ def read_log_messages(member: MemberProcess) -> list[str]:
 
 
 class TestMemberProcess:
-    """A real member, driven by nothing but its command line, its signals and its log."""
+    """Tests that use only a real member's external interfaces, such as flags, signals and logs."""
 
     def test_member_starts_stops_and_restarts(self, kvorum: Path, members: MemberFactory) -> None:
         member = members(kvorum).start()
@@ -356,7 +357,7 @@ class TestMemberProcess:
 def test_unused_settings_do_not_prevent_startup(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:
-    """What a template has left empty, and what was left from when the URLs were of https."""
+    """Templates may leave settings empty, and TLS flags may remain after a switch to http URLs."""
     flags = [
         "--auth-token=",
         "--cert-file=missing.pem",
@@ -373,7 +374,8 @@ def test_unused_settings_do_not_prevent_startup(
 def test_member_waiting_for_quorum_responds_to_probes(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:
-    """At the address for metrics: a supervisor that hears nothing would end it, over and over."""
+    """Probes on the metrics address must get a response, or a supervisor would keep restarting the
+    member."""
     member = members(request.getfixturevalue(binary))
     metrics_url = f"http://127.0.0.1:{free_port()}"
     initial_cluster = f"m=http://127.0.0.1:{member.peer_port},absent=http://127.0.0.1:{free_port()}"
@@ -387,7 +389,7 @@ def test_member_waiting_for_quorum_responds_to_probes(
         except HTTPError as error:
             return error.code
         except OSError:
-            return None  # nobody listens yet
+            return None  # not listening yet
 
-    assert wait_for(lambda: get_status("/livez"), "an answer") == 200
+    assert wait_for(lambda: get_status("/livez"), "a response") == 200
     assert get_status("/readyz") == 503

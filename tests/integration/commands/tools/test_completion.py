@@ -1,4 +1,4 @@
-"""What a shell is offered, and that a real one takes it."""
+"""Tests for shell completion candidates, and for the completion script in a real Bash."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROOT_COMMAND = Command(
             "x:y",
             Flag("limit", STRING, "n"),
             Flag("prefix", BOOL, "p"),
-            complete=f"{__name__}:keys",
+            complete=f"{__name__}:complete_keys",
         ),
         Command("grow", "grow", "x:y"),
         COMPLETION_COMMAND,
@@ -67,7 +67,7 @@ def test_command_completes_its_own_arguments(
     assert capsys.readouterr().out.splitlines() == ["/a/b\t", "/a/c:d\t"]
 
 
-@pytest.mark.skipif(shutil.which("bash") is None, reason="there is no bash")
+@pytest.mark.skipif(shutil.which("bash") is None, reason="bash is not installed")
 @pytest.mark.parametrize(
     ("line", "current_word", "expected"),
     [
@@ -79,7 +79,7 @@ def test_command_completes_its_own_arguments(
 def test_bash_completes_only_the_current_word(
     tmp_path: Path, line: str, current_word: str, expected: list[str]
 ) -> None:
-    """Bash has cut the line at = and colons, and replaces only the last part."""
+    """Bash splits words at "=" and ":", and replaces only the last part."""
     fake_tool = tmp_path / "tool"
     completions = {"ge": "get", "--write-out=js": "--write-out=json", "/a/c:": "/a/c:d"}
     cases = "".join(

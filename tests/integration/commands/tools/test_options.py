@@ -1,4 +1,4 @@
-"""The command line as etcd's tools read it."""
+"""Tests that command lines are parsed the same way as in etcdctl and etcdutl."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Texts, JSON, sizes and tables as Go programs write them."""
+"""Tests that strings and sizes are formatted the same way as in Go."""
 
 from __future__ import annotations
 

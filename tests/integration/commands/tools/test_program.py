@@ -1,4 +1,4 @@
-"""How the tools end when something is amiss with their output."""
+"""Tests for how the command-line tools exit when they cannot write their output."""
 
 from __future__ import annotations
 

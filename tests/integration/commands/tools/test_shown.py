@@ -1,4 +1,4 @@
-"""Texts of others in a terminal: whatever is in them, they change nothing but their own place."""
+"""Tests that untrusted text is escaped, so that printing it cannot manipulate the terminal."""
 
 from __future__ import annotations
 

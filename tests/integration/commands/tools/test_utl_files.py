@@ -1,4 +1,4 @@
-"""kvorumutl on files that are damaged, wrong, or left half made."""
+"""Tests for kvorumutl on corrupt, invalid and incomplete files."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ RESTORE_ARGS = ("snapshot", "restore", "backup", "--data-dir", "new")
 
 @pytest.fixture
 def kvorumutl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
-    """In a folder with a backup, and the same database in the format of a member of ours."""
+    """Return a kvorumutl runner whose directory has a backup and the same database in Kvorum's
+    format."""
     buckets = {bucket.encode(): [items] for bucket, items in BUCKET_CONTENTS.items()}
     write_bolt_file(tmp_path / "backup", buckets)
     data = (tmp_path / "backup").read_bytes()
@@ -51,7 +52,7 @@ def corrupt_file(path: Path, offset: int, data: bytes = b"\xff" * 16) -> None:
 
 
 def run_verify(kvorumutl: KvorumutlRunner, path: str) -> dict[str, list[str]]:
-    """The first file's findings, after a look at the exit code."""
+    """Run ``kvorumutl verify``, check its exit code, and return the findings for the first file."""
     result = kvorumutl("verify", path, "-w=json")
     report = json.loads(result.out)
     assert result.code == (0 if report["sound"] else 1)
@@ -144,7 +145,7 @@ def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
 
 @pytest.fixture
 def member_dir(kvorumutl: KvorumutlRunner) -> Path:
-    """A data directory of ours."""
+    """Restore the backup and return the new ``member_dir`` directory."""
     assert kvorumutl(*RESTORE_ARGS).code == 0
     return kvorumutl.directory / "new" / "member"
 
@@ -162,7 +163,7 @@ FileCorrupter = Callable[[Path], object]
             "all writes after entry 1, which is the last one in the database",
         ),
     ],
-    ids=["damaged", "gone"],
+    ids=["corrupt", "missing"],
 )
 def test_verify_reports_writes_lost_with_unreadable_wal(
     kvorumutl: KvorumutlRunner, member_dir: Path, corrupt: FileCorrupter, file_index: int, text: str

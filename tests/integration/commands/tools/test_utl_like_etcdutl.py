@@ -1,4 +1,4 @@
-"""kvorumutl beside etcdutl 3.7, with the same arguments on the same files."""
+"""Compare kvorumutl with etcdutl 3.7, using the same arguments and the same files."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from tests.integration.commands.tools.utl_kit import (
 OUTPUT_FORMATS = ["simple", "fields", "json", "table", "protobuf", "nonsense"]
 
 KNOWN_DIFFERENCES = {
-    "snapshot status damaged": "we say where; etcdutl's words are those of its library",
-    "hashkv damaged": "etcdutl's library ends it with a stack and code 2",
-    "snapshot restore damaged --data-dir new": "the hash in hex, and what to do",
-    "version": "our own version follows",
-    "completion bash": "our script is another",
-    "migrate": "target-version is not needed with --to-etcd, and so is asked for later",
-    "migrate --data-dir data --target-version a.b": "the words of Go's library",
+    "snapshot status damaged": "kvorumutl locates the corruption; etcdutl prints bbolt's error",
+    "hashkv damaged": "etcdutl panics and exits with code 2",
+    "snapshot restore damaged --data-dir new": "kvorumutl prints the hash in hex and gives advice",
+    "version": "kvorumutl also prints its own version",
+    "completion bash": "kvorumutl has its own completion script",
+    "migrate": "--target-version is optional with --to-etcd, so it is checked later",
+    "migrate --data-dir data --target-version a.b": "etcdutl prints a Go library's error",
 }
-"""What may differ, by the line, and why."""
+"""Command lines whose output may differ from etcdutl's, with the reason."""
 
 COMMAND_LINES = [
     "version",
@@ -83,7 +83,7 @@ COMMAND_LINES = [
     "completion",
     "completion tcsh",
 ]
-"""Each has the same output, exit code and error."""
+"""Command lines for which both tools must produce the same output, exit code and error."""
 
 
 @pytest.fixture(scope="module")
@@ -92,8 +92,10 @@ def etcd_files_dir(
     module_members: MemberFactory,
     etcd37: EtcdBinaries,
 ) -> Path:
-    """A backup of a real etcd 3.7, and its data directory. The history: keys put, deleted and put
-    again, leases, and a compaction at revision 6."""
+    """Create a directory with a backup and the data directory of a real etcd 3.7.
+
+    The history has keys that were put, deleted and put again, and a compaction at revision 6.
+    """
     directory = tmp_path_factory.mktemp("originals")
     member = module_members(etcd37.etcd)
     wait_for_storage_version(member.start())
@@ -126,7 +128,7 @@ def utl_runners(
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
 ) -> tuple[EtcdutlRunner, KvorumutlRunner]:
-    """Each on its own copies."""
+    """Return runners for etcdutl and kvorumutl, each with its own copy of the files."""
     etcd_dir = copy_directory(etcd_files_dir, tmp_path / "theirs")
     kvorum_dir = copy_directory(etcd_files_dir, tmp_path / "ours")
     return EtcdutlRunner(etcd37.etcdutl, etcd_dir), KvorumutlRunner(kvorum_dir, capfd)
@@ -170,7 +172,7 @@ def test_all_etcdutl_flags_are_supported(
     etcdutl, kvorumutl = utl_runners
     args = [*command.split(), "--help"]
     expected, actual = parse_help_flags(etcdutl(*args).out), parse_help_flags(kvorumutl(*args).out)
-    if command:  # we list the flags of all commands once
+    if command:  # kvorumutl lists global flags only in the top-level help
         actual |= parse_help_flags(kvorumutl("--help").out)
     assert expected
     assert {name: actual.get(name) for name in expected} == expected
@@ -187,7 +189,7 @@ THREE_MEMBER_CLUSTER = "n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http:
         ["--initial-cluster", THREE_MEMBER_CLUSTER, "--name=n2", "--initial-cluster-token=x"],
         ["--bump-revision=1000", "--mark-compacted"],
     ],
-    ids=["alone", "three", "bumped"],
+    ids=["one member", "three members", "bumped"],
 )
 def test_restored_directory_matches_etcdutl(
     utl_runners: tuple[EtcdutlRunner, KvorumutlRunner], args: list[str], kvorum_args: list[str]
@@ -202,7 +204,7 @@ def test_restored_directory_matches_etcdutl(
     assert sorted(path.name for path in (kvorum_dir / "snap").glob("*.snap")) == sorted(
         path.name for path in (etcd_dir / "snap").glob("*.snap")
     )
-    # Status covers all buckets, the members among them.
+    # The status hash covers all buckets, including the members bucket.
     status = ["snapshot", "status", "-w=json"]
     statuses = [
         kvorumutl(*status, str(member_dir / "snap" / name))
@@ -232,7 +234,7 @@ def _parse_status_without_size(status: str) -> dict[str, object]:
 
 
 def _read_wal_contents(member_dir: Path) -> tuple[object, ...]:
-    """What is in the log, but for the vote in it, which nobody needs."""
+    """Return the contents of the WAL, except for the vote, which is irrelevant after a restore."""
     wal = read_log(member_dir / "wal")
     return (
         wal.metadata,

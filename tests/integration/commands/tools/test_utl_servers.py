@@ -1,4 +1,4 @@
-"""Members of both kinds start on what kvorumutl has made."""
+"""Tests that both Kvorum and etcd start on data directories that kvorumutl restored or migrated."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ LEASE_ID = 0x5A4AA206751F080E
 
 
 def write_sample_data(client: GrpcClient) -> None:
-    """More entries than a snapshot takes; leases, deletions, long values, a compaction."""
+    """Write enough to trigger a snapshot, including a lease, deletions, large values and a
+    compaction."""
     client.call(LEASE_GRANT, ID=LEASE_ID, TTL=5000)
     for number in range(150):
         lease = LEASE_ID * (number % 2)
@@ -48,7 +49,8 @@ def read_store_state(member: MemberProcess) -> tuple[Any, ...]:
 
 
 def assert_state_preserved(member: MemberProcess, before: tuple[Any, ...]) -> None:
-    """It has what was there, and goes on from there."""
+    """Assert that the member has the state `before`, and that a new write gets the next
+    revision."""
     assert read_store_state(member) == before
     with GrpcClient(member.endpoint) as client:
         assert client.call(PUT, key=b"new").header.revision == before[0] + 1
@@ -67,7 +69,8 @@ def test_backup_restores_into_kvorum_or_etcd(
     kvorumutl: KvorumutlRunner,
     kind: str,
 ) -> None:
-    """The backup is a stopped member's own file; etcd 3.5 starts on the other kind."""
+    """The backup is a stopped member's database file. With ``--to-etcd``, etcd 3.5 runs the
+    result."""
     source = members(kvorum, flags=MEMBER_FLAGS).start()
     with GrpcClient(source.endpoint).wait_connected() as client:
         write_sample_data(client)
@@ -88,7 +91,7 @@ def test_backup_restores_into_kvorum_or_etcd(
 def test_data_dir_migrates_to_etcd_and_back(
     members: MemberFactory, kvorum: Path, etcd37_binary: Path, kvorumutl: KvorumutlRunner
 ) -> None:
-    """The same directory is Kvorum's, then etcd's, and then Kvorum's again."""
+    """Run Kvorum, then etcd, and then Kvorum again on the same data directory."""
     member = members(kvorum, flags=MEMBER_FLAGS)
     before = populate_and_migrate_to_etcd(member, kvorumutl)
     member.binary = etcd37_binary
@@ -130,7 +133,8 @@ def test_kvorum_starts_on_data_dir_migrated_to_etcd(
 def populate_and_migrate_to_etcd(
     member: MemberProcess, kvorumutl: KvorumutlRunner
 ) -> tuple[Any, ...]:
-    """Turn a member's directory into etcd's; what it held."""
+    """Write sample data, convert the data directory to etcd's format, and return the store's
+    state."""
     member.start()
     with GrpcClient(member.endpoint).wait_connected() as client:
         write_sample_data(client)

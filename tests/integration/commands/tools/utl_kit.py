@@ -1,4 +1,4 @@
-"""Runs etcdutl and kvorumutl on copies of the same files."""
+"""Helpers that run etcdutl and kvorumutl on copies of the same files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COMMAND_TIMEOUT_SECONDS = 60.0
 
 
 class CommandResult(NamedTuple):
-    """What a command printed, and its exit code. ``error`` is the line that says what is wrong."""
+    """A command's exit code, standard output and first error line."""
 
     code: int
     out: str
@@ -27,7 +27,7 @@ class CommandResult(NamedTuple):
 
 
 def find_error_line(text: str) -> str:
-    """The first line with an error. Lines of the log are passed over."""
+    """Return the first line that starts with "Error: ", skipping log lines."""
     errors = [line for line in text.splitlines() if line.startswith("Error: ")]
     return errors[0] if errors else ""
 
@@ -50,7 +50,8 @@ class EtcdutlRunner:
 
 
 class KvorumutlRunner:
-    """In this process: a start of Python for each of a hundred commands would take a minute."""
+    """Runs kvorumutl in-process, because starting Python for a hundred commands would take a
+    minute."""
 
     def __init__(self, directory: Path, capture: pytest.CaptureFixture[str]) -> None:
         self.directory = directory
@@ -70,13 +71,13 @@ class KvorumutlRunner:
 
 
 def copy_directory(source: Path, target: Path) -> Path:
-    """The same files in a new folder; sparse ones, as segments of the log are, stay so."""
+    """Copy a directory and return `target`. Sparse files, such as WAL segments, stay sparse."""
     subprocess.run(["cp", "-a", "--sparse=always", str(source), str(target)], check=True)
     return target
 
 
 def parse_help_flags(help_text: str) -> dict[str, tuple[str, str]]:
-    """Type and default by the name of the flag, from what ``--help`` prints."""
+    """Return the type and default value of each flag in ``--help`` output, by flag name."""
     flags = {}
     for line in help_text.splitlines():
         match = re.match(r"\s+(?:-\w, )?--([\w-]+)(?: (\w+))?  ", line)

@@ -1,4 +1,4 @@
-"""Failpoints: the terms, the switches, and what a point does."""
+"""Tests for parsing, enabling and triggering failpoints."""
 
 from __future__ import annotations
 
@@ -117,9 +117,8 @@ def test_environment_variable_enables_failpoints() -> None:
         "GOFAIL_FAILPOINTS": f'{FAILPOINT_NAME}=return("a;b");walAfterSync=off;nope=panic;'
     }
     with pytest.raises(ValueError, match="bad failpoint"):
-        failpoint.init_from_gofail_env(
-            environment
-        )  # a text cannot hold a semicolon, in gofail neither
+        # As in gofail, a string cannot contain a semicolon.
+        failpoint.init_from_gofail_env(environment)
     environment = {
         "GOFAIL_FAILPOINTS": f'{FAILPOINT_NAME}=return("a");walAfterSync=off;nope=panic;'
     }
@@ -157,7 +156,7 @@ def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
 
 
 def test_failpoint_names_match_etcd() -> None:
-    """The spelling is etcd's, mistakes included: test harnesses ask for these names."""
+    """Test harnesses use etcd's failpoint names, so they must match exactly, including typos."""
     assert len(failpoint.NAMES) == 45
     assert json.loads(json.dumps(sorted(failpoint.NAMES))) == sorted(failpoint.NAMES)
     assert {"raftBeforeWALSaveSnaphot", "defragdbFail", "raftDropHeartbeat"} <= failpoint.NAMES

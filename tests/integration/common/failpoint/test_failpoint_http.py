@@ -1,4 +1,4 @@
-"""The listener through which a test switches points."""
+"""Tests for the HTTP API that enables and disables failpoints."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real server on a free port, with the usual methods, for tests that need sockets."""
+"""A real gRPC and HTTP server with sample handlers, for tests that need sockets."""
 
 from __future__ import annotations
 
@@ -21,9 +21,13 @@ from kvorum.common.net.accepting import ProtocolFactoryWrapper
 
 
 class SampleServer:
-    """``Now`` echoes at once, ``DeferredOpResponse`` in the next turn of the loop, ``Hold`` keeps its calls,
-    ``EchoProtocol`` streams back what it gets, ``Count`` sends as many messages as it is told, no faster
-    than they are read, ``Sum`` adds up what it gets, ``Fail`` fails."""
+    """A test server's gRPC and HTTP handlers, and a record of what they received.
+
+    ``Now`` echoes immediately, and ``DeferredOpResponse`` in the next event loop iteration.
+    ``Hold`` leaves its calls pending. ``EchoProtocol`` streams each message back. ``Count`` streams
+    the requested number of messages, respecting backpressure. ``Sum`` adds up a stream of numbers.
+    ``Fail`` returns an error.
+    """
 
     def __init__(self) -> None:
         self.held_calls: list[ServerCall] = []
@@ -133,7 +137,7 @@ async def run_sample_server(
     sock: socket.socket | None = None,
     accept: ProtocolFactoryWrapper | None = None,
 ) -> AsyncIterator[SampleServer]:
-    """The site, listening; closed at the end."""
+    """Start a `SampleServer`, and close it on exit."""
     sample = SampleServer()
     sample.server = GrpcServer(
         sample.methods,

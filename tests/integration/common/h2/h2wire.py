@@ -1,7 +1,7 @@
-"""A client made of raw frames, for a server connection without a socket.
+"""Drive a server connection with raw HTTP/2 frames, without a socket.
 
-What the server sends is decoded with the ``hpack`` library, not with our own decoder, and told in
-one line a frame, so that a story is a list of lines.
+Response headers are decoded with the ``hpack`` library rather than with Kvorum's own decoder. Each
+frame is formatted as one line of text, so tests can compare lists of lines.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ from kvorum.common.h2.server.http import HttpRequest, ResponseWriter
 from kvorum.common.h2.server.method import GrpcMethod
 from kvorum.common.h2.server.service import SharedServerContext
 
-HANDSHAKE_FRAME_COUNT = (
-    3  # frames that every server connection begins with: SETTINGS, WINDOW_UPDATE, the ACK
-)
+HANDSHAKE_FRAME_COUNT = 3  # the server starts with SETTINGS, WINDOW_UPDATE and a SETTINGS ACK
 
 GRPC_REQUEST_HEADERS = [
     (":method", "POST"),
@@ -100,7 +98,7 @@ _PAYLOAD_FORMATTERS: dict[int, Callable[[ParsedFrame], list[str]]] = {
 
 
 class FrameParser:
-    """Cuts a byte stream into frames, and decodes heads."""
+    """Splits a byte stream into frames and decodes their headers."""
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder()
@@ -120,7 +118,7 @@ class FrameParser:
         return self._decode_header_blocks(parsed)
 
     def _decode_header_blocks(self, parsed: list[ParsedFrame]) -> list[ParsedFrame]:
-        """Heads get their fields, and lose the frames that merely continue them."""
+        """Merge CONTINUATION frames into their HEADERS frames, and decode the header fields."""
         merged: list[ParsedFrame] = []
         for frame in parsed:
             if frame.kind == frames.CONTINUATION:
@@ -135,7 +133,7 @@ class FrameParser:
 
 
 class Http2Driver:
-    """A server connection and the peer that torments it. ``now`` is its clock."""
+    """Acts as the client of an in-memory HTTP/2 server connection. `now` is the simulated time."""
 
     def __init__(
         self,
@@ -174,7 +172,11 @@ class Http2Driver:
         self.wake_count += 1
 
     def create_default_methods(self) -> dict[str, GrpcMethod]:
-        """Now echoes, Hold keeps its calls in ``calls``, Stream tells what happens in ``events``."""
+        """Return the default gRPC methods.
+
+        ``Now`` echoes, ``Hold`` leaves its calls pending in `calls`, and ``Stream`` records its
+        callbacks in `events`.
+        """
         return {
             "/t.S/Now": GrpcMethod(lambda call, message: call.reply(message)),
             "/t.S/Hold": GrpcMethod(lambda call, message: self.calls.append(call)),
@@ -191,7 +193,7 @@ class Http2Driver:
         call.on_cancel = lambda: record("cancel")
         call.on_writable = lambda: record("writable")
 
-    # What goes there.
+    # Building request frames
 
     def encode_header_block(
         self,
@@ -218,10 +220,10 @@ class Http2Driver:
             sid, encode_grpc_message(message), end=True
         )
 
-    # What comes back.
+    # Exchanging frames with the server
 
     def send(self, data: bytes) -> list[str]:
-        """Give the server these bytes; what it sends, a line for each frame."""
+        """Feed bytes to the server and return its output, one line per frame."""
         self.conn.receive(data, self.now)
         return self.flush()
 
@@ -237,7 +239,7 @@ class Http2Driver:
         return self.send(frames.encode_frame(kind, flags, sid, payload))
 
     def advance_clock(self, seconds: float) -> list[str]:
-        """Let time pass."""
+        """Advance the clock, run the timers that are due, and return the server's output."""
         self.now += seconds
         for call in self.deadlines.pop_expired(self.now):
             call.expire()
@@ -251,14 +253,14 @@ OK_TRAILERS = "HEADERS {} END grpc-status=0"
 
 
 def expected_response(sid: int, message: bytes) -> list[str]:
-    """The lines of a unary call that went well."""
+    """Return the lines expected for a successful unary call."""
     body = encode_grpc_message(message)
     text = repr(body)[1:] if len(body) < 40 else f"{len(body)} bytes"
     return [OK_HEADERS.format(sid), f"DATA {sid} {text}", OK_TRAILERS.format(sid)]
 
 
 def expected_error(sid: int, code: int, message: str, *extra: str, http_status: int = 200) -> str:
-    """The line of a trailers-only answer."""
+    """Return the line expected for a trailers-only error response."""
     parts = [f"HEADERS {sid} END :status={http_status} content-type=application/grpc"]
     parts += [f"grpc-status={code}", f"grpc-message={message}", *extra]
     return " ".join(parts)

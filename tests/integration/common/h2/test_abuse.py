@@ -1,7 +1,7 @@
-"""Hostile peers: one table of what they do and what they get (RFC 9113, RFC 7541).
+"""Tests for how the server handles protocol violations and floods (RFC 9113, RFC 7541).
 
-A stream error costs the stream: the next request on the same connection is served. A connection
-error costs the connection, after GOAWAY with the code.
+A stream error resets only that stream, so the next request on the connection is still served. A
+connection error closes the connection after a GOAWAY with the error code.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tests.integration.common.h2.h2wire import (
 )
 
 LIMITS = Limits()
-PROBE_STREAM_ID = 99  # the stream that must still be served
+PROBE_STREAM_ID = 99  # a later stream, used to check whether the connection still works
 
 
 @dataclass
@@ -52,14 +52,15 @@ class ViolationCase:
     build_input: Callable[[Http2Driver], bytes]
     code: str
     sid: int | None = None
-    """The stream that is reset; None where the connection ends."""
+    """ID of the stream that must be reset, or None if the connection must be closed."""
     limits: Limits = LIMITS
     single_read: bool = False
-    """Whether it must come in one read: the connection's window is given back at its end."""
+    """Whether the input must arrive in one read, since each read replenishes the connection
+    window."""
 
 
 def build_incomplete_request(driver: Http2Driver, sid: int = 1) -> bytes:
-    """Open a stream, whose request is not complete."""
+    """Return a HEADERS frame that opens a stream without completing the request."""
     return driver.build_headers(sid, "/t.S/Hold")
 
 
@@ -180,7 +181,7 @@ PRIORITY_CASES = [
         1,
     ),
     ViolationCase(
-        "a head that depends on itself",
+        "HEADERS that depend on their own stream",
         lambda d: encode_frame(
             HEADERS,
             PRIORITY_FLAG | END_HEADERS,
@@ -293,7 +294,7 @@ FLOW_CONTROL_CASES = [
         1,
     ),
     ViolationCase(
-        "stream window above 2^31-1 by way of SETTINGS",
+        "stream window above 2^31-1 via SETTINGS",
         lambda d: (
             build_incomplete_request(d)
             + encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(2**31 - 1 - 65535))
@@ -326,12 +327,12 @@ FLOW_CONTROL_CASES = [
 
 HEADER_BLOCK_CASES = [
     ViolationCase(
-        "CONTINUATION without a head",
+        "CONTINUATION without HEADERS",
         lambda d: encode_frame(CONTINUATION, 4, 1, b""),
         "PROTOCOL_ERROR",
     ),
     ViolationCase(
-        "another frame within a head",
+        "another frame within a header block",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block()) + frames.encode_ping(b"x" * 8)
         ),
@@ -354,7 +355,7 @@ HEADER_BLOCK_CASES = [
         "ENHANCE_YOUR_CALM",
     ),
     ViolationCase(
-        "a header block without end",
+        "an endless header block",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block())
             + encode_frame(CONTINUATION, 0, 1, b"\0" * 16384) * 4
@@ -383,7 +384,7 @@ HEADER_BLOCK_CASES = [
 
 CONTENT_LENGTH = ("content-length", "7")
 MALFORMED_REQUEST_CASES = [
-    ViolationCase(f"malformed head: {name}", build, "PROTOCOL_ERROR", 1)
+    ViolationCase(f"malformed headers: {name}", build, "PROTOCOL_ERROR", 1)
     for name, build in {
         "uppercase name": make_headers_builder(*VALID_HEADERS, ("X-A", "1")),
         "space in a name": make_headers_builder(*VALID_HEADERS, ("x a", "1")),
@@ -424,7 +425,7 @@ MALFORMED_REQUEST_CASES = [
         1,
     ),
     ViolationCase(
-        "body shorter than content-length, at last",
+        "body shorter than content-length, ended by DATA",
         lambda d: (
             d.build_headers(1, "/t.S/Now", CONTENT_LENGTH)
             + d.build_data(1, encode_grpc_message(b"a"), end=True)
@@ -433,7 +434,7 @@ MALFORMED_REQUEST_CASES = [
         1,
     ),
     ViolationCase(
-        "a second head that does not end the stream",
+        "a second HEADERS frame that does not end the stream",
         lambda d: build_incomplete_request(d) + d.build_headers(1),
         "PROTOCOL_ERROR",
         1,
@@ -455,7 +456,7 @@ LOW_RATE_LIMITS = Limits(
 
 
 def build_rapid_reset_attack(driver: Http2Driver) -> bytes:
-    """CVE-2023-44487."""
+    """Return requests that the client resets immediately (CVE-2023-44487)."""
     return b"".join(
         driver.build_request(sid, path="/t.S/Hold") + frames.encode_rst_stream(sid, 8)
         for sid in range(1, 25, 2)
@@ -463,7 +464,7 @@ def build_rapid_reset_attack(driver: Http2Driver) -> bytes:
 
 
 def build_made_you_reset_attack(driver: Http2Driver) -> bytes:
-    """CVE-2025-8671: the peer has us do the resetting."""
+    """Return requests with invalid frames that make the server reset them (CVE-2025-8671)."""
     return b"".join(
         driver.build_request(sid, path="/t.S/Hold") + frames.encode_window_update(sid, 0)
         for sid in range(1, 25, 2)
@@ -471,7 +472,8 @@ def build_made_you_reset_attack(driver: Http2Driver) -> bytes:
 
 
 def build_window_change_flood(driver: Http2Driver) -> bytes:
-    """Fewer than the frames that would be too many by themselves."""
+    """Open many streams and resize their windows, staying below the rate limit for SETTINGS
+    frames."""
     streams = b"".join(
         build_incomplete_request(driver, sid) for sid in range(1, 2 * WINDOW_CHANGES_PER_TOKEN, 2)
     )
@@ -570,9 +572,8 @@ def test_violation_resets_stream_or_closes_connection(case: ViolationCase, bytew
     if case.sid is not None:
         assert f"RST_STREAM {case.sid} {case.code}" in lines
         assert not driver.conn.closed
-        driver.encoder = type(
-            driver.encoder
-        )()  # a table of its own may be behind; literals will do
+        # The dynamic table may be out of sync, so use literals.
+        driver.encoder = type(driver.encoder)()
         driver.encoder.header_table_size = 0
         assert driver.send(driver.build_request(PROBE_STREAM_ID)) == expected_response(
             PROBE_STREAM_ID, b"hello"
@@ -586,10 +587,10 @@ def test_violation_resets_stream_or_closes_connection(case: ViolationCase, bytew
 
 
 def test_connection_follows_stream_state_rules() -> None:
-    """The table against a live connection: each frame type in each state."""
+    """Check the rule for each frame type and stream state against a live connection."""
     for (kind, state), rule in sorted(FRAME_RULES.items()):
         if kind == CONTINUATION and state is StreamState.ZERO:
-            continue  # no different from the others
+            continue  # handled the same way as in the other states
         driver = Http2Driver()
         sid = _put_stream_in_state(driver, state)
         payload = {HEADERS: driver.encode_header_block("/t.S/Hold")}.get(
@@ -609,7 +610,7 @@ def test_connection_follows_stream_state_rules() -> None:
 
 
 def _put_stream_in_state(driver: Http2Driver, state: StreamState) -> int:
-    """A stream in that state; its id."""
+    """Put a stream in the given state and return its ID."""
     if state is StreamState.OPEN:
         driver.send(build_incomplete_request(driver))
     elif state is StreamState.ENDED:
@@ -622,7 +623,7 @@ def _put_stream_in_state(driver: Http2Driver, state: StreamState) -> int:
     return 0 if state is StreamState.ZERO else 1
 
 
-# --- what is not in the table, since it takes time or a sequence ---------------------------------
+# Cases that depend on timing or take several steps
 
 
 def test_frames_within_rate_limit_are_not_a_flood() -> None:
@@ -636,7 +637,7 @@ def test_frames_within_rate_limit_are_not_a_flood() -> None:
 @pytest.mark.parametrize(
     "preface",
     [
-        pytest.param(b"PRI * HTTP/2.0\r\n\r\nXX", id="another preface"),
+        pytest.param(b"PRI * HTTP/2.0\r\n\r\nXX", id="wrong preface"),
         pytest.param(b"GET / HTTP/1.1\r\n\r\n", id="HTTP/1.1"),
         pytest.param(PREFACE + frames.encode_ping(b"x" * 8), id="not SETTINGS first"),
         pytest.param(PREFACE + encode_frame(SETTINGS, ACK, 0, b""), id="an ACK of SETTINGS first"),
@@ -702,7 +703,7 @@ def test_total_size_of_incomplete_requests_is_limited() -> None:
 
 
 def test_client_that_never_reads_is_disconnected() -> None:
-    """Replies wait for its window until they are too many."""
+    """Responses queue up behind the client's zero window until they exceed the backlog limit."""
     limits = Limits(max_send_backlog=100_000)
     driver = Http2Driver(limits=limits)
     lines = driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
@@ -720,7 +721,7 @@ def test_client_with_stalled_window_times_out() -> None:
     driver.send(driver.build_request(1, b"x" * 15_000))
     timeout = LIMITS.write_stall_timeout
     assert driver.advance_clock(timeout - 1) == []
-    # Any progress is enough.
+    # Any progress restarts the stall timeout.
     assert driver.send(frames.encode_window_update(1, 1))[0].startswith("DATA 1")
     assert driver.advance_clock(2) == []
     assert driver.advance_clock(timeout - 3) == []
@@ -732,7 +733,7 @@ def test_client_with_stalled_window_times_out() -> None:
 
 
 def test_other_connections_are_served_during_attack() -> None:
-    """Connections share nothing that an attack could break: a service of its own methods."""
+    """An attack on one connection does not affect another that shares the same gRPC methods."""
     methods = Http2Driver().create_default_methods()
     bad, good = Http2Driver(methods), Http2Driver(methods)
     sid = 1

@@ -1,4 +1,4 @@
-"""The memory budget of a server: who waits, who is refused, and whose connection is closed."""
+"""Tests for how the server's memory budget delays requests, rejects them and closes connections."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ HOLD_PATH = "/t.S/Hold"
 
 
 class BudgetHarness:
-    """A budget of 64 MiB with its own clock, and the names of the connections that it has
-    closed."""
+    """A 64 MiB budget with a simulated clock. `closed` lists the connections that the budget
+    evicted."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -177,7 +177,7 @@ def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
 
 
 def test_partly_sent_response_counts_in_full() -> None:
-    """It is a view of the whole message."""
+    """The unsent remainder is a view that keeps the entire message in memory."""
     driver = Http2Driver()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.calls[0].reply(bytes(frames.DEFAULT_WINDOW))
@@ -195,7 +195,7 @@ def test_calls_of_lost_connection_are_canceled_in_batches() -> None:
     driver.send(driver.build_request(2001, path=HOLD_PATH))
     driver.conn.on_connection_lost()
     assert 0 < sum(call.done for call in driver.calls) < 100
-    assert driver.calls[-1].done  # it could be waiting for a lock
+    assert driver.calls[-1].done  # unary calls end first, since they may be waiting for a lock
     driver.calls[-2].send(b"too late")
     while steps:
         steps.pop()()
@@ -205,7 +205,7 @@ def test_calls_of_lost_connection_are_canceled_in_batches() -> None:
 
 @pytest.mark.parametrize("size", [100, 50_000])
 def test_lost_connection_frees_its_requests(size: int) -> None:
-    """And not when Python next looks for cycles."""
+    """Requests are freed immediately, without waiting for the cyclic garbage collector."""
     driver = Http1Driver()
     driver.send(b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: 50000\r\n\r\n" + b"x" * size)
     assert driver.conn.recv_backlog == size
@@ -239,7 +239,7 @@ async def test_incomplete_requests_cannot_exhaust_memory(request_start: bytes) -
 
 @async_test
 async def test_write_counts_until_its_last_byte_is_sent() -> None:
-    """Even if a small one, such as the response to a PING, has followed it."""
+    """A large write still counts after a small one, such as a PING ACK, is queued behind it."""
     async with run_sample_server() as sample:
         protocol, transport = ServerSocketProtocol(sample.server), Mock(asyncio.Transport)
         transport.get_extra_info.return_value = None

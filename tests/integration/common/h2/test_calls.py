@@ -1,4 +1,4 @@
-"""Stories of calls: what the client sends, and every frame that comes back."""
+"""Frame-level tests of gRPC calls on a server connection."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_finished_call_ignores_further_handler_output() -> None:
     assert call.done
 
 
-# --- ends ----------------------------------------------------------------------------------------
+# Cancellation, deadlines and errors
 
 
 def test_canceled_call_notifies_its_handler() -> None:
@@ -270,7 +270,7 @@ def test_server_can_respond_before_client_stream_ends() -> None:
 
 
 def test_header_cache_size_is_limited() -> None:
-    """More different heads than the service remembers."""
+    """Send more distinct header blocks than the cache can hold."""
     driver = Http2Driver({"/t.S/Now": GrpcMethod(lambda call, message: call.reply(message))})
     for number in range(1100):
         sid = 2 * number + 1
@@ -376,7 +376,7 @@ def test_sampling_does_not_change_responses(fast_path: bool) -> None:
         samples.append((call.sid, call.request_prefix, call.received, call.sent, call.code))
 
     def start_sample(call: ServerCall, counter: CallCounter) -> Callable[[ObservedCall], None]:
-        counter.next_sample = counter.started + 2  # every other one
+        counter.next_sample = counter.started + 2  # sample every second call
         return record_sample
 
     for path in (NOW_PATH, HOLD_PATH):

@@ -1,4 +1,5 @@
-"""The same bytes mean the same, however they are cut, and whichever path they take."""
+"""Tests that results do not depend on how input is split into reads, or on the use of the fast
+path."""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ EXTRA_HEADERS = st.sampled_from(
         (("x-bin", "?"),),
     ]
 )
-# What a request may look like on the wire; only the first two take the short path.
+# Ways to frame a request body. Only those in the first list take the fast path.
 FAST_PATH_FRAMINGS = ["plain", "plain", "late body", "late body"]
 GENERAL_PATH_FRAMINGS = ["padded", "halves", "two", "late end", "flag", "no end", "short"]
 FRAMINGS = st.sampled_from(FAST_PATH_FRAMINGS + GENERAL_PATH_FRAMINGS)
@@ -71,7 +72,7 @@ def encode_script(driver: Http2Driver, script: list[object]) -> bytes:
                 driver.build_headers(sid, path, *extra),
                 build_body_frames(driver, sid, message, framing),
             ]
-            if framing == "late body":  # as clients do that send all heads first
+            if framing == "late body":  # some clients send all HEADERS frames first
                 late_bodies.append(out.pop())
             sid += 2
         elif step == "sid jump":
@@ -113,8 +114,10 @@ def build_control_frame(kind: str, sid: int) -> bytes:
 def run_connection(
     raw: bytes, split_offsets: list[int], *, fast_path: bool = True, deadline: float = inf
 ) -> list[str]:
-    """All frames that the server sends, what its handlers saw, and its counters. ``deadline`` is 0 for
-    a server that has time for one call in each turn."""
+    """Feed `raw` to a new connection and return its output frames, handler events and counters.
+
+    With a `deadline` of 0, the server handles only one call per event loop iteration.
+    """
     driver = Http2Driver(limits=LIMITS, handshake=False)
     if not fast_path:
         driver.conn.on_first_settings = lambda: None  # type: ignore[method-assign]
@@ -192,7 +195,8 @@ def test_requests_in_one_read_get_responses_in_one_write() -> None:
 
 @pytest.mark.interpreted_only
 def test_simple_requests_use_fast_path() -> None:
-    """Or the tests above would compare the general path with itself."""
+    """If the fast path were never used, the tests above would compare the general path with
+    itself."""
     driver = Http2Driver()
     general_path_offsets: list[int] = []
     frame_at = driver.conn._process_frame_at
@@ -217,10 +221,10 @@ def test_simple_requests_use_fast_path() -> None:
 
 
 def test_hpack_table_change_invalidates_header_cache() -> None:
-    """The same bytes mean another path after an insertion; the cache must not say otherwise."""
+    """After an insertion into the HPACK table, the same bytes decode to different headers."""
     driver = Http2Driver()
     driver.send(driver.build_request(1) + driver.build_request(3))
-    block = driver.encode_header_block()  # now all indexed
+    block = driver.encode_header_block()  # all fields are indexed by now
     assert block in driver.conn._header_cache
     driver.send(driver.build_headers(5, "/t.S/None", end=True))
     assert block not in driver.conn._header_cache

@@ -1,4 +1,4 @@
-"""The client: against our server, and against a server that misbehaves."""
+"""Tests for the gRPC client, against Kvorum's server and against a misbehaving fake server."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_slow_reader_applies_backpressure_to_server() -> None:
 def test_send_blocks_under_backpressure() -> None:
     async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
         async with await channel.open_stream("/t.S/Echo") as call:
-            # Nothing of the echo is read, so that everything backs up at last.
+            # The echoed messages are not read, so backpressure eventually blocks the sender.
             sender = asyncio.ensure_future(send_large_messages(call))
             await poll_until(lambda: call.rpc.backlog > 100_000)
             assert not sender.done()
@@ -230,7 +230,7 @@ def test_number_of_waiting_calls_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
             await channel.unary("/t.S/Now", b"")
         results = await asyncio.gather(*waiting, return_exceptions=True)
         assert all("DEADLINE_EXCEEDED" in str(result) for result in results)
-        assert not channel._waiters, "who gave up has left the queue"
+        assert not channel._waiters, "timed-out calls must leave the queue"
 
     run_with_fake_server(serve_connection, run_scenario)
 
@@ -242,7 +242,7 @@ def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
         )
         await asyncio.sleep(0)
         channel.on_stream_available()
-        first.cancel()  # in the turn in which it was woken
+        first.cancel()  # in the same event loop iteration that woke it
         await asyncio.wait_for(second, 5)
         assert first.cancelled()
 
@@ -253,7 +253,8 @@ def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
 
 
 class FakeServerConnection:
-    """The server's end of one connection, in raw frames. ``received`` is what the client sent."""
+    """The server side of a connection, driven with raw frames. `received` lists the client's
+    frames."""
 
     def __init__(
         self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -304,7 +305,7 @@ class FakeServer:
         try:
             await self._script(FakeServerConnection(self.connection_count, reader, writer))
         except (EOFError, ConnectionError):
-            pass  # the client's end of it; what the script wanted is checked by the story
+            pass  # the client disconnected; the scenario checks the outcome
         finally:
             writer.close()
 
@@ -430,7 +431,7 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
         await server.wait_for_frame("DATA 1 END")
         if server.number == 1:
             await server.wait_for_frame("DATA 3 END")
-            # The second call was not processed, the first is still to be answered.
+            # The GOAWAY rejects the second call, while the first one is still pending.
             server.send(frames.encode_goaway(1, 0, b"bye"))
             await gate.wait()
         server.send(build_response(1, b"from %d" % server.number))
@@ -468,7 +469,7 @@ def test_lost_connection_fails_calls_and_channel_reconnects() -> None:
 
 @pytest.mark.parametrize("ending", ["the stream is reset", "the connection is lost"])
 def test_unread_complete_response_survives_reset_or_disconnect(ending: str) -> None:
-    """More messages than are held for a reader, who is still busy sending."""
+    """The server sends more messages than the client queues, while the client is still sending."""
 
     async def serve_connection(server: FakeServerConnection) -> None:
         server.send(frames.encode_settings({}))
@@ -547,7 +548,7 @@ def test_keepalive_detects_dead_server() -> None:
 @async_test
 async def test_refused_connection_raises_unavailable() -> None:
     channel = GrpcChannel("127.0.0.1", 1)
-    for _ in range(2):  # the second comes within the pause, and fails at once
+    for _ in range(2):  # the second attempt falls within the backoff and fails immediately
         with pytest.raises(RpcError, match=r"UNAVAILABLE: cannot connect to .*refused"):
             await channel.unary("/t.S/Now", b"")
     await channel.close()
@@ -567,7 +568,7 @@ async def test_channel_connects_once_server_starts() -> None:
     response = b""
     while not response:
         await asyncio.sleep(0)
-        with suppress(RpcError):  # until the pause is over
+        with suppress(RpcError):  # calls fail until the reconnect backoff ends
             response = await channel.unary("/t.S/Now", b"x")
     assert response == b"x"
     await channel.close()

@@ -1,4 +1,4 @@
-"""Many deadlines with one timer."""
+"""Tests for the queue that tracks many call deadlines with a single timer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flow control in both directions, and what waits for whom."""
+"""Tests for HTTP/2 flow control and backpressure in both directions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
 def count_data_bytes(lines: list[str], sid: int = 1) -> int:
-    """DATA bytes among the lines."""
+    """Return the total size of a stream's DATA frames, ignoring frames under 40 bytes."""
     data_frames = [line.split() for line in lines if line.startswith(f"DATA {sid} ")]
     return sum(int(parts[2]) if parts[-1] == "bytes" else 0 for parts in data_frames)
 
@@ -35,13 +35,13 @@ def test_response_waits_for_stream_window() -> None:
     lines = driver.send(driver.build_request(1, b"x" * 2995))
     assert lines == [OK_HEADERS.format(1), "DATA 1 1000 bytes"]
     assert driver.send(frames.encode_window_update(1, 500)) == ["DATA 1 500 bytes"]
-    # Another stream is not held up by it.
+    # The blocked stream does not delay other streams.
     assert driver.send(driver.build_request(3)) == expected_response(3, b"hello")
     assert driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 1100})) == [
         "SETTINGS 0 ACK",
         "DATA 1 100 bytes",
     ]
-    # A window may become negative: 1500 of 1600 used, 600 taken away.
+    # A window can become negative. This one is used up, and now shrinks by another 600 bytes.
     assert driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 500})) == [
         "SETTINGS 0 ACK"
     ]
@@ -62,7 +62,7 @@ def test_responses_share_connection_window() -> None:
         call.reply(b"y" * 99_995)
     lines = driver.flush()
     assert count_data_bytes(lines, 1) + count_data_bytes(lines, 3) == 65535
-    assert abs(count_data_bytes(lines, 1) - count_data_bytes(lines, 3)) <= 16384  # in turns
+    assert abs(count_data_bytes(lines, 1) - count_data_bytes(lines, 3)) <= 16384  # round robin
     lines += driver.send(frames.encode_window_update(0, 200_000 - 65535))
     assert (count_data_bytes(lines, 1), count_data_bytes(lines, 3)) == (100_000, 100_000)
     assert driver.send(driver.build_request(5)) == [OK_HEADERS.format(5)]
@@ -89,7 +89,7 @@ def test_full_socket_delays_data_frames() -> None:
     call.send(b"y" * 50_000)
     assert call.backlog == 50_005
     assert driver.flush() == [OK_HEADERS.format(1)]
-    # Windows that come meanwhile are counted, but not used.
+    # While the socket is full, window updates are recorded but no data is sent.
     assert driver.send(frames.encode_window_update(0, 1000)) == []
     assert driver.send(driver.build_request(3)) == [OK_HEADERS.format(3)]
     wake_count = driver.wake_count
@@ -124,7 +124,7 @@ def test_reset_stream_leaves_send_queue() -> None:
     assert driver.flush() == expected_response(3, b"x" * 10_000)[1:]
 
 
-@pytest.mark.parametrize("split_offset", [0, 3], ids=["in one frame", "in two"])
+@pytest.mark.parametrize("split_offset", [0, 3], ids=["in one frame", "in two frames"])
 def test_pending_call_does_not_retain_request_message(split_offset: int) -> None:
     driver = Http2Driver()
     message = encode_grpc_message(b"request")

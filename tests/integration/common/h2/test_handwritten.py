@@ -1,4 +1,5 @@
-"""Requests as people write them by hand in a shell: which are taken, here and by etcd."""
+"""Tests for which requests with bare LF line endings, as sent by shell scripts, Kvorum and etcd
+accept."""
 
 from __future__ import annotations
 
@@ -15,26 +16,26 @@ REQUEST_CASES = {
     "CRLF": (GET_HEALTH + b"\r\nHost: x\r\n\r\n", 200, 200),
     "bare line feeds": (GET_HEALTH + b"\nHost: x\n\n", 200, 200),
     "echo -e adds a line": (GET_HEALTH + b"\nhost: x\n\n\n", 200, 200),
-    "and after CRLF, too": (GET_HEALTH + b"\r\nhost: x\r\n\r\n\n", 200, 200),
+    "echo -e adds a line after CRLF": (GET_HEALTH + b"\r\nhost: x\r\n\r\n\n", 200, 200),
     "CRLF only in the first line": (GET_HEALTH + b"\r\nHost: x\n\n", 200, 200),
     "CRLF only at the end": (GET_HEALTH + b"\nHost: x\r\n\r\n", 200, 200),
     "HTTP/1.0 needs no host": (b"GET /health HTTP/1.0\n\n", 200, 200),
-    "HTTP/1.1 does": (GET_HEALTH + b"\n\n", 400, 400),
-    "with CRLF as well": (GET_HEALTH + b"\r\n\r\n", 400, 400),
+    "HTTP/1.1 without a host": (GET_HEALTH + b"\n\n", 400, 400),
+    "HTTP/1.1 without a host, with CRLF": (GET_HEALTH + b"\r\n\r\n", 400, 400),
     "a query": (b"GET /health?serializable=true HTTP/1.1\nHost: x\n\n", 200, 200),
     "a single check": (b"GET /livez/serializable_read HTTP/1.1\nHost: x\n\n", 200, 200),
     "readiness": (b"GET /readyz HTTP/1.1\nHost: x\n\n", 200, 200),
     "metrics": (b"GET /metrics HTTP/1.1\nHost: x\n\n", 200, 200),
-    # What could hide a second request, or do more than look.
+    # Kvorum rejects anything that is not a health check or could smuggle a second request.
     "another path": (b"GET /version HTTP/1.1\nHost: x\n\n", 400, 200),
-    "a path that only begins alike": (b"GET /healthy HTTP/1.1\nHost: x\n\n", 400, 404),
+    "a path with the same prefix": (b"GET /healthy HTTP/1.1\nHost: x\n\n", 400, 404),
     "another method": (b"POST /health HTTP/1.1\nHost: x\n\n", 400, 405),
     "a body": (GET_HEALTH + b"\nHost: x\nContent-Length: 3\n\nabc", 400, 200),
     "an empty body": (GET_HEALTH + b"\nHost: x\nContent-Length : 0\n\n", 400, 400),
     "chunks": (GET_HEALTH + b"\nHost: x\nTransfer-Encoding: chunked\n\n0\n\n", 400, 200),
     "a folded line": (GET_HEALTH + b"\nHost: x\nA: b\n c\n\n", 400, 200),
-    "a carriage return alone": (GET_HEALTH + b"\nHost: x\rA: b\n\n", 400, 400),
-    "a long head": (GET_HEALTH + b"\nHost: x\nA: " + b"b" * 5000 + b"\n\n", 400, 200),
+    "a bare carriage return": (GET_HEALTH + b"\nHost: x\rA: b\n\n", 400, 400),
+    "long headers": (GET_HEALTH + b"\nHost: x\nA: " + b"b" * 5000 + b"\n\n", 400, 200),
 }
 
 
@@ -67,7 +68,8 @@ def test_bare_lf_is_accepted_only_in_first_request() -> None:
 
 
 def test_half_closed_client_gets_response() -> None:
-    """As ``nc`` does at the end of its input, while the health is still being found out."""
+    """``nc`` half-closes the connection when its input ends, possibly before the health check
+    finishes."""
     driver = Http1Driver()
     driver.conn.receive(b"GET /health HTTP/1.0\n\n", driver.now)
     assert driver.conn.on_eof()

@@ -1,4 +1,4 @@
-"""HPACK: agreement with the hpack library, and what is refused."""
+"""Tests that the HPACK decoder agrees with the ``hpack`` library and rejects invalid blocks."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_oversized_header_list_is_rejected_but_table_stays_in_sync() -> None:
     encoder, decoder = hpack.Encoder(), HpackDecoder()
     bomb = encoder.encode([("x-big", "v" * 3000)], huffman=False)
     assert decoder.decode(bomb, MAX_HEADER_LIST_BYTES) is not None
-    # One byte for each of 100 fields of 3 kB.
+    # Each of these 100 bytes expands to a 3 kB field.
     assert decoder.decode(bytes((0x80 | FIRST_DYNAMIC_INDEX,)) * 100, MAX_HEADER_LIST_BYTES) is None
     next_block = encoder.encode([("x-next", "1"), ("x-big", "v" * 3000)])
     assert decoder.decode(next_block, MAX_HEADER_LIST_BYTES) == [

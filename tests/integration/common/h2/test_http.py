@@ -1,4 +1,4 @@
-"""Plain HTTP: HTTP/1.1 without sockets, and HTTP/2 requests that are not gRPC."""
+"""Tests for non-gRPC requests over HTTP/1.1 and HTTP/2, without sockets."""
 
 from __future__ import annotations
 
@@ -26,13 +26,16 @@ LIMITS = Limits()
 
 
 def respond_too_large(writer: ResponseWriter) -> None:
-    """What `HttpDispatcher` does for requests whose body is too large."""
+    """Respond with 413, as `HttpDispatcher` does when a request body is too large."""
     writer.write_headers(413, [], 0)
     writer.end()
 
 
 class Http1Driver:
-    """An HTTP/1.1 connection, and a handler that tells of the request or keeps the answer."""
+    """Acts as the client of an in-memory HTTP/1.1 server connection.
+
+    The handler responds with a summary of each request, but leaves requests for /keep pending.
+    """
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         self.now = 100.0
@@ -298,7 +301,7 @@ def test_immediate_write_is_sent_unless_data_is_buffered() -> None:
     writer.write_now(b"now")
     assert (driver.pushed, driver.wake_count) == ([b"3\r\nnow\r\n"], wake_count)
     writer.write(b"later")
-    writer.write_now(b"!")  # it may not overtake what waits, and leaves with that
+    writer.write_now(b"!")  # must not overtake buffered data, so both are sent together
     assert (len(driver.pushed), driver.wake_count) == (1, wake_count + 1)
     assert driver.flush() == "5\r\nlater\r\n1\r\n!\r\n"
 
@@ -443,11 +446,12 @@ def test_drain_closes_connection_after_pending_response() -> None:
     assert busy.conn.closed
 
 
-# --- bodies that come as they arrive -------------------------------------------------------------
+# Streamed request bodies
 
 
 class StreamingBodyDriver(Http1Driver):
-    """Bodies of /keep come as they arrive."""
+    """An `Http1Driver` whose server streams the request bodies for /keep instead of buffering
+    them."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         super().__init__(limits)
@@ -540,7 +544,7 @@ def test_streamed_body_does_not_time_out_while_handler_is_slow() -> None:
 
 @pytest.mark.parametrize("keep_alive_header", [b"", b"Connection: keep-alive\r\n"])
 def test_http_1_0_ignores_chunked_encoding(keep_alive_header: bytes) -> None:
-    """Whoever passed the request on may take all that follows for its body (RFC 9112, 6.1)."""
+    """A proxy might treat everything after the headers as the body (RFC 9112, section 6.1)."""
     driver = Http1Driver()
     headers = b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n" + keep_alive_header + b"\r\n"
     responses = driver.send(
@@ -558,7 +562,7 @@ def test_http_1_0_ignores_chunked_encoding(keep_alive_header: bytes) -> None:
 
 @pytest.mark.parametrize("path", [b"/whole", b"/keep"])
 def test_chunked_body_has_little_memory_overhead(path: bytes) -> None:
-    """Into however many pieces it was cut."""
+    """Many tiny chunks must not add significant memory overhead."""
     driver = StreamingBodyDriver()
     driver.send(
         b"POST " + path + b" HTTP/1.1\r\n" + HOST_HEADER + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -603,7 +607,7 @@ def test_split_http_1_input_gives_same_result(parts: list[bytes], data: st.DataO
 
 
 class EchoHttpHandler:
-    """Answers plain requests on an HTTP/2 connection."""
+    """Echoes the body of each HTTP request, but leaves requests for /keep pending."""
 
     def __init__(self) -> None:
         self.requests: list[HttpRequest] = []
@@ -653,7 +657,7 @@ def test_non_grpc_requests_are_served_over_http_2() -> None:
     assert handler.requests[1].body == b"hello"
     assert driver.send(driver.build_request(5)) == expected_response(5, b"hello")
     assert driver.conn.recv_backlog == 0
-    assert driver.conn.message_bytes == (10, 10), "pages are counted as messages"
+    assert driver.conn.message_bytes == (10, 10), "HTTP bodies must not count as gRPC messages"
 
 
 def test_aborted_http_2_response_resets_stream() -> None:
@@ -680,7 +684,8 @@ def test_large_bodies_over_http_2_are_refused() -> None:
 
 
 def test_http_2_body_counts_as_backlog_until_response_starts() -> None:
-    """Their requests may wait for their turn, and there may be many."""
+    """Many requests can be queued at once, so their bodies must count against the receive
+    backlog."""
     handler = EchoHttpHandler()
     driver = Http2Driver(http=handler, limits=Limits(max_receive_backlog=25_000))
     for sid in (1, 3):
@@ -693,5 +698,5 @@ def test_http_2_body_counts_as_backlog_until_response_starts() -> None:
 
 
 def test_driver_uses_independent_hpack_decoder() -> None:
-    """What the tests compare with is not our own decoder."""
+    """These tests must not rely on Kvorum's own HPACK decoder."""
     assert isinstance(Http2Driver().parser._decoder, hpack.Decoder)

@@ -1,4 +1,5 @@
-"""HTTP/1.1 requests with heads that were seen before are not parsed again, which nobody notices."""
+"""Tests that the cache of parsed HTTP/1.1 request headers is bounded and does not change
+behavior."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ HOST_HEADER = b"Host: x\r\n"
 
 
 class PathEchoDriver:
-    """A connection whose requests are answered with their paths, but for those to /keep."""
+    """Drives an HTTP/1.1 connection that echoes each request's path, but leaves /keep pending."""
 
     def __init__(self) -> None:
         self.requests: list[object] = []

@@ -1,4 +1,4 @@
-"""Keepalive, draining, and other ends of connections."""
+"""Tests for keepalive pings, graceful shutdown and oversized status messages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def test_pings_are_acknowledged() -> None:
 
 
 def test_repeated_pings_without_calls_close_connection() -> None:
-    """grpc-go: without a call even one in a minute is too many; the third strike is out."""
+    """As in grpc-go, even one ping per minute is a strike without a call, and three strikes
+    disconnect."""
     driver = Http2Driver()
     for _ in range(3):
         assert driver.send(PING) == [PONG]
@@ -44,7 +45,7 @@ def test_pings_during_call_are_allowed_every_five_seconds() -> None:
 
 
 def test_responses_reset_ping_strikes() -> None:
-    """Clients measure bandwidth with a ping for each burst of data; that is no abuse."""
+    """Clients estimate bandwidth with a ping after each burst of data, which is not abuse."""
     driver = Http2Driver()
     for sid in range(1, 2001, 2):
         assert driver.send(driver.build_request(sid) + PING) == [
@@ -88,7 +89,7 @@ def test_draining_lets_calls_finish() -> None:
     assert lines[0] == "GOAWAY 0 last=2147483647 NO_ERROR"
     assert lines[1].startswith("PING 0 ")
     assert len(lines) == 2
-    # A call that crossed with it is still served.
+    # A call that was already in flight when the GOAWAY was sent is still served.
     assert driver.send(driver.build_request(3)) == expected_response(3, b"hello")
     pong = frames.encode_ping(bytes.fromhex(lines[1].split()[-1]), ack=True)
     assert driver.send(pong) == ["GOAWAY 0 last=3 NO_ERROR"]

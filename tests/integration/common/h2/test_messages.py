@@ -1,4 +1,4 @@
-"""Messages out of a stream of bytes, however it is cut."""
+"""Tests for decoding gRPC messages from an arbitrarily split byte stream."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_messages_round_trip(messages: list[tuple[bytes, bool]], data: st.DataOb
         decoder.feed(raw[start:end])
         fed += end - start
         if data.draw(st.booleans()):
-            continue  # a paused call takes nothing for now
+            continue  # simulate a call that has paused reading
         while (message := decoder.next_message()) is not None:
             decoded.append(message)
         consumed = fed - decoder.buffered_bytes
@@ -48,7 +48,7 @@ def test_random_input_is_rejected_or_decoded_within_limit(noise: bytes, limit: i
     decoder = GrpcMessageDecoder(limit, gzip=True)
     decoder.feed(noise)
     sizes: list[int] = []
-    with contextlib.suppress(RpcError):  # the stream would end with that status
+    with contextlib.suppress(RpcError):  # a real stream would fail with this error's status
         while (message := decoder.next_message()) is not None:
             sizes.append(len(message))
     assert all(size <= limit for size in sizes)
@@ -65,7 +65,7 @@ def test_gzip_bomb_is_not_decompressed_beyond_limit() -> None:
 
 
 def test_number_of_gzip_members_is_limited() -> None:
-    """Each costs a copy of all that follow."""
+    """Decompressing a gzip member copies all remaining input, so the cost is quadratic."""
     member = gzip.compress(b"x")
     assert gunzip(member * 16, 1000) == b"x" * 16
     with pytest.raises(RpcError, match="too many gzip members"):

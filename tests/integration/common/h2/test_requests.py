@@ -1,4 +1,4 @@
-"""What a request may be refused for: its head, and its messages."""
+"""Tests that gRPC requests with invalid headers or messages are rejected."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_invalid_headers_are_rejected(
     driver = Http2Driver()
     assert driver.send(driver.build_headers(1, path, *extra_headers, end=True)) == [expected]
     assert not driver.conn.streams
-    # The same while the body is still to come, on a second stream with the remembered head.
+    # Repeat on a second stream, with cached headers and with the body still outstanding.
     second_error = expected.replace("HEADERS 1", "HEADERS 3")
     assert driver.send(driver.build_headers(3, path, *extra_headers)) == [
         second_error,
@@ -178,7 +178,8 @@ def test_message_size_limit_is_exact() -> None:
 
 
 def test_message_can_be_larger_than_stream_window() -> None:
-    """Credit is given as the message comes, so that it can come at all."""
+    """The window must be replenished during the message, or the client could never finish sending
+    it."""
     driver = Http2Driver(limits=Limits(stream_window=65535))
     message = b"x" * 200_000
     body = encode_grpc_message(message)

@@ -1,5 +1,8 @@
-"""Plain HTTP among other work: how much of a turn of the loop it may take. Time is what the test
-says it is: every request takes one second, and two a turn."""
+"""Tests that HTTP requests use only a limited part of each event loop iteration.
+
+The clock is simulated: each request takes one second, and each iteration has a budget of two
+seconds.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,14 @@ from kvorum.common.h2.server.responder import HttpDispatcher
 from tests.harness.loops import async_test
 from tests.integration.common.h2.h2wire import Http2Driver
 
-pytestmark = pytest.mark.interpreted_only  # time is the test's, and responses are of its own kind
+pytestmark = pytest.mark.interpreted_only  # patches the clock and subclasses a compiled class
 
 GET_HEADERS = [(":method", "GET"), (":scheme", "http"), (":path", ""), (":authority", "x")]
 
 
 class DispatcherHarness:
-    """Connections that share a responder. ``handled_paths`` has the paths in the order they were run."""
+    """Creates connections that share a dispatcher. `handled_paths` records the order of
+    handling."""
 
     def __init__(self, version: str) -> None:
         self.version = version
@@ -37,7 +41,7 @@ class DispatcherHarness:
         return HttpResponse()
 
     def send_requests(self, *paths: str) -> Http1Connection | Http2Driver:
-        """A new connection that sends all these requests in one piece."""
+        """Open a connection and send requests for all paths in a single write."""
         if self.version == "1.1":
             conn = Http1Connection(
                 self.dispatcher.dispatch,
@@ -90,12 +94,10 @@ async def test_slow_requests_are_handled_in_order_over_several_iterations(
         counts.append(len(harness.handled_paths))
     assert counts == [*range(2, 21, 2), 21]
     assert [path for path in harness.handled_paths if path != "/b"] == paths
-    assert harness.handled_paths.index("/b") <= 4, (
-        "it waits for one turn of the other client, not for all"
-    )
+    assert harness.handled_paths.index("/b") <= 4, "/b must not wait for all other requests"
     await asyncio.sleep(0)
     harness.send_requests("/c")
-    assert harness.handled_paths[-1] == "/c", "at once, if nobody else wants the time"
+    assert harness.handled_paths[-1] == "/c", "an idle dispatcher must not delay requests"
 
 
 @async_test
@@ -110,7 +112,8 @@ async def test_requests_canceled_while_queued_are_not_handled(harness: Dispatche
 
 
 class ManualDeferredResponse(DeferredHttpResponse):
-    """Tells when nobody waits for it any more. ``set_response`` settles it."""
+    """A deferred response that the test completes by hand. Cancellations are recorded in
+    `canceled`."""
 
     def __init__(self, canceled: list[DeferredHttpResponse]) -> None:
         super().__init__()
@@ -118,7 +121,7 @@ class ManualDeferredResponse(DeferredHttpResponse):
         self.response: HttpResponse | None = None
 
     def set_response(self, response: HttpResponse | None) -> None:
-        """Have this response sent; with None it fails when it is made."""
+        """Complete with `response`. If it is None, building the response raises an error."""
         self.response = response
         self.mark_ready()
 
@@ -132,7 +135,7 @@ class ManualDeferredResponse(DeferredHttpResponse):
 
 
 class DeferredResponseHarness:
-    """Connections whose requests are answered later, or never."""
+    """Creates connections whose requests all get deferred responses."""
 
     def __init__(self) -> None:
         self.responses: list[ManualDeferredResponse] = []
@@ -141,10 +144,10 @@ class DeferredResponseHarness:
         self.dispatcher = HttpDispatcher(
             self.handle_request, lambda _, error: self.failures.append(error)
         )
-        self.dispatcher._time_left = inf  # nothing is put off, however busy the machine is
+        self.dispatcher._time_left = inf  # never postpone requests, even on a busy machine
 
     def send_two_requests(self) -> Http1Connection:
-        """A new connection with two requests, of which the second waits for the first."""
+        """Open a connection and send two pipelined requests."""
         conn = Http1Connection(self.dispatcher.dispatch, Limits(), lambda: None, 0.0)
         conn.receive(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 2, 0.0)
         return conn
@@ -194,7 +197,7 @@ async def test_failed_deferred_response_does_not_block_others(
 async def test_slow_deferred_responses_are_sent_over_several_iterations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Making a response takes a second of this test's time, and a turn has two."""
+    """Building a response takes one simulated second, and each iteration has a budget of two."""
     sent: list[int] = []
     clock = SimpleNamespace(perf_counter=lambda: float(len(sent)), time=lambda: 0.0)
     monkeypatch.setattr(responder, "time", clock)

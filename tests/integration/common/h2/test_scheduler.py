@@ -1,4 +1,4 @@
-"""Large requests on many connections do not keep a small one waiting."""
+"""Tests that large requests on many connections do not starve a small request."""
 
 from __future__ import annotations
 

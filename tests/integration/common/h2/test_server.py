@@ -1,4 +1,4 @@
-"""The server on real sockets."""
+"""Tests for the gRPC and HTTP server over real sockets."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ MIB = 1 << 20
 
 
 class RawSocketClient:
-    """Raw bytes over a socket."""
+    """A client that writes raw bytes to a socket and parses the HTTP/2 frames it receives."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
         self.parser = FrameParser()
-        self.driver = Http2Driver(handshake=False)  # builds requests
+        self.driver = Http2Driver(handshake=False)  # only used to build requests
         self.lines: list[str] = []
 
     @classmethod
@@ -49,7 +49,7 @@ class RawSocketClient:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def wait_for_frame(self, text: str) -> list[str]:
-        """Read until a line contains the text."""
+        """Read until a formatted frame contains `text`, and return all frames received so far."""
         while not any(text in line for line in self.lines):
             data = await self.reader.read(65536)
             if not data:
@@ -109,7 +109,7 @@ async def test_responses_in_one_iteration_share_one_write(monkeypatch: pytest.Mo
         for call in sample.held_calls:
             call.reply(b"y")
         assert await asyncio.gather(*calls) == [b"y"] * 20
-        assert sum(writes) <= 3  # ours, and the client's acknowledgements
+        assert sum(writes) <= 3  # the responses, plus flushes caused by the client's ACKs
 
 
 @async_test
@@ -171,7 +171,8 @@ async def test_iterator_body_is_streamed_in_chunks() -> None:
 @pytest.mark.parametrize("is_async", [False, True])
 @async_test
 async def test_handler_can_take_over_response_writer(is_async: bool) -> None:
-    """It is written to from outside of any request, until it is ended or its client leaves."""
+    """The writer stays usable after the handler returns, until it is ended or the client
+    disconnects."""
     writers: list[ResponseWriter] = []
     disconnected = asyncio.Event()
 
@@ -199,9 +200,7 @@ async def test_handler_can_take_over_response_writer(is_async: bool) -> None:
     writers[1].on_cancel = disconnected.set
     client.writer.transport.abort()
 
-    def write_and_check_disconnect() -> (
-        bool
-    ):  # a half-closed connection shows by what cannot be written
+    def write_and_check_disconnect() -> bool:  # only a failed write reveals the disconnect
         writers[1].write(b"more")
         return disconnected.is_set()
 
@@ -211,7 +210,7 @@ async def test_handler_can_take_over_response_writer(is_async: bool) -> None:
 
 @async_test
 async def test_response_to_timed_out_request_is_discarded() -> None:
-    """Its body did not come in time, and the handler says so when nobody listens any more."""
+    """The request body times out, and the handler responds after the connection has closed."""
     responded = asyncio.Event()
     errors: list[BaseException] = []
 
@@ -278,8 +277,10 @@ async def test_stream_is_produced_no_faster_than_it_is_read() -> None:
 
 @async_test
 async def test_client_that_never_reads_is_paused_then_disconnected() -> None:
-    """Its requests are no longer read once its answers pile up; in the end it is cut, and others
-    are served all the while."""
+    """The server stops reading once responses pile up, and eventually disconnects the client.
+
+    Other clients are served throughout.
+    """
     limits = Limits(write_stall_timeout=0.5)
     async with (
         run_sample_server(limits) as sample,
@@ -319,7 +320,7 @@ async def wait_for_connections(sample: SampleServer) -> list[ServerSocketProtoco
 
 @async_test
 async def test_unread_trailers_only_responses_pause_reading() -> None:
-    """Answers without DATA are not subject to windows, but they fill the socket as well."""
+    """Responses without DATA frames bypass flow control, but still fill the socket buffer."""
     limits = Limits(max_unsent=100_000)
     async with run_sample_server(limits) as sample:
         client = await RawSocketClient.connect(sample.port)
@@ -329,7 +330,8 @@ async def test_unread_trailers_only_responses_pause_reading() -> None:
         sid = 1
         while not connection._send_buffer_full:
             for _ in range(20):
-                # A few bytes each, for an answer that names the method.
+                # Each request compresses to a few bytes, but its error repeats the long method
+                # name.
                 client.writer.write(
                     client.driver.build_headers(sid, "/t.S/" + "N" * 2000, end=True)
                 )
@@ -373,7 +375,7 @@ async def test_connections_cannot_use_reserved_file_descriptors(
         clients = [await RawSocketClient.connect(sample.port)]
         while await is_served(clients[-1]):
             clients.append(await RawSocketClient.connect(sample.port))
-        # Each has a descriptor at either end, and the loop has some.
+        # Each connection uses two file descriptors, and the event loop uses a few more.
         assert 10 < len(clients) <= 20
         assert len(sample.server.connections) == len(clients) - 1
         for client in clients[-3:]:

@@ -1,4 +1,4 @@
-"""Words on the wire: status messages and timeouts."""
+"""Tests for encoding and decoding the grpc-message and grpc-timeout headers."""
 
 from __future__ import annotations
 

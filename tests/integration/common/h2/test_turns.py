@@ -1,4 +1,4 @@
-"""Nobody gets more than a share of a turn of the loop, or of what all may have under way."""
+"""Tests that no connection exceeds its share of event loop time or of in-flight requests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
 class SingleStepHttp2Driver(Http2Driver):
-    """A server that has time for one call in a turn."""
+    """A driver whose server has time for only one call per event loop iteration."""
 
     def send(self, data: bytes) -> list[str]:
         self.conn.receive(data, self.now, 0.0)
@@ -57,7 +57,7 @@ def test_requests_wait_for_next_iteration() -> None:
 
 @pytest.mark.parametrize("separate_frames", [False, True])
 def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> None:
-    """Whether they come in a frame of their own each, or all in one."""
+    """Each iteration delivers one message, whether or not the messages share a frame."""
     driver = SingleStepHttp2Driver()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.run_iteration() if driver.conn.has_pending_input else None
@@ -80,7 +80,7 @@ def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> No
 
 
 def test_resumed_stream_wakes_connection() -> None:
-    """It may do so at any time, when this turn's share is long used up."""
+    """A stream can resume at any time, even after the connection has used up its time slice."""
     driver = SingleStepHttp2Driver()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
@@ -113,9 +113,7 @@ def test_queued_input_does_not_trigger_timeouts() -> None:
     driver = SingleStepHttp2Driver(limits=limits)
     driver.send(b"".join(map(driver.build_request, (1, 3, 5)))[:-3])
     assert driver.advance_clock(limits.header_timeout + 1) == []
-    assert (
-        driver.advance_clock(100) == []
-    )  # nor is the client pinged while its answer would not be read
+    assert driver.advance_clock(100) == []  # no ping either, since its ACK would not be read
     assert driver.run_iteration() == expected_response(3, b"hello")
     assert driver.run_iteration() == []
     assert not driver.conn.has_pending_input
@@ -137,7 +135,7 @@ def test_deadline_starts_when_request_arrives() -> None:
     assert driver.deadlines.next_due == pytest.approx(driver.now + 2, abs=0.1)
 
 
-# What is under way
+# Limits on in-flight requests
 
 LOW_IN_FLIGHT_LIMITS = Limits(
     max_inflight_bytes=2 * CALL_OVERHEAD_BYTES, congested_inflight_bytes=CALL_OVERHEAD_BYTES
@@ -148,7 +146,7 @@ def test_in_flight_limit_pauses_requests_until_responses_are_sent() -> None:
     driver = Http2Driver(limits=LOW_IN_FLIGHT_LIMITS)
     raw = b"".join(driver.build_request(sid, b"", path=HOLD_PATH) for sid in range(1, 11, 2))
     driver.send(raw + driver.build_request(11))
-    assert len(driver.calls) == 3  # the last one begun was within the limit
+    assert len(driver.calls) == 3  # the limit was not yet exceeded when the third call started
     assert driver.conn.has_pending_input
     assert driver.conn.should_pause_reading
     driver.calls[1].reply(b"a")
@@ -199,7 +197,7 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
     assert driver.conn.should_pause_reading
     wake_count = driver.wake_count
     for proposal in proposer.pending.values():
-        proposal.caller = NULL_CALLER  # the log of slow requests replaces callers, too
+        proposal.caller = NULL_CALLER  # the slow request log also replaces callers
     proposer.pop_pending(next(iter(proposer.pending)))
     assert (driver.conn.should_pause_reading, driver.wake_count) == (False, wake_count + 1)
     driver.conn.on_connection_lost()
@@ -209,7 +207,8 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
 
 
 def test_calls_waiting_for_other_clients_do_not_block_connection() -> None:
-    """As those for a lock do: the client must be able to give back the one that it has."""
+    """Calls that wait for a lock must not prevent the client from releasing a lock that it
+    holds."""
     driver = Http2Driver(
         {"/t.S/Lock": GrpcMethod(lambda call, message: call.exclude_from_inflight())},
         LOW_IN_FLIGHT_LIMITS,
@@ -334,7 +333,8 @@ async def test_flooding_client_does_not_starve_others() -> None:
 
 
 def test_resumed_stream_receives_all_buffered_messages() -> None:
-    """Though its connection brings nothing more, and this turn's share is long used up."""
+    """Buffered messages are delivered even if no more input arrives and the time slice is used
+    up."""
     received: list[bytes] = []
     calls: list[ServerCall] = []
 
@@ -353,7 +353,7 @@ def test_resumed_stream_receives_all_buffered_messages() -> None:
                     await call.send(b"%d" % number)
                 await call.close_send()
                 await poll_until(lambda: calls and calls[0].peer_done)
-                await channel.unary(NOW_PATH, b"")  # and all that the client has to say of it
+                await channel.unary(NOW_PATH, b"")  # drain the client's remaining frames
                 calls[0].resume_reading()
                 assert await call.recv() is None
 
@@ -366,7 +366,7 @@ def test_resumed_stream_receives_all_buffered_messages() -> None:
 async def test_queued_requests_are_dropped_when_client_disconnects(
     wait_for_first_call: bool,
 ) -> None:
-    """Whether it goes before it was accepted, or while its requests take their turns."""
+    """The client disconnects either before it is accepted, or while its requests are queued."""
     handled: list[bytes] = []
     async with run_sample_server(Limits(time_slice_seconds=0.0)) as sample:
         sample.methods["/t.S/Note"] = GrpcMethod(lambda call, message: handled.append(message))
@@ -393,14 +393,16 @@ async def test_http_1_client_can_send_all_requests_before_reading() -> None:
         writer.close()
 
 
-@pytest.mark.interpreted_only  # time is the test's
+@pytest.mark.interpreted_only  # replaces the clock
 @async_test
 async def test_iteration_time_is_limited_with_many_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A call takes a second, and a connection may take two; new input gets sixty in total, and the
-    queue six."""
-    call_iterations: list[int] = []  # by their turns
+    """Each call takes one simulated second, and a connection's time slice is two seconds.
+
+    Per iteration, new input gets 60 seconds in total, and queued input gets 6.
+    """
+    call_iterations: list[int] = []  # the iteration in which each call ran
     monkeypatch.setattr(server_module, "perf_counter", lambda: float(len(call_iterations)) + 1)
     async with run_sample_server(Limits(time_slice_seconds=2.0)) as sample:
         sample.methods["/t.S/Note"] = GrpcMethod(

@@ -1,4 +1,5 @@
-"""Who is let in by TLS, and what it may cost to turn somebody away."""
+"""Tests for which clients the TLS acceptor admits, and for the limits on the cost of rejecting
+them."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ LOOP_FACTORIES = {"uvloop": uvloop.new_event_loop, "asyncio": asyncio.new_event_
 
 
 class EchoProtocol(asyncio.Protocol):
-    """What is behind the acceptor."""
+    """Echoes received data. Runs on connections that the acceptor has admitted."""
 
     transport: asyncio.Transport
 
@@ -40,7 +41,7 @@ class EchoProtocol(asyncio.Protocol):
 
 
 class RecordingLogger:
-    """A logger that keeps what it gets."""
+    """A logger that stores its records for inspection."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
@@ -60,7 +61,7 @@ class RecordingLogger:
 
 
 class TlsEchoServer:
-    """A listener with a certificate from ``ca``."""
+    """A TLS echo server with a certificate issued by `ca`."""
 
     def __init__(self, ca: CertificateAuthority, tls_config: TlsConfig, **options: Any) -> None:
         self.ca = ca
@@ -76,8 +77,10 @@ class TlsEchoServer:
     async def try_echo(
         self, *key_pair: str, configure: Callable[[ssl.SSLContext], Any] | None = None
     ) -> bytes:
-        """What comes back for a word, from a client with this certificate and key; nothing if it is
-        not let in."""
+        """Connect with the given certificate and key, send ``b"word"``, and return the response.
+
+        Return empty bytes if the connection is rejected.
+        """
         context = ssl.create_default_context(cafile=self.ca.ca_file)
         if key_pair:
             context.load_cert_chain(*key_pair)
@@ -138,7 +141,7 @@ def ca(tmp_path: Path) -> CertificateAuthority:
 def test_valid_client_is_accepted(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, loop: str
 ) -> None:
-    """The first words come right behind the handshake, in one packet with its end."""
+    """The first application data arrives in the same packet as the end of the handshake."""
 
     async def run_scenario() -> None:
         client = ca.issue("client")[:2]
@@ -176,12 +179,12 @@ REJECTED_CLIENT_CASES: dict[str, tuple[Callable[[CertificateAuthority], Any], st
         "has expired or is not yet valid",
         "clocks",
     ),
-    "another authority": (
+    "untrusted CA": (
         lambda ca: CertificateAuthority(ca.directory, "b").issue("c"),
         UNKNOWN_CA_ERROR,
         "--trusted-ca-file",
     ),
-    "its own authority": (
+    "self-signed": (
         lambda ca: CertificateAuthority(ca.directory, "b").export_ca_cert_and_key(),
         UNKNOWN_CA_ERROR,
         "--trusted-ca-file",
@@ -199,7 +202,7 @@ REJECTED_CLIENT_CASES: dict[str, tuple[Callable[[CertificateAuthority], Any], st
 async def test_invalid_client_certificate_is_rejected(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
-    """With etcd's line in the log, and what to mend."""
+    """The rejection is logged with etcd's message and a hint on how to fix the problem."""
     issue_certificate, error, hint = REJECTED_CLIENT_CASES[case]
     key_pair = issue_certificate(ca)[:2]
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
@@ -253,7 +256,7 @@ REJECTING_DIALER_CONFIGS: dict[str, Callable[[CertificateAuthority], TlsConfig]]
         ca_file=ca.ca_file, allowed_hosts=("other",)
     ),
 }
-"""Why members refuse the server of another one."""
+"""TLS configurations that make a dialing member reject the server's certificate."""
 
 
 @pytest.mark.parametrize("loop", LOOP_FACTORIES)
@@ -261,7 +264,7 @@ REJECTING_DIALER_CONFIGS: dict[str, Callable[[CertificateAuthority], TlsConfig]]
 def test_member_logs_when_peers_reject_its_certificate(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, case: str, loop: str
 ) -> None:
-    """In the words that people search the logs of etcd for."""
+    """The message matches etcd's, because operators search their logs for it."""
 
     async def run_scenario() -> None:
         dialer = Dialer(TlsCredentials(REJECTING_DIALER_CONFIGS[case](ca)))
@@ -303,7 +306,7 @@ async def test_only_allowed_names_and_hosts_are_accepted(
 async def test_revoked_certificates_are_rejected(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
-    """A certificate, or the authority between it and the trusted one."""
+    """Revocation applies to both the client's certificate and its intermediate CA."""
     revoked_ca, valid_ca = create_intermediate_ca(ca, "middle"), create_intermediate_ca(ca, "other")
     good = valid_ca.issue("good", chain=valid_ca.pem)[:2]
     revoked = valid_ca.issue("revoked", chain=valid_ca.pem)
@@ -324,8 +327,10 @@ async def test_revoked_certificates_are_rejected(
 async def test_session_cannot_be_resumed_after_revocation(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In TLS 1.2 a client may go on where another connection ended, without showing a certificate.
-    In TLS 1.3 it is given no ticket for that."""
+    """A TLS 1.2 client can resume a session without presenting its certificate again.
+
+    TLS 1.3 clients cannot, because they get no session ticket.
+    """
     client = ca.issue("client")
     crl = ca.directory / "crl"
     crl.write_bytes(ca.make_crl())
@@ -360,14 +365,14 @@ async def test_session_cannot_be_resumed_after_revocation(
         assert (await echo_server.logger.wait_for_record())["error"].endswith("revoked")
 
 
-# --- where a certificate is used ----------------------------------------------------------------
+# Checking the client's address against its certificate
 
 
 @async_test
 async def test_certificate_must_match_client_address(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in etcd: by its addresses, or by the names that are at this address, or that it has."""
+    """As in etcd, the address must match an IP SAN, or a DNS SAN by forward or reverse lookup."""
 
     def fake_gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
         assert address == "127.0.0.1"
@@ -397,7 +402,7 @@ async def test_certificate_must_match_client_address(
                 assert (await echo_server.logger.wait_for_record())["error"] == error
 
 
-# --- what it may cost ---------------------------------------------------------------------------
+# Resource limits
 
 
 @async_test
@@ -415,7 +420,7 @@ async def test_plaintext_connection_is_rejected_with_hint(
 
 
 def build_client_hello(ca: CertificateAuthority) -> bytes:
-    """What a client begins with."""
+    """Return the bytes of a TLS ClientHello."""
     outgoing = ssl.MemoryBIO()
     context = ssl.create_default_context(cafile=ca.ca_file)
     client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost")
@@ -429,8 +434,8 @@ def build_client_hello(ca: CertificateAuthority) -> bytes:
 async def test_stalled_handshakes_do_not_block_other_clients(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, sent: str
 ) -> None:
-    """However many there are, and whether or not they begin a handshake: the oldest are given up,
-    and a client that means it gets through."""
+    """The oldest stalled connections are dropped, whether or not they have started a handshake, so
+    that a legitimate client can still connect."""
     monkeypatch.setattr(acceptor_module, "MAX_PENDING_HANDSHAKES", 20)
     client = ca.issue("client")[:2]
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
@@ -453,7 +458,7 @@ async def test_stalled_handshakes_do_not_block_other_clients(
 async def test_stalled_handshake_times_out(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, sent: str
 ) -> None:
-    """GHSA-6vch-q96h-7gc3: a handshake has a limited time."""
+    """GHSA-6vch-q96h-7gc3: handshakes must have a time limit."""
     monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         reader, writer = await echo_server.open_tcp_connection()
@@ -469,7 +474,7 @@ async def test_stalled_handshake_times_out(
 async def test_handshakes_per_iteration_are_limited(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of many clients at once are spread over many turns."""
+    """A burst of handshakes is spread over many event loop iterations."""
     counts: list[int] = []
     started = 0
     run_handshake = acceptor_module.PendingConnection.perform_handshake

@@ -1,4 +1,4 @@
-"""Files of TLS: what is wrong with them is said, and changes are taken up while they are in use."""
+"""Tests for loading, validating and reloading TLS certificates, keys and revocation lists."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def encrypt_key_file(path: Path) -> None:
 
 
 def write_weak_key_pair(path: Path) -> None:
-    """A key that is as long as they were in the nineties, with its certificate."""
+    """Replace the server's key and certificate with an insecure 1024-bit RSA pair."""
     cert, key = str(path.with_name("server.crt")), str(path.with_name("server.key"))
     run_openssl(
         *("req", "-x509", "-newkey", "rsa:1024", "-nodes", "-subj", "/CN=x"),
@@ -93,7 +93,7 @@ def test_unusable_files_raise_descriptive_errors(
 
 
 def test_changed_files_are_reloaded_once_complete(ca: CertificateAuthority) -> None:
-    """A change counts from the second look on that finds it."""
+    """A changed file is reloaded only after two consecutive polls have seen the same change."""
     first, second = ca, CertificateAuthority(ca.directory, "second")
     bundle = str(ca.directory / "bundle.pem")
     write_atomically(bundle, first.pem)
@@ -103,7 +103,7 @@ def test_changed_files_are_reloaded_once_complete(ca: CertificateAuthority) -> N
     assert not credentials.reload_if_changed()
     with pytest.raises(TlsConfigError, match="incomplete PEM data"):
         credentials.reload_if_changed()
-    assert not credentials.reload_if_changed()  # said already
+    assert not credentials.reload_if_changed()  # the error is reported only once
     assert get_trusted_ca_names(credentials) == ["ca"]
     write_atomically(bundle, first.pem + second.pem)
     assert [credentials.reload_if_changed() for _ in range(3)] == [False, True, False]
@@ -119,7 +119,7 @@ def test_changed_files_are_reloaded_once_complete(ca: CertificateAuthority) -> N
 
 @pytest.mark.parametrize("encoding", ["DER", "PEM"])
 def test_der_and_pem_revocation_lists_are_loaded(ca: CertificateAuthority, encoding: str) -> None:
-    """etcd 3.7 wants DER; PEM may hold those of several authorities."""
+    """etcd 3.7 requires DER. A PEM file can contain the revocation lists of several CAs."""
     crl = ca.directory / "crl"
     crl_data = ca.make_crl(5, 6)
     if encoding == "PEM":
@@ -130,7 +130,7 @@ def test_der_and_pem_revocation_lists_are_loaded(ca: CertificateAuthority, encod
 
 
 def test_x509_v1_certificates_are_accepted(ca: CertificateAuthority) -> None:
-    """Old tools make them. They have no extensions, so they do not say what they are for."""
+    """Old tools create version 1 certificates, which have no extensions and thus no key usage."""
     directory = ca.directory
     key, request, cert = (
         str(directory / f"old.{extension}") for extension in ("key", "csr", "crt")
@@ -160,7 +160,7 @@ def test_cipher_suites_are_strong_by_default_and_configurable() -> None:
         "TLS_AES_128_GCM_SHA256",
     }
     assert tls13_suites < get_enabled_ciphers(TlsConfig())
-    weak = ("RC4", "DES", "MD5", "NULL", "EXP", "-SHA ")  # finding 15 of the audit of 2020
+    weak = ("RC4", "DES", "MD5", "NULL", "EXP", "-SHA ")  # finding 15 of etcd's 2020 security audit
     assert not [
         name
         for name in get_enabled_ciphers(TlsConfig())

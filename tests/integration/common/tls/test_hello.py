@@ -1,4 +1,4 @@
-"""The first record of a client, read before OpenSSL sees it."""
+"""Tests for inspecting a TLS ClientHello before it is passed to OpenSSL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that serves by TLS, seen by unmodified clients."""
+"""Tests for a member's TLS listeners, using unmodified clients."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def ca(tmp_path: Path) -> CertificateAuthority:
 
 
 def make_mtls_config(ca: CertificateAuthority, **settings: Any) -> ServerConfig:
-    """A member with a certificate that wants those of its clients, too."""
+    """Return the configuration of a member that serves TLS and requires client certificates."""
     cert, key, _ = ca.issue("server")
     urls = parse_urls(f"https://127.0.0.1:{free_port()}")
     defaults = {
@@ -70,7 +70,7 @@ def make_client_credentials(ca: CertificateAuthority, pair: CertKeyPair | None) 
 
 
 async def run_command(*command: object) -> tuple[int | None, str]:
-    """The exit code of a program and all that it said."""
+    """Run a command and return its exit code and its combined stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
         *map(str, command), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
@@ -98,7 +98,7 @@ async def test_etcdctl_connects_only_with_client_certificate(
 async def test_all_tls_listeners_reject_revoked_or_missing_certificates(
     ca: CertificateAuthority, tmp_path: Path
 ) -> None:
-    """GHSA-3wh4-j44w-pg92: a list of the revoked must hold wherever there is TLS."""
+    """GHSA-3wh4-j44w-pg92: the revocation list must apply to every TLS listener."""
     good, bad = ca.issue("good"), ca.issue("bad")
     peer, (revoked, _) = ca.issue("peer"), (bad, None)
     crl = tmp_path / "crl"
@@ -162,7 +162,7 @@ async def test_all_tls_listeners_reject_revoked_or_missing_certificates(
 async def test_users_are_authenticated_by_certificate(
     ca: CertificateAuthority, etcd35: EtcdBinaries
 ) -> None:
-    """Whoever has no token is whom the certificate names."""
+    """A client without a token is authenticated as the common name in its certificate."""
     config = make_mtls_config(ca)
     ctl = (etcd35.etcdctl, f"--endpoints={config.listen_client_urls[0]}")
 
@@ -192,8 +192,8 @@ async def test_users_are_authenticated_by_certificate(
 
 @async_test
 async def test_gateway_certificate_does_not_authenticate_user(ca: CertificateAuthority) -> None:
-    """CVE-2018-16886: an etcd gateway in front of the member connects with a certificate of its
-    own, and speaks for clients who have none."""
+    """CVE-2018-16886: etcd's gRPC gateway connects with its own certificate, and its clients must
+    not inherit that identity."""
     config = make_mtls_config(ca)
     credentials = make_client_credentials(ca, ca.issue("root"))
     range_request = RANGE.request(key=b"k").SerializeToString()
@@ -219,8 +219,11 @@ async def test_gateway_certificate_does_not_authenticate_user(ca: CertificateAut
 async def test_http_and_grpc_are_served_with_and_without_tls(
     ca: CertificateAuthority, shared_port: bool
 ) -> None:
-    """By TLS over HTTP/2 too, and for whatever host name; without it HTTP/2 is gRPC's. Both kinds
-    of clients may have one port."""
+    """With TLS, HTTP requests can use HTTP/2 and any host name. Without TLS, HTTP/2 is only for
+    gRPC.
+
+    TLS and plaintext clients can share a port.
+    """
     port = free_port()
     http_port = port if shared_port else free_port()
     urls = parse_urls(f"https://127.0.0.1:{port},http://127.0.0.1:{http_port}")
@@ -247,7 +250,7 @@ async def test_http_and_grpc_are_served_with_and_without_tls(
         )
         assert result[1].endswith(" 415 2")
         code, _ = await run_command(*curl, f"https://127.0.0.1:{http_url.port}/version")
-        assert code == (0 if shared_port else 35)  # an error at once, not a wait
+        assert code == (0 if shared_port else 35)  # fails immediately instead of hanging
         for credentials in (None, make_client_credentials(ca, None)):
             url = http_url if credentials is None else https_url
             async with GrpcChannel("127.0.0.1", url.port, credentials=credentials) as channel:
@@ -258,7 +261,8 @@ async def test_http_and_grpc_are_served_with_and_without_tls(
 async def test_tls_shutdown_during_response_logs_no_errors(
     ca: CertificateAuthority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its answer is under way. Event loops have nothing to complain of."""
+    """The client shuts down TLS during a streamed response. The event loop must not log
+    anything."""
     config = make_mtls_config(ca, trusted_ca_file="", client_cert_auth=False)
     context = ssl.create_default_context(cafile=ca.ca_file)
     body = b'{"create_request": {"key": "YQ=="}}'
@@ -271,7 +275,7 @@ async def test_tls_shutdown_during_response_logs_no_errors(
         ):
             client.sendall(headers % len(body) + body)
             assert client.recv(100).startswith(b"HTTP/1.1 200")
-            with suppress(ssl.SSLError):  # more of the answer comes before the server's own end
+            with suppress(ssl.SSLError):  # more data may precede the server's close_notify
                 client.unwrap()
 
     async with run_member(config):
@@ -283,7 +287,7 @@ async def test_tls_shutdown_during_response_logs_no_errors(
 async def test_peer_and_metrics_ports_cannot_mix_tls_and_plaintext(
     ca: CertificateAuthority,
 ) -> None:
-    """As in etcd. So have metrics."""
+    """As in etcd, a peer or metrics port serves either TLS or plaintext, but not both."""
     port = free_port()
     pair = ca.issue("peer")
     urls = parse_urls(f"https://127.0.0.1:{port},http://127.0.0.1:{port}")
@@ -300,8 +304,10 @@ async def test_peer_and_metrics_ports_cannot_mix_tls_and_plaintext(
 async def test_certificates_are_replaced_under_load(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """First the server's, then the authority behind all of them, without one failed request: of
-    clients that stay connected, and of those that connect anew each time."""
+    """Rotate the server certificate and then the CA.
+
+    No request may fail, whether its client stays connected or reconnects for every request.
+    """
     monkeypatch.setattr(kvorum.member.api.security, "RELOAD_POLL_SECONDS", 0.02)
     old_ca, new_ca = ca, CertificateAuthority(ca.directory, "new")
     first = old_ca.issue("first")
@@ -311,7 +317,7 @@ async def test_certificates_are_replaced_under_load(
     port = config.listen_client_urls[0].port
     seen_serials = set()
     done = asyncio.Event()
-    call_counts = [0, 0, 0, 0]  # of each who makes load; the first stays connected
+    call_counts = [0, 0, 0, 0]  # per worker; only the first worker stays connected
 
     async def generate_load(number: int) -> None:
         channel = GrpcChannel("localhost", port, credentials=credentials)
@@ -331,8 +337,8 @@ async def test_certificates_are_replaced_under_load(
         await poll_until(lambda: all(map(ge, call_counts, goal)))
 
     async def wait_for_client_reload() -> None:
-        """They have taken up their changed files, and no connection is left that had begun with
-        the former ones and is not through yet."""
+        """Wait until the clients have reloaded their files and all handshakes with the old files
+        are done."""
         await poll_until(credentials.reload_if_changed)
         await wait_for_calls()
 
@@ -343,7 +349,7 @@ async def test_certificates_are_replaced_under_load(
         second = old_ca.issue("second")
         replace_cert_files(first, second)
         await poll_until(lambda: second.serial in seen_serials)
-        # The authority: first both are trusted, then certificates change, then the old one goes.
+        # Rotate the CA: trust both CAs, replace the certificates, then remove the old CA.
         write_atomically(config.trusted_ca_file, old_ca.pem + new_ca.pem)
         await wait_for_client_reload()
         third = new_ca.issue("third")

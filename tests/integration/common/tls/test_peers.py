@@ -1,4 +1,4 @@
-"""Members that speak with each other by TLS, one of them a real etcd."""
+"""Tests for TLS between members, including clusters with a real etcd member."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from tests.harness.member import MemberFactory, MemberProcess
 
 
 class PeerTlsCluster(ClusterEtcdctlRunner):
-    """``peer_flags`` are given to all members, ``flags_by_member`` to one."""
+    """A cluster with peer TLS. All members get `peer_flags`; `flags_by_member` adds individual
+    flags."""
 
     peer_flags: tuple[str, ...] = ()
     flags_by_member: Mapping[str, tuple[str, ...]] = MappingProxyType({})
@@ -34,14 +35,17 @@ class PeerTlsCluster(ClusterEtcdctlRunner):
         return member
 
 
-@pytest.mark.parametrize("cert_source", ["given", "own"])
+@pytest.mark.parametrize("cert_source", ["provided", "auto"])
 def test_mixed_cluster_replicates_over_tls(
     members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path, cert_source: str
 ) -> None:
-    """With certificates that are demanded on both sides, or those that members make themselves.
-    Whoever leads, all get everything: etcd connects to ours, and ours to etcd."""
+    """Use either mutual TLS with provided certificates, or self-signed ones from
+    ``--peer-auto-tls``.
+
+    Writes must reach all members, whether Kvorum or etcd is the leader.
+    """
     cluster = PeerTlsCluster(members, kvorum, etcd35.etcdctl, tmp_path)
-    if cert_source == "own":
+    if cert_source == "auto":
         cluster.peer_flags = ("--peer-auto-tls",)
     else:
         ca = CertificateAuthority(tmp_path / "tls")
@@ -72,7 +76,8 @@ def test_mixed_cluster_replicates_over_tls(
 def test_member_serves_even_if_peers_reject_its_client_certificate(
     members: MemberFactory, tmp_path: Path, binary_fixture: str, request: pytest.FixtureRequest
 ) -> None:
-    """They can dial it, and it speaks with them by the streams that they open."""
+    """The peers can still dial the member, which sends its messages over the streams that they
+    open."""
     ca, untrusted_ca = (
         CertificateAuthority(tmp_path / "tls"),
         CertificateAuthority(tmp_path / "others", "stranger"),
@@ -100,7 +105,7 @@ def test_member_serves_even_if_peers_reject_its_client_certificate(
 
 
 def get_ssl_contexts(cluster: embed.Cluster) -> list[object]:
-    """By what the members shake hands now."""
+    """Return the SSL contexts that the members currently use."""
     ssl_contexts = []
     for member in cluster.members:
         assert member._tls is not None
@@ -117,8 +122,10 @@ async def wait_for_certificate_reload(cluster: embed.Cluster, before: list[objec
 async def test_peer_certificates_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """First the authority, then the certificate, then the old authority goes: no write fails, and a
-    member that begins again gets along with the others."""
+    """Trust a new CA, replace the certificate, then remove the old CA.
+
+    No write may fail, and a restarted member must be able to rejoin.
+    """
     monkeypatch.setattr(kvorum.member.api.security, "RELOAD_POLL_SECONDS", 0.02)
     old_ca, new_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "new")
     pair = old_ca.issue("member")

@@ -1,5 +1,8 @@
-"""Forms of PEM files that people have. What Go reads is read here, too; the error for any other
-file names it, and what is wrong with it."""
+"""Tests for PEM formatting variations found in real files.
+
+Every file that Go accepts must load. For any other file, the error must name the file and the
+problem.
+"""
 
 from __future__ import annotations
 
@@ -36,30 +39,32 @@ def make_certificate_block(body: bytes) -> bytes:
 VALID_VARIANTS: dict[str, Callable[[bytes, bytes], bytes]] = {
     "as openssl writes it": lambda cert, key: cert + key,
     "the key first": lambda cert, key: key + cert,
-    "lines of Windows": lambda cert, key: (cert + key).replace(b"\n", b"\r\n"),
-    "a mark of Windows": lambda cert, key: b"\xef\xbb\xbf" + cert + key,
+    "CRLF line endings": lambda cert, key: (cert + key).replace(b"\n", b"\r\n"),
+    "a byte order mark": lambda cert, key: b"\xef\xbb\xbf" + cert + key,
     "a blank line at the beginning": insert_after_begin_marker(b"\n"),
     "blank lines inside": lambda cert, key: re.sub(b"(?m)^(?=[^-])", b"\n", cert + key),
     "a blank line at the end": lambda cert, key: cert.replace(END_MARKER, b"\n" + END_MARKER) + key,
     "an indented body": lambda cert, key: indent_body_lines(cert) + indent_body_lines(key),
-    "spaces behind lines": lambda cert, key: (cert + key).replace(b"\n", b" \t\n"),
-    "text around": lambda cert, key: b"subject=CN = x\n\n" + cert + b"Key:\n" + key + b"bye",
+    "trailing whitespace": lambda cert, key: (cert + key).replace(b"\n", b" \t\n"),
+    "surrounding text": lambda cert, key: b"subject=CN = x\n\n" + cert + b"Key:\n" + key + b"bye",
     "headers": insert_after_begin_marker(b"\nComment: mine\n"),
     "one long line": lambda cert, key: (
         make_certificate_block(b"".join(cert.split(b"\n")[1:-2])) + key
     ),
-    "no line end": lambda cert, key: cert + key.rstrip(),
-    "other kinds": lambda cert, key: (
+    "no final newline": lambda cert, key: cert + key.rstrip(),
+    "other block types": lambda cert, key: (
         b"-----BEGIN DH PARAMETERS-----\nAAAA\n-----END DH PARAMETERS-----\n" + cert + key
     ),
-    "a half block before": lambda cert, key: cert[:200] + b"\n" + cert + key,
-    "no base64 before": lambda cert, key: make_certificate_block(b"!") + cert + key,
-    "no base64 behind": lambda cert, key: cert + make_certificate_block(b"!") + key,
-    "twice": lambda cert, key: cert + cert + key,
+    "a truncated block first": lambda cert, key: cert[:200] + b"\n" + cert + key,
+    "invalid base64 first": lambda cert, key: make_certificate_block(b"!") + cert + key,
+    "invalid base64 after the certificate": lambda cert, key: (
+        cert + make_certificate_block(b"!") + key
+    ),
+    "a duplicate certificate": lambda cert, key: cert + cert + key,
 }
 
 INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
-    "all is indented": (
+    "an indented certificate": (
         lambda cert, key: indent_all_lines(cert) + key,
         "find certificate PEM data .*: line 1: .* without indentation",
     ),
@@ -67,7 +72,7 @@ INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         lambda cert, key: cert + indent_all_lines(key),
         "find key PEM data .*: line [0-9]+: .* without indentation",
     ),
-    "all in one line": (
+    "all on one line": (
         lambda cert, key: cert.replace(b"\n", b"") + b"\n" + key,
         "line 1: the -----END ...----- line is missing",
     ),
@@ -79,7 +84,7 @@ INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         lambda cert, key: cert + key[:99],
         "incomplete PEM data: line [0-9]+: the -----END",
     ),
-    "text behind the end": (
+    "text after the END marker": (
         lambda cert, key: cert.replace(END_MARKER, END_MARKER + b" x") + key,
         "line 1: the block that starts here is damaged",
     ),
@@ -88,11 +93,11 @@ INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         lambda cert, _: cert,
         "find key PEM data in key input: it contains only CERTIFICATE",
     ),
-    "another block's contents": (
+    "a malformed second certificate": (
         lambda cert, key: cert + make_certificate_block(b"AAAA") + key,
         "x509: malformed certificate: number 2 in this file",
     ),
-    "a key that is none": (
+    "a malformed key": (
         lambda cert, _: (
             cert + make_certificate_block(b"AAAA").replace(b"CERTIFICATE", b"PRIVATE KEY")
         ),
@@ -113,7 +118,7 @@ def cert_and_key(tmp_path_factory: pytest.TempPathFactory) -> tuple[bytes, bytes
 def test_variants_accepted_by_go_are_loaded(
     tmp_path: Path, cert_and_key: tuple[bytes, bytes], variant: str
 ) -> None:
-    """One file is the certificate, the key, and what is trusted."""
+    """The same file serves as the certificate, the key and the trusted CA."""
     path = tmp_path / "all.pem"
     path.write_bytes(VALID_VARIANTS[variant](*cert_and_key))
     credentials = TlsCredentials(TlsConfig(str(path), str(path), str(path)))

@@ -1,7 +1,7 @@
-"""Whatever a client sends: the member answers, goes on, and can start again.
+"""A member responds to arbitrary requests, keeps running and can restart afterwards.
 
-An entry of the log that cannot be applied would end the member at every start; so what is let into
-the log must be what can be read from it and carried out.
+A log entry that cannot be applied would crash the member on every start, so only requests that can
+be decoded and applied may enter the log.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ STREAM_METHODS = {
     "/etcdserverpb.Watch/Watch": pb.WatchRequest,
     "/etcdserverpb.Lease/LeaseKeepAlive": pb.LeaseKeepAliveRequest,
     "/grpc.health.v1.Health/Watch": healthpb.HealthCheckRequest,
-    # These have one answer, and may have to wait for it.
+    # These methods are unary but may block, so they are opened as streams and canceled.
     **{path: rpc.request for path, rpc in METHODS.items() if rpc.service in CONCURRENCY_SERVICES},
 }
 WEIGHTED_UNARY_PATHS = [*UNARY_METHODS, *["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn"] * 4]
 
 
 class MessageGenerator:
-    """Messages by chance: any field may be there, with any value that its type can hold."""
+    """Generates random messages in which any field may be set to any value of its type."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -127,7 +127,7 @@ class MessageGenerator:
         return number % 2**64 if unsigned else number
 
     def corrupt_message(self) -> bytes:
-        """A message with a few bytes changed, cut out or put in."""
+        """Return a serialized message with a few bytes changed, removed or inserted."""
         message_class = self.rng.choice(list(UNARY_METHODS.values()))
         data = bytearray(self.random_message(message_class).SerializeToString() or b"\n")
         for _ in range(self.rng.randrange(1, 4)):
@@ -137,7 +137,7 @@ class MessageGenerator:
 
 
 async def try_unary_call(client: MemberClient, path: str, message: bytes) -> bool:
-    """Whether it was answered well."""
+    """Make a unary call and return whether it succeeded."""
     try:
         await client.unary(path, message, timeout=20)
     except RpcError:
@@ -155,7 +155,7 @@ async def send_random_stream(client: MemberClient, generator: MessageGenerator) 
                 message if generator.rng.random() < 0.9 else generator.corrupt_message()
             )
     except RpcError:
-        pass  # it was ended already
+        pass  # the server has already closed the stream
     if generator.rng.random() < 0.5:
         await call.close_send()
     if path.endswith("RangeStream"):
@@ -164,7 +164,7 @@ async def send_random_stream(client: MemberClient, generator: MessageGenerator) 
 
 
 async def disarm_alarms(client: MemberClient) -> None:
-    """Take back the alarms, which would stop everything that follows."""
+    """Disarm all alarms, which would otherwise block later requests."""
     for alarm in (await client.call(ALARM)).alarms:
         fields = {"memberID": alarm.memberID, "alarm": alarm.alarm}
         await client.call(ALARM, action=pb.AlarmRequest.DEACTIVATE, **fields)
@@ -197,7 +197,7 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
                 await disarm_alarms(client)
             assert not member.server.failure.done(), (path, message)
         await disarm_alarms(client)
-        await client.put(b"last")  # the hash of a compaction's own revision is another
+        await client.put(b"last")  # the hash at the compaction revision itself would differ
         before = await fetch_store_fingerprint(client)
     assert successes > REQUEST_COUNT / 4
     delete_database(config.snap_dir)
@@ -206,14 +206,14 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
 
 
 def delete_database(directory: str) -> None:
-    """So that every entry of the log is applied again."""
+    """Delete the database so that the next start replays the entire log."""
     for path in Path(directory).glob("kvorum.mdb*"):
         path.unlink()
 
 
 @pytest.mark.interpreted_only
 def test_method_tables_cover_served_methods() -> None:
-    """Those that are served, from the list that is served."""
+    """The method tables in this module cover the methods that the server registers."""
 
     class PermissiveStub:
         def __getattr__(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Requests that are cheap to send, and expensive to serve."""
+"""Tests for requests that are cheap to send but expensive to serve."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ USER_ADD, USER_GRANT = (
 
 
 async def measure_peak_pending_proposals(member: Member, calls: Sequence[Awaitable[object]]) -> int:
-    """Make the calls at once, and return the most proposals that were waiting at any time."""
+    """Make the calls concurrently and return the peak number of pending proposals."""
     responses, peak = asyncio.gather(*calls), 0
     while not responses.done():
         peak = max(peak, len(member.server.consensus.proposer.pending))

@@ -1,4 +1,4 @@
-"""Work of every kind moves every metric, but for those that have a reason not to."""
+"""A mixed workload updates every metric, apart from the exceptions listed here."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ from tests.harness.rpc import (
 from tests.harness.streams import open_server_stream
 
 PROXY_ONLY: Final = "only `kvorum grpc-proxy` counts this"
-BBOLT_ONLY: Final = "a phase of bbolt's commits, LMDB has none such"
-V2_STORE_ONLY: Final = "nothing uses etcd's v2 store any more, in etcd neither"
+BBOLT_ONLY: Final = "a bbolt commit phase with no LMDB equivalent"
+V2_STORE_ONLY: Final = "the v2 store is no longer used, even in etcd"
 ALWAYS_ZERO: Final = {
     "etcd_debugging_disk_backend_commit_rebalance_duration_seconds": BBOLT_ONLY,
     "etcd_debugging_disk_backend_commit_spill_duration_seconds": BBOLT_ONLY,
     "etcd_debugging_disk_backend_commit_write_duration_seconds": BBOLT_ONLY,
-    "etcd_debugging_mvcc_pending_events_total": "no event waits: a watch that is behind reads them",
+    "etcd_debugging_mvcc_pending_events_total": "events are not queued for slow watchers",
     "etcd_debugging_store_expires_total": V2_STORE_ONLY,
     "etcd_debugging_store_reads_failed_total": V2_STORE_ONLY,
     "etcd_debugging_store_reads_total": V2_STORE_ONLY,
@@ -68,12 +68,12 @@ ALWAYS_ZERO: Final = {
     "etcd_grpc_proxy_events_coalescing_total": PROXY_ONLY,
     "etcd_grpc_proxy_watchers_coalescing_total": PROXY_ONLY,
 }
-"""What no work can move, and why."""
+"""Metrics that are zero under any workload, with the reason for each."""
 
-TRANSIENT: Final = "0 again in the same turn, or a few later"
-REQUIRES_FAULT: Final = "something has to fail, which tests of their own see to"
+TRANSIENT: Final = "returns to 0 within a few event loop iterations"
+REQUIRES_FAULT: Final = "requires a failure, which other tests cover"
 MAY_BE_ZERO: Final = {
-    "kvorum_certificate_expiry_timestamp_seconds": "there is no TLS here",
+    "kvorum_certificate_expiry_timestamp_seconds": "this test does not use TLS",
     "kvorum_memory_budget_evictions_total": REQUIRES_FAULT,
     "kvorum_memory_budget_refusals_total": REQUIRES_FAULT,
     "etcd_debugging_mvcc_slow_watcher_total": TRANSIENT,
@@ -95,11 +95,11 @@ MAY_BE_ZERO: Final = {
     "etcd_server_slow_read_indexes_total": REQUIRES_FAULT,
     "etcd_server_snapshot_apply_in_progress_total": TRANSIENT,
 }
-"""What this work moves by chance, if at all."""
+"""Metrics that may remain zero under this workload, with the reason for each."""
 
 
 def find_nonzero_metrics(members: Iterable[Member]) -> set[str]:
-    """The metrics that are not 0 at some member."""
+    """Return the names of the metrics that are nonzero on at least one member."""
     nonzero = set()
     for member in members:
         for family in member.telemetry.registry:
@@ -133,7 +133,7 @@ async def test_mixed_workload_updates_every_metric(tmp_path: Path) -> None:
         learner_config = make_member_config(tmp_path / "late", name="late", **settings)
         async with add_and_promote_learner(client, members, nonzero, learner_config):
             declared = {family.name for family in member.telemetry.registry}
-            # Some take their time: a lease ends, a peer is asked how far it is.
+            # Some metrics change later, when a lease expires or a peer is probed.
             with suppress(TimeoutError):
                 async with asyncio.timeout(15):
                     while not declared <= nonzero | ALWAYS_ZERO.keys() | MAY_BE_ZERO.keys():  # noqa: ASYNC110
@@ -143,7 +143,7 @@ async def test_mixed_workload_updates_every_metric(tmp_path: Path) -> None:
 
 
 async def poll_nonzero_metrics(members: list[Member], nonzero: set[str]) -> None:
-    """Gather the metrics that are moved, some of which soon go back to 0."""
+    """Collect nonzero metrics continuously, because some quickly return to 0."""
     while True:
         nonzero |= find_nonzero_metrics(members)
         await asyncio.sleep(0.01)
@@ -192,7 +192,10 @@ async def exercise_watches(client: MemberClient) -> None:
 
 
 async def exercise_health_checks(client: MemberClient, member: Member) -> set[str]:
-    """Well, and then without space. What is moved only while there is an alarm."""
+    """Check health with and without a NOSPACE alarm.
+
+    Return the metrics that were nonzero while the alarm was active.
+    """
     await get_http_paths(member, "/health", "/livez", "/readyz")
     alarm = {"alarm": pb.NOSPACE, "memberID": member.server.id}
     await client.call(ALARM, action=pb.AlarmRequest.ACTIVATE, **alarm)
@@ -213,7 +216,7 @@ async def get_http_paths(member: Member, *paths: str) -> None:
 async def add_and_promote_learner(
     client: MemberClient, members: list[Member], nonzero: set[str], config: ServerConfig
 ) -> AsyncIterator[None]:
-    """A learner that gets the database, as the log begins too late, and is promoted."""
+    """Add a learner that needs a snapshot because the log is compacted, then promote it."""
     first_config = members[0].config
     existing_cluster = f"{first_config.name}={first_config.initial_advertise_peer_urls[0]}"
     url = str(config.initial_advertise_peer_urls[0])
@@ -226,7 +229,7 @@ async def add_and_promote_learner(
     )
     async with Member(config) as learner:
         members.append(learner)
-        while "etcd_server_is_learner" not in nonzero:  # noqa: ASYNC110 - nobody is told
+        while "etcd_server_is_learner" not in nonzero:  # noqa: ASYNC110 - no event to wait on
             await asyncio.sleep(0.001)
         while True:
             try:

@@ -1,4 +1,4 @@
-"""HTTP on the client port: paths, methods, texts, the front, and sick servers."""
+"""Tests for HTTP on the client port: routing, health checks, and origin and host checks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvorum.member.api.http.service import HttpService, parse_host_header
 from kvorum.member.mvcc.store import OperationCounters
 from kvorum.member.server.server import Server
 
-pytestmark = pytest.mark.interpreted_only  # the server is none
+pytestmark = pytest.mark.interpreted_only  # compiled code rejects the fake server
 
 NOSPACE_ALARM = pb.AlarmMember(memberID=7, alarm=pb.NOSPACE)
 CORRUPT_ALARM = pb.AlarmMember(memberID=7, alarm=pb.CORRUPT)
@@ -32,7 +32,7 @@ CORRUPT_ALARM = pb.AlarmMember(memberID=7, alarm=pb.CORRUPT)
 
 @dataclass
 class FakeServer:
-    """A member whose health the test decides."""
+    """A fake server whose health is controlled by the test."""
 
     config: ServerConfig = field(default_factory=make_config)
     active_alarms: list[pb.AlarmMember] = field(default_factory=list)
@@ -303,7 +303,7 @@ class TestOriginAndHostChecks:
     @pytest.mark.parametrize("target", ["/version", "/health", "/nope"])
     def test_cors_header_is_sent_only_for_allowed_origins(self, target: str) -> None:
         server = FakeServer(config=make_config(cors=("http://a.example:80",)))
-        # Browsers leave the usual port out.
+        # Browsers omit the default port.
         for origin in ("http://a.example:80", "http://a.example"):
             allowed = http_get(target, server, origin=origin)
             assert get_header(allowed, "access-control-allow-origin") == origin
@@ -348,7 +348,7 @@ class TestOriginAndHostChecks:
         ],
     )
     def test_same_origin_requires_trusted_host_name(self, host: str, status: int) -> None:
-        """Any name can be made to resolve to a member."""
+        """With DNS rebinding, an attacker can make any name resolve to a member."""
         urls = parse_urls("http://db.example:2379")
         hosts = ("*", "listed.example")
         config = make_config(advertise_client_urls=urls, host_whitelist=hosts)
@@ -467,7 +467,7 @@ class TestDebugEndpoints:
             task = asyncio.ensure_future(first)
             await asyncio.sleep(0)
             assert (await second).status == 500
-            task.cancel()  # as when its client goes
+            task.cancel()  # simulates a client disconnect
             with pytest.raises(asyncio.CancelledError):
                 await task
             third = service.handle(make_request("/debug/pprof/heap"))
@@ -498,9 +498,9 @@ def test_metrics_are_compressed_when_client_accepts_gzip() -> None:
         ("/v3/kv/range", "/v3/kv/range"),
         ("/%76%33/kv%2frange", "/v3/kv%2Frange"),
         ("/v3%2fkv/range", "/v3%2Fkv/range"),
-        ("/v3%2f{}", "/v3/{}"),  # escaped anew, since the brackets should have been
+        ("/v3%2f{}", "/v3/{}"),  # re-escaped, because the braces were not escaped
     ],
 )
 def test_path_is_normalized_for_routing(path: str, expected: str) -> None:
-    """As by etcd 3.7, which was asked."""
+    """The expected values were observed on etcd 3.7."""
     assert decode_path_for_routing(path) == expected

@@ -1,5 +1,7 @@
-"""What a learner does not serve, and nobody without a leader. The states are made by hand, as a
-member alone in its cluster knows neither."""
+"""Tests for requests that are rejected on a learner or when there is no leader.
+
+The tests set both states directly, because a single-member cluster never reaches them.
+"""
 
 from __future__ import annotations
 
@@ -72,13 +74,13 @@ async def test_learner_serves_only_requests_that_need_no_consensus(tmp_path: Pat
             assert await wait_for_stream_end(stream) == not_supported
         snapshot = await open_server_stream(client, "/etcdserverpb.Maintenance/Snapshot", b"")
         assert await wait_for_stream_end(snapshot) == (Code.OK, "")
-        set_learner(member, False)  # it was promoted
+        set_learner(member, False)  # simulates promotion
         await client.put(b"k", b"w")
         assert (await client.call(RANGE, key=b"k")).kvs[0].value == b"w"
 
 
 async def range_requiring_leader(client: MemberClient) -> tuple[Code, str]:
-    """The end of a range by a client that insists on a leader."""
+    """Send a Range request that requires a leader and return its status."""
     request = pb.RangeRequest(key=b"k", serializable=True).SerializeToString()
     try:
         await client.unary(
@@ -95,7 +97,7 @@ async def test_require_leader_calls_fail_without_leader(tmp_path: Path) -> None:
         assert await range_requiring_leader(client) == (Code.OK, "")
         set_leader(member, 0)
         assert await range_requiring_leader(client) == to_grpc_status(errors.NoLeader)
-        await client.call(RANGE, key=b"k", serializable=True)  # who does not insist is answered
+        await client.call(RANGE, key=b"k", serializable=True)  # does not require a leader
         stream = await client.open_stream(WATCH_PATH, metadata=REQUIRE_LEADER)
         assert await wait_for_stream_end(stream) == to_grpc_status(errors.NoLeader)
         set_learner(member, True)
@@ -115,20 +117,22 @@ async def test_require_leader_streams_close_after_prolonged_leader_loss(
         client,
     ):
         streams = {}
-        for name, metadata in (("insists", REQUIRE_LEADER), ("does not", ())):
+        for name, metadata in (("require leader", REQUIRE_LEADER), ("default", ())):
             streams[name] = stream = await client.open_stream(WATCH_PATH, metadata=metadata)
             await stream.send(WATCH_CREATE_REQUEST)
             assert (await read_stream_message(stream, pb.WatchResponse)).created
         assert len(member.server.state.hub.streams) == 2
         for timer in member.server.tasks._timers.values():
-            timer.cancel()  # or it would soon find that it leads after all
+            timer.cancel()  # otherwise the member would soon notice that it is still the leader
         set_leader(member, 0)
-        assert await wait_for_stream_end(streams["insists"]) == to_grpc_status(errors.NoLeader)
+        assert await wait_for_stream_end(streams["require leader"]) == to_grpc_status(
+            errors.NoLeader
+        )
         assert len(member.server.state.hub.streams) == 1
         set_leader(member, member.server.id)
         await client.put(b"k")
-        assert len((await read_stream_message(streams["does not"], pb.WatchResponse)).events) == 1
-        streams["does not"].cancel()
+        assert len((await read_stream_message(streams["default"], pb.WatchResponse)).events) == 1
+        streams["default"].cancel()
 
 
 @pytest.mark.interpreted_only
@@ -136,7 +140,7 @@ async def test_require_leader_streams_close_after_prolonged_leader_loss(
 async def test_handler_is_skipped_if_call_ends_during_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a handler notes of a call is forgotten when that ends, and would stay after that."""
+    """Per-call state is freed when the call ends, so a handler that ran later would leak it."""
     handled: list[Any] = []
     waiting: list[Any] = []
     async with run_embedded_member(tmp_path) as (member, _):

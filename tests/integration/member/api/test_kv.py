@@ -1,4 +1,4 @@
-"""Reads that nobody waits for any more. What reads answer is in embed/test_kv_rpcs.py."""
+"""Tests for reads that the client has canceled. See test_kv_rpcs.py for read results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ TXN_REQUEST = pb.TxnRequest(success=[pb.RequestOp(request_range=RANGE_ALL_REQUES
 
 
 class ReadCountingStore:
-    """A store, and how often it was asked for keys."""
+    """Wraps a store and counts the reads."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -44,7 +44,7 @@ class ReadCountingStore:
 
 
 class FakeMember:
-    """A member with ``KEY_COUNT`` keys that answers linearizable reads when the test says so."""
+    """A fake member with `KEY_COUNT` keys that queues linearizable reads for the test to run."""
 
     def __init__(self, backend: Backend) -> None:
         self.store = ReadCountingStore(Store(backend))
@@ -84,7 +84,7 @@ class FakeMember:
         self.waiting.append(lambda: run(request, caller))
 
     def dispatch_request(self, name: str, request: Message, call: FakeCall) -> None:
-        """The request arrives."""
+        """Pass the request to the handler of the named method."""
         method = self.methods[name]
         if method.streaming:
             method.handler(call)
@@ -95,7 +95,7 @@ class FakeMember:
 
 
 class FakeCall:
-    """A call whose client gives up after so many messages."""
+    """A fake call that the client cancels after `max_messages` messages."""
 
     principal = ANONYMOUS
 
@@ -154,7 +154,7 @@ def test_read_canceled_while_queued_is_not_executed(
     first()
     assert member.store.read_count == 0
     second()
-    while len(member.waiting) > 2:  # the next chunks of a stream
+    while len(member.waiting) > 2:  # run the remaining stream chunks
         member.waiting.pop()()
     assert member.store.read_count > 0
     assert active.done

@@ -1,4 +1,4 @@
-"""etcdserverpb.KV on a member as a whole."""
+"""Tests for the etcdserverpb.KV service on a running member."""
 
 from __future__ import annotations
 
@@ -69,10 +69,10 @@ async def test_large_range_does_not_block_other_clients(
             read_task = asyncio.create_task(
                 client.call(RANGE, **ALL_KEYS, serializable=serializable)
             )
-            while not store.active_reads:  # noqa: ASYNC110 - nobody is told
+            while not store.active_reads:  # noqa: ASYNC110 - no event to wait on
                 await asyncio.sleep(0)
-            await other_client.call(RANGE, key=b"first", serializable=True)  # it waits for no disk
-            assert store.active_reads  # it goes on
+            await other_client.call(RANGE, key=b"first", serializable=True)  # needs no disk I/O
+            assert store.active_reads  # the large read is still running
             await other_client.put(b"second")
             assert len((await read_task).kvs) == KEYS_PER_STEP + 2 + serializable
         await other_client.close()
@@ -81,7 +81,7 @@ async def test_large_range_does_not_block_other_clients(
 @async_test
 @pytest.mark.interpreted_only
 async def test_keys_per_lease_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When it ends, all of them are deleted at once."""
+    """The limit exists because all keys of a lease are deleted at once when it expires."""
     monkeypatch.setattr(kv, "MAX_KEYS_PER_LEASE", 2)
     async with run_embedded_member(tmp_path) as (_, client):
         await client.call(LEASE_GRANT, ID=5, TTL=60)
@@ -159,21 +159,21 @@ async def test_invalid_requests_are_rejected(
             await client.put(b"a")
         await client.call(COMPACT, revision=3)
         assert await client.expect_error(rpc, **fields) == to_grpc_status(error)
-        assert await client.put(b"a") == 5  # nothing happened, and it goes on
+        assert await client.put(b"a") == 5  # nothing was written, and the member still works
         assert not member.server.failure.done()
 
 
-# Requests that are none
+# Deadlines
 
 
 @async_test
 @pytest.mark.interpreted_only
 async def test_write_is_applied_after_its_deadline_expires(tmp_path: Path) -> None:
-    """The client hears at once; the entry is in the log and will be applied."""
+    """The client gets the error immediately, but the entry is in the log and is still applied."""
     async with run_embedded_member(tmp_path) as (member, client):
         member.server.consensus.writer._last_times = WriteSyncDurations(
             0.0, 1.0
-        )  # so the log's thread writes the next
+        )  # forces the next write onto the WAL thread
         failpoint.enable("walBeforeSync", "1*sleep(300)")
         try:
             slow_put = client.unary(
@@ -274,7 +274,7 @@ async def test_chunks_start_small_and_grow_toward_max_request_size(tmp_path: Pat
             len(chunk.kvs)
             for chunk in await read_chunks(await open_range_stream(client, **ALL_KEYS))
         ]
-        assert sizes[:4] == [10, 20, 40, 80]  # of about 110 bytes each, aiming at 20,000
+        assert sizes[:4] == [10, 20, 40, 80]  # about 110 bytes per key; the target is 20,000
         assert sum(sizes) == 300
         assert max(sizes) <= 160
 
@@ -282,7 +282,7 @@ async def test_chunks_start_small_and_grow_toward_max_request_size(tmp_path: Pat
 @pytest.mark.slow
 @async_test
 async def test_range_stream_reads_at_fixed_revision(tmp_path: Path) -> None:
-    """While it goes on, keys are changed, deleted and added behind and before it."""
+    """Writes on either side of the stream's current position do not affect its results."""
     async with run_embedded_member(tmp_path) as (_, client):
         await put_keys(client, 200, 100_000)
         stream = await open_range_stream(client, **ALL_KEYS)
@@ -304,7 +304,7 @@ async def test_range_stream_reads_at_fixed_revision(tmp_path: Path) -> None:
 async def test_slow_reader_blocks_only_its_own_stream(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (_, client):
         await put_keys(client, 400, 100_000)
-        failpoint.enable("beforeRangeStreamChunk", "sleep(0)")  # to be counted
+        failpoint.enable("beforeRangeStreamChunk", "sleep(0)")  # only counts the chunks
         try:
             stream = await open_range_stream(client, **ALL_KEYS)
             stream.rpc.pause_reading()
@@ -351,7 +351,8 @@ async def test_range_stream_fails_when_its_revision_is_compacted(tmp_path: Path)
             (Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
         ),
         (
-            # etcd takes this one, and repeats and loses pairs: it goes on behind the last one sent.
+            # etcd accepts this request, but duplicates and drops keys because it resumes after the
+            # last key sent.
             {"key": b"a", "sort_target": 1},
             (Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
         ),

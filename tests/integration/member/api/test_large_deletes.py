@@ -104,7 +104,7 @@ async def test_repeated_deletes_wait_only_while_others_write(
             await poll_until(lambda: bool(key_index._delete_plans))
             await client.put(b"other")
         assert (await delete).deleted == 100
-        assert now() - started_at > 2.9  # half of its timeout
+        assert now() - started_at > 2.9  # half of the request timeout
 
 
 @async_test

@@ -1,4 +1,4 @@
-"""etcdserverpb.Lease on a member as a whole, with real time."""
+"""Tests for the etcdserverpb.Lease service on a running member, using the real clock."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.harness.rpc import (
 )
 
 FAST_ELECTION_SETTINGS = {"heartbeat_interval": 10, "election_timeout": 50}
-"""With these the shortest lease has one second."""
+"""Settings that lower the minimum lease TTL to one second."""
 
 
 async def send_keep_alive(stream: StreamCall, lease: int) -> pb.LeaseKeepAliveResponse:
@@ -52,7 +52,7 @@ async def test_lease_can_be_granted_listed_inspected_and_revoked(tmp_path: Path)
     async with run_embedded_member(tmp_path) as (_, client):
         granted = await client.call(LEASE_GRANT, ID=7, TTL=100)
         assert (granted.ID, granted.TTL, granted.error) == (7, 100, "")
-        assert (await client.call(LEASE_GRANT, ID=8, TTL=1)).TTL == 2  # the shortest
+        assert (await client.call(LEASE_GRANT, ID=8, TTL=1)).TTL == 2  # the minimum TTL
         for key in (b"b", b"a"):
             await client.put(key, lease=7)
         assert {lease.ID for lease in (await client.call(LEASE_LEASES)).leases} == {7, 8}
@@ -86,7 +86,7 @@ async def test_invalid_lease_requests_are_rejected(
         assert await client.expect_error(rpc, **fields) == to_grpc_status(error)
 
 
-# Keeping alive
+# Keep-alive
 
 
 @async_test
@@ -110,11 +110,11 @@ async def test_stream_renews_many_leases_and_returns_zero_ttl_for_unknown_ids(
 async def test_pending_renewals_of_expired_lease_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The surplus is refused, each with its stream; the member does not mind."""
+    """Each excess renewal fails its own stream, and the member keeps running."""
     async with run_embedded_member(tmp_path) as (member, client):
         lessor = member.server.state.lessor
         monkeypatch.setattr(lessor, "limits", LessorLimits(max_waiters=3))
-        monkeypatch.setattr(lessor, "take_expired", lambda now, limit: [])  # the revocation is late
+        monkeypatch.setattr(lessor, "take_expired", lambda now, limit: [])  # delays revocation
         await client.call(LEASE_GRANT, ID=7, TTL=60)
         lease = lessor.get(LeaseID(7))
         assert lease is not None
@@ -134,7 +134,7 @@ async def test_pending_renewals_of_expired_lease_are_limited(
 
 @async_test
 async def test_renewals_wait_until_lessor_is_primary(tmp_path: Path) -> None:
-    """As a new leader, which first has to apply all of the former term."""
+    """Simulates a new leader that must first apply all entries from the previous term."""
     async with run_embedded_member(tmp_path) as (member, client):
         await client.call(LEASE_GRANT, ID=7, TTL=60)
         lessor = member.server.state.lessor
@@ -142,7 +142,7 @@ async def test_renewals_wait_until_lessor_is_primary(tmp_path: Path) -> None:
         assert lease is not None
         early_stream, late_stream = [await client.open_stream(KEEP_ALIVE_PATH) for _ in range(2)]
         lease.expiry = 0.0
-        lessor._expiries.reset()  # nobody will revoke it
+        lessor._expiries.reset()  # prevents the lease from being revoked
         await early_stream.send(pb.LeaseKeepAliveRequest(ID=7).SerializeToString())
         await client.call(LEASE_LEASES)  # by now the renewal has arrived
         lessor.demote()
@@ -156,7 +156,7 @@ async def test_renewals_wait_until_lessor_is_primary(tmp_path: Path) -> None:
 
 @async_test
 async def test_keep_alive_responses_preserve_request_order(tmp_path: Path) -> None:
-    """Also if one has to wait, and although the client has no more to say."""
+    """The order holds even if a renewal blocks and the client has half-closed the stream."""
     async with run_embedded_member(tmp_path) as (member, client):
         for lease in (7, 8):
             await client.call(LEASE_GRANT, ID=lease, TTL=60)
@@ -201,8 +201,10 @@ async def test_expiry_deletes_all_keys_of_a_lease_in_one_revision(tmp_path: Path
 async def test_checkpoints_preserve_remaining_ttl_across_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The gate LeaseCheckpoint: what is left is written down now and then; and a renewal is
-    answered only when the log says that the whole time is there again."""
+    """With the LeaseCheckpoint feature gate, the remaining TTL is persisted periodically.
+
+    A renewal gets its response only after the TTL reset has gone through the log.
+    """
     limits = LessorLimits(min_ttl=1, checkpoint_interval=0.2)
     original_init = Lessor.__init__
 
@@ -237,7 +239,7 @@ async def test_checkpoints_preserve_remaining_ttl_across_restart(
         before = member.server.consensus.applier.index
         stream = await client.open_stream(KEEP_ALIVE_PATH)
         assert (await send_keep_alive(stream, 7)).TTL == 500
-        assert member.server.consensus.applier.index > before  # through the log
+        assert member.server.consensus.applier.index > before  # the renewal went through the log
         assert (await client.call(LEASE_TTL, ID=7)).TTL >= 498
         before = member.server.consensus.applier.index
         assert (await send_keep_alive(stream, 7)).TTL == 500

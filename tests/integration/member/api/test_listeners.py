@@ -1,4 +1,4 @@
-"""The sockets that a member listens at, with what Go does for etcd without being asked."""
+"""Tests for listening sockets, including the behavior that etcd gets from Go by default."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOOP_FACTORIES = [asyncio.new_event_loop, uvloop.new_event_loop]
 
 @asynccontextmanager
 async def serve_at_url(url: str) -> AsyncIterator[tuple[URL, GrpcServer]]:
-    """A server at the URL, with the port that it got."""
+    """Start a server at `url`, and yield the bound URL and the server."""
     listeners = ListenerGroup(reuse_port=False)
     server = GrpcServer({})
     try:
@@ -75,14 +75,14 @@ LOOPBACK_ADDRESSES = [(socket.AF_INET6, ("::1", 0, 0, 0)), (socket.AF_INET, ("12
 
 
 def stub_getaddrinfo(monkeypatch: pytest.MonkeyPatch, addresses: list[tuple[int, Any]]) -> None:
-    """What the system's hosts file says of every name."""
+    """Make every host name resolve to `addresses`."""
     results = [(family, socket.SOCK_STREAM, 6, "", address) for family, address in addresses]
     monkeypatch.setattr("kvorum.member.api.listeners.socket.getaddrinfo", lambda *_, **__: results)
 
 
 @async_test
 async def test_host_name_is_bound_on_all_its_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Debian localhost is ::1 first, and then 127.0.0.1, which is what etcdctl asks."""
+    """On Debian, localhost resolves to ::1 first, but etcdctl connects to 127.0.0.1."""
     with monkeypatch.context() as patch:
         stub_getaddrinfo(patch, LOOPBACK_ADDRESSES)
         listeners = ListenerGroup(reuse_port=False)
@@ -102,7 +102,7 @@ def test_unix_socket_file_is_replaced_on_bind_and_removed_on_close(tmp_path: Pat
     path = tmp_path / "s"
     stale_socket = socket.socket(socket.AF_UNIX)
     stale_socket.bind(str(path))
-    stale_socket.close()  # and its file stays
+    stale_socket.close()  # leaves the socket file behind
     listeners = ListenerGroup(reuse_port=True)
     listeners.bind(make_unix_urls(path))
     with socket.socket(socket.AF_UNIX) as client:
@@ -115,7 +115,7 @@ def test_close_keeps_socket_file_of_other_listener(tmp_path: Path) -> None:
     path = tmp_path / "s"
     first, second = ListenerGroup(reuse_port=False), ListenerGroup(reuse_port=False)
     first.bind(make_unix_urls(path))
-    second.bind(make_unix_urls(path))  # takes the address over, as etcd does
+    second.bind(make_unix_urls(path))  # takes over the address, like etcd
     first.close()
     assert path.is_socket()
     second.close()

@@ -1,4 +1,4 @@
-"""Maintenance, Cluster and Health on a member as a whole."""
+"""Tests for the Maintenance and Health services on a running member."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_status_reports_alarms_and_missing_leader(
     async with run_embedded_member(tmp_path) as (member, client):
         await client.call(ALARM, action=ACTIVATE, memberID=5, alarm=pb.NOSPACE)
         await client.call(ALARM, action=ACTIVATE, memberID=6, alarm=pb.CORRUPT)
-        member.server.state.alarms.activate(7, 9)  # type: ignore[arg-type] # of a later version
+        member.server.state.alarms.activate(7, 9)  # type: ignore[arg-type] # unknown alarm type
         monkeypatch.setattr(member.server.consensus.raft, "leader", 0)
         assert list((await client.call(STATUS)).errors) == [
             "etcdserver: no leader",
@@ -105,7 +105,7 @@ async def test_alarms_are_activated_listed_and_deactivated(tmp_path: Path) -> No
         assert await client.expect_error(PUT, key=b"k") == to_grpc_status(errors.Corrupt)
         assert await call_alarm() == [(5, pb.NOSPACE), (5, pb.CORRUPT)]
         assert await call_alarm(alarm=pb.CORRUPT) == [(5, pb.CORRUPT)]
-        assert (await client.call(RANGE, key=b"k")).count == 0  # reads go on
+        assert (await client.call(RANGE, key=b"k")).count == 0  # reads still work
         for alarm in (pb.CORRUPT, pb.NOSPACE):
             assert await call_alarm(action=DEACTIVATE, memberID=5, alarm=alarm) == [(5, alarm)]
         assert await client.put(b"k") == 2
@@ -178,7 +178,7 @@ async def test_database_hash_changes_after_write(tmp_path: Path) -> None:
         assert await client.put(b"k") == 3
 
 
-# MoveLeader, MemberList
+# Malformed requests
 
 
 @pytest.mark.parametrize("path", ["/etcdserverpb.Auth/AuthDisable", "/etcdserverpb.Auth/RoleList"])
@@ -186,7 +186,7 @@ async def test_database_hash_changes_after_write(tmp_path: Path) -> None:
 async def test_malformed_body_is_rejected_for_request_without_fields(
     tmp_path: Path, path: str
 ) -> None:
-    """Such as a field with the number 0. An etcd that found one in the log would end."""
+    """Field number 0 is invalid protobuf, and would crash an etcd member if it reached the log."""
     async with run_embedded_member(tmp_path) as (_, client):
         code, message = await client.expect_raw_error(path, b"\x00\x01")
         assert code is Code.INTERNAL

@@ -1,5 +1,7 @@
-"""The Cluster service, MoveLeader and Downgrade over the wire: replies and statuses are those that
-etcd 3.7 was seen to give."""
+"""Tests for the Cluster service, MoveLeader and Downgrade over gRPC.
+
+The expected responses and status codes were observed on etcd 3.7.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member with a small memory budget, and requests that need much more than it."""
+"""Tests for requests that need far more memory than the member's budget allows."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ MEMBER_SETTINGS: dict[str, Any] = {
     "memory_budget_bytes": BUDGET_BYTES,
 }
 LARGE_VALUES = [bytes([number % 256]) * 200_000 for number in range(300)]
-"""Together, they are larger than the budget."""
+"""Values whose total size exceeds the budget."""
 ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 
 
@@ -57,7 +57,10 @@ ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 async def start_populated_member(
     directory: Path, count: int
 ) -> AsyncIterator[tuple[Member, MemberClient, MemoryBudget]]:
-    """A member with the first of `LARGE_VALUES`. It must stay within its budget, and return all of it."""
+    """Start a member that holds the first `count` of `LARGE_VALUES`.
+
+    On exit, assert that the member stayed within its budget and released all of it.
+    """
     async with run_embedded_member(directory, **MEMBER_SETTINGS) as (member, client):
         for number, value in enumerate(LARGE_VALUES[:count]):
             await client.put(b"k%03d" % number, value)
@@ -107,7 +110,7 @@ def test_budget_must_fit_largest_request(tmp_path: Path) -> None:
 @pytest.mark.slow
 @async_test
 async def test_response_can_exceed_budget(tmp_path: Path) -> None:
-    """It shows one revision, although the keys are deleted and compacted while it is sent."""
+    """The response reflects one revision, even if the keys are deleted and compacted meanwhile."""
     async with start_populated_member(tmp_path, len(LARGE_VALUES)) as (member, client, budget):
         stream = await start_call(
             client, RANGE.path, pb.RangeRequest(**ALL_KEYS), read_responses=False
@@ -261,7 +264,7 @@ async def test_watches_are_rejected_when_watch_budget_is_exhausted(tmp_path: Pat
 @async_test
 async def test_requests_with_too_many_fields_are_not_parsed(tmp_path: Path) -> None:
     async with start_populated_member(tmp_path, 0) as (_, client, _):
-        # A single operation, because each of these replaces the one before it.
+        # This parses as a single operation, because each oneof field replaces the previous one.
         operation = encode_delimited(2, b"\x0a\x00\x12\x00" * 100_000)
         assert await client.expect_raw_error(TXN.path, operation) == to_grpc_status(
             errors.TooManyOps
@@ -290,7 +293,7 @@ async def test_dropped_response_is_distinguishable_from_rejected_write(tmp_path:
 async def test_pending_responses_do_not_pause_connection_reads(
     tmp_path: Path,
 ) -> None:
-    """They wait for its window updates."""
+    """The pending responses need the connection's window updates to make progress."""
     async with start_populated_member(tmp_path, 1) as (_, client, budget):
         reads = [client.call(RANGE, key=b"k000") for _ in range(1500)]
         reads += [client.call(TXN, success=[txn_op("range", key=b"k000")] * 30) for _ in range(30)]
@@ -320,7 +323,7 @@ async def test_lock_is_not_granted_to_closing_connection(tmp_path: Path) -> None
         lock_task = asyncio.ensure_future(closing_client.call(LOCK, name=b"job"))
         await poll_until(lambda: member.server.state.hub.watcher_total == 2)
         (stream,) = member.server.state.hub.streams
-        stream.sink._call.conn.closed = True  # its calls have not been canceled yet
+        stream.sink._call.conn.closed = True  # closed, but its calls are not canceled yet
         await client.call(UNLOCK, key=lock.key)
         await client.call(LOCK, name=b"job", timeout=20)
         await closing_client.close()

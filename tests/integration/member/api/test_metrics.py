@@ -1,4 +1,4 @@
-"""Metrics: etcd's names, types, labels and buckets; the text; what scrapes see."""
+"""Tests for the /metrics output, and that names, types, labels and buckets match etcd's."""
 
 from __future__ import annotations
 

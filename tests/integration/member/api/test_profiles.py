@@ -1,4 +1,4 @@
-"""Profiles of a running program: what they find, and the forms they come in."""
+"""Tests for CPU and heap profiling, and for the pprof output format."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def sample_profile() -> Profile:
 
 @pytest.fixture
 def busy_and_idle_threads() -> Iterator[threading.Event]:
-    """A thread at work in `burn_cpu`, and one that waits in `wait_for_stop`, until the event is set."""
+    """Run one thread in `burn_cpu` and one in `wait_for_stop` until the event is set."""
     stop = threading.Event()
 
     def burn_cpu() -> None:
@@ -61,8 +61,8 @@ def test_cpu_time_is_attributed_to_busy_threads(busy_and_idle_threads: threading
     for stack, (_, amount) in profile.stacks.items():
         for name in {frame.name.rpartition(".")[2] for frame in stack}:
             by_function[name] = by_function.get(name, 0) + amount
-    assert by_function["spin"] > 0.8 * total > 0
-    assert by_function.get("rest", 0) < 0.05 * total
+    assert by_function["burn_cpu"] > 0.8 * total > 0
+    assert by_function.get("wait_for_stop", 0) < 0.05 * total
 
 
 def test_cpu_profile_stops_when_canceled() -> None:
@@ -84,7 +84,7 @@ def test_heap_profile_groups_memory_by_type(monkeypatch: pytest.MonkeyPatch) -> 
         stack[-1].name.rpartition(".")[2]: v for stack, v in record_heap_profile().stacks.items()
     }
     assert by_type["Marker"][0] == len(markers)
-    assert 990_000 <= by_type["bytes"][1] < 1_010_000, "what is shared counts once"
+    assert 990_000 <= by_type["bytes"][1] < 1_010_000, "shared objects must be counted once"
 
 
 def test_stacks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,10 @@ PPROF_SCHEMA = {
         "comment:13*",
     ],
 }
-"""The part of pprof's profile.proto that is looked at. ``*`` is repeated; all else is an int64."""
+"""The subset of pprof's profile.proto that the tests read.
+
+``*`` marks a repeated field. Fields without a type are int64.
+"""
 
 
 def _build_profile_message_class() -> Any:

@@ -1,4 +1,4 @@
-"""Locks and elections at one member: who waits, who gives up, and who has gone."""
+"""Tests for locks and elections on one member: queue order, cancellation and lost leases."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ async def grant_lease(client: MemberClient, lease_id: int) -> int:
 
 
 async def list_queue_keys(client: MemberClient, name: bytes) -> list[bytes]:
-    """In the order in which they were made."""
+    """Return the keys under `name` in creation order."""
     response = await client.call(RANGE, key=name + b"/", range_end=name + b"0")
     return [kv.key for kv in sorted(response.kvs, key=lambda kv: kv.create_revision)]
 
 
 async def wait_for_queue_length(client: MemberClient, name: bytes, count: int) -> None:
-    """Until so many keys stand in a queue."""
-    while len(await list_queue_keys(client, name)) != count:  # noqa: ASYNC110 - it is the server's state
+    """Wait until the queue has exactly `count` keys."""
+    while len(await list_queue_keys(client, name)) != count:  # noqa: ASYNC110 - polls the server
         await asyncio.sleep(0.002)
 
 
@@ -103,7 +103,7 @@ async def test_waiter_with_revoked_lease_never_gets_lock(tmp_path: Path) -> None
 
 @async_test
 async def test_aborted_call_leaves_queue(tmp_path: Path) -> None:
-    """By a cancel, by a time-out and by a connection that is closed."""
+    """Covers cancellation, timeout and a closed connection."""
     async with run_embedded_member(tmp_path) as (member, client):
         await grant_lease(client, 1)
         lock = await client.call(LOCK, name=b"l", lease=1)
@@ -126,7 +126,7 @@ async def test_aborted_call_leaves_queue(tmp_path: Path) -> None:
 
 @async_test
 async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -> None:
-    """At any moment between its arrival and its place in the queue."""
+    """Calls are canceled at random points between their arrival and joining the queue."""
     async with run_embedded_member(tmp_path) as (_, client):
         await grant_lease(client, 1)
         lock = await client.call(LOCK, name=b"l", lease=1)
@@ -136,13 +136,13 @@ async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -
             await asyncio.sleep(rng.choice((0, 0, 0.0003)))
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await grant_lease(client, 2)  # in the log behind all that was asked before
+        await grant_lease(client, 2)  # barrier: applied after all earlier requests
         await wait_for_queue_length(client, b"l", 1)
         assert await list_queue_keys(client, b"l") == [lock.key]
 
 
 async def send_http_request(member: Member, path: str, **fields: Any) -> asyncio.StreamWriter:
-    """Send a request, and do not wait for its answer."""
+    """Send a request without waiting for the response."""
     port = member.config.listen_client_urls[0].port
     _, writer = await asyncio.open_connection("127.0.0.1", port)
     body = json.dumps(fields).encode()
@@ -186,7 +186,7 @@ async def test_election_supports_campaign_proclaim_resign_and_observe(tmp_path: 
 
 @async_test
 async def test_observer_receives_every_proclaimed_value(tmp_path: Path) -> None:
-    """More than waits for it at once."""
+    """The leader sends more updates than can be buffered for an observer."""
     async with run_embedded_member(tmp_path) as (_, client):
         await grant_lease(client, 1)
         campaign = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"0")

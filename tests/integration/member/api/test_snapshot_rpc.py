@@ -1,4 +1,4 @@
-"""Maintenance.Snapshot: whole, a prefix of history, at the client's pace, and few at a time."""
+"""Tests for Maintenance.Snapshot: format, consistency, slow clients and the concurrency limit."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def test_snapshot_stream_has_blocks_digest_and_version(tmp_path: Path) -> 
 
 
 async def hash_snapshot(snapshot: Path, directory: Path) -> tuple[int, int]:
-    """The revision of a saved snapshot, and the hash there."""
+    """Return the revision of a snapshot file and its KV hash at that revision."""
     convert_bolt_to_backend(snapshot, directory / "restored.mdb")
     backend = Backend(directory / "restored.mdb", loop=asyncio.get_running_loop())
     try:
@@ -97,7 +97,7 @@ async def hash_snapshot(snapshot: Path, directory: Path) -> tuple[int, int]:
 @pytest.mark.slow
 @async_test
 async def test_snapshot_is_consistent_under_concurrent_writes(tmp_path: Path) -> None:
-    """What is saved is the state at one revision: it has the hash that the member has there."""
+    """Each snapshot has the same KV hash as the member at the snapshot's revision."""
     async with run_embedded_member(tmp_path, backend_batch_interval=0.005) as (_, client):
         await put_keys(client)
         await client.call(COMPACT, revision=100)

@@ -1,4 +1,4 @@
-"""The rules for KV requests, each with what it lets through and what it stops."""
+"""Tests for the validation of KV requests."""
 
 from __future__ import annotations
 
@@ -121,10 +121,7 @@ def test_delete_requires_only_key() -> None:
         validate_delete_request(pb.DeleteRangeRequest(range_end=b"z"))
 
 
-# How many operations
-
-
-# The operations inside
+# Operations inside transactions
 
 
 @pytest.mark.parametrize("branch", ["success", "failure"])
@@ -152,7 +149,7 @@ def test_invalid_operation_is_rejected_in_any_branch_at_any_depth(
 
 
 def test_validation_order_matches_etcd() -> None:
-    """Counts, then compares, then the operations from first to last, then keys written twice."""
+    """The order is: operation counts, compares, each operation in sequence, duplicate keys."""
     duplicate_puts = [put_op(b"a"), put_op(b"a")]
     with pytest.raises(errors.TooManyOps):
         validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=duplicate_puts), 1)
@@ -164,7 +161,7 @@ def test_validation_order_matches_etcd() -> None:
         validate_txn(make_txn(duplicate_puts, [delete_op(b"")]), 9)
 
 
-# Keys that are written twice
+# Duplicate keys
 
 KEY_A, KEY_B, KEY_C = b"a", b"b", b"c"
 
@@ -203,7 +200,7 @@ def test_duplicate_keys_are_rejected(ops: list[pb.RequestOp], branch: str) -> No
     ],
 )
 def test_overlaps_that_etcd_misses_are_accepted(ops: list[pb.RequestOp]) -> None:
-    """An open range, and a delete in a transaction that comes after the put's."""
+    """etcd misses overlaps with an open-ended range or a delete in a later nested transaction."""
     validate_txn(make_txn(ops), 128)
 
 
@@ -243,7 +240,7 @@ OP_STRATEGY = st.deferred(
 
 
 class ModelDuplicateKeyError(Exception):
-    """A key that would be written twice."""
+    """Raised by the reference model when a key would be written twice."""
 
 
 @given(st.lists(OP_STRATEGY, max_size=5))
@@ -258,8 +255,11 @@ def test_duplicate_detection_matches_reference_model(ops: list[pb.RequestOp]) ->
 
 
 def compute_written_keys(ops: Iterable[pb.RequestOp]) -> tuple[set[bytes], set[bytes]]:
-    """Over the keys there can be, as sets: own deletes, then nested transactions in order, then
-    own puts; each put against all that came before."""
+    """Return the keys that `ops` put and delete, using a naive set-based reference model.
+
+    Deletes are processed first, then nested transactions in order, then puts. Each put is checked
+    against everything processed before it.
+    """
     ops = list(ops)
     puts: set[bytes] = set()
     deleted: set[bytes] = set()
@@ -290,8 +290,10 @@ def find_deleted_keys(request: pb.DeleteRangeRequest) -> set[bytes]:
 
 
 def test_validation_cost_is_not_quadratic() -> None:
-    """Interleaved ranges and puts: a check that compared each with each would take minutes. What
-    is counted are the lines that it runs, if it is not compiled."""
+    """Comparing these interleaved ranges and puts pairwise would take minutes.
+
+    The test counts executed lines, so it only has an effect on interpreted code.
+    """
     ops = [delete_op(b"%06d" % i, b"%06d5" % i) for i in range(LARGE_OP_COUNT)]
     ops += [put_op(b"%06d7" % i) for i in range(LARGE_OP_COUNT)]
     request, line_count = make_txn(ops), 0
@@ -310,22 +312,22 @@ def test_validation_cost_is_not_quadratic() -> None:
     assert line_count < 100 * LARGE_OP_COUNT
 
 
-# What has to be done in one go
+# Limits on the work done by a single transaction
 
 
 def fake_key_count(key: bytes, end: bytes) -> int:
-    """Of an index in which a range has as many keys as its key says."""
+    """Return the number of keys in a range, which the test encodes in the start key."""
     assert end
     return int(key)
 
 
 def fake_record_size(key: bytes) -> int:
-    """The same for the bytes of a record."""
+    """Return the size of a record in bytes, which the test encodes in the key."""
     return int(key)
 
 
 def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
-    """All keys are short, and live unless the end of the range says otherwise."""
+    """Return the count and size of the live keys. A range that ends in b"deleted" has none."""
     return 0 if end == b"deleted" else int(key), 0
 
 
@@ -377,7 +379,7 @@ def test_compared_keys_per_txn_are_limited() -> None:
 
 
 def test_compared_bytes_per_txn_are_limited() -> None:
-    """What counts are the bytes of the request's own value, once for each key."""
+    """The cost is the size of the value in the request times the number of keys."""
     key_count = 1000
     max_value_bytes = MAX_PROCESSED_BYTES // key_count
     for value, fits in ((bytes(max_value_bytes), True), (bytes(max_value_bytes + 1), False)):
@@ -419,7 +421,7 @@ def test_compares_of_empty_ranges_count_toward_limit() -> None:
 
 
 def test_txn_flattening_stops_at_total_operation_limit() -> None:
-    """Each list is within its limit, all together are not."""
+    """Each list is within its own limit, but the total exceeds the overall limit."""
     inner = pb.RequestOp(request_txn=make_txn([range_op()] * 100))
     middle = pb.RequestOp(request_txn=make_txn([inner] * 20))
     request = make_txn([middle] * 5)
@@ -429,7 +431,8 @@ def test_txn_flattening_stops_at_total_operation_limit() -> None:
 
 
 class HugeUnreadableList:
-    """A list of operations that nobody may look into: each costs an object."""
+    """A huge operation list that fails the test if read, as each real access allocates an
+    object."""
 
     def __len__(self) -> int:
         return 1_000_000
@@ -438,7 +441,7 @@ class HugeUnreadableList:
         pytest.fail("too many operations were copied")
 
 
-@pytest.mark.interpreted_only  # the lists are the test's own
+@pytest.mark.interpreted_only  # compiled code rejects the fake lists
 @pytest.mark.parametrize("field", ["success", "failure", "compare"])
 def test_oversized_operation_list_is_rejected_without_being_read(field: str) -> None:
     lists: dict[str, Any] = {

@@ -1,7 +1,7 @@
-"""An exception at any point where clients are served ends a call or a connection, and no member.
+"""An exception while serving a client ends the call or connection, but never the member.
 
-The points are found by looking at which functions of the member run while it serves; one after the
-other they are made to fail.
+The test traces which functions run while requests are served, then injects an exception into each
+of them, one at a time.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ ERROR_BOUNDARIES: Final = frozenset(
         "Tasks.answer.<locals>.guarded",
     )
 )
-"""What is raised in a function that one of these has called belongs to a client."""
+"""Exceptions raised in code called by these functions must affect only one client."""
 STATE_CHANGING_FUNCTIONS: Final = frozenset(
     (
         "Applier.apply",
@@ -52,19 +52,19 @@ STATE_CHANGING_FUNCTIONS: Final = frozenset(
         "Reactions.before_commit",
     )
 )
-"""What is raised in these leaves the state in doubt."""
+"""Exceptions raised in these functions may leave the member's state inconsistent."""
 
 
 REQUEST_TIMEOUT_SECONDS: Final = 60.0
-"""Seconds after which a request counts as left without an end."""
+"""A request that takes longer than this is considered hung."""
 
 
 class InjectedError(Exception):
-    """Raised on purpose."""
+    """The exception that the test injects."""
 
 
 def is_serving_client(frame: FrameType) -> bool:
-    """Whether a function of the member has been called to serve a client."""
+    """Return whether `frame` is server code that is running on behalf of a client."""
     if (
         not frame.f_code.co_filename.startswith(SOURCE_DIR)
         or "/h2/client/" in frame.f_code.co_filename
@@ -83,7 +83,7 @@ def is_serving_client(frame: FrameType) -> bool:
 
 @contextmanager
 def trace_calls(on_call: Callable[[FrameType], None]) -> Iterator[None]:
-    """Call ``on_call`` whenever a function is called."""
+    """Invoke `on_call` on every function call."""
 
     def on_trace_event(frame: FrameType, event: str, argument: object) -> None:
         on_call(frame)
@@ -159,8 +159,10 @@ REQUEST_SENDERS: Final[dict[str, RequestSender]] = {
 
 
 async def _find_injection_points(member: Member) -> dict[CodeType, str]:
-    """Every function that serves, with a request for which it is called. The second round counts:
-    what is then remembered is not made again."""
+    """Map each function that serves clients to the name of a request that reaches it.
+
+    Only the second pass counts, because the first also runs code that fills caches.
+    """
     points: dict[CodeType, str] = {}
     for name, request in (*REQUEST_SENDERS.items(), *REQUEST_SENDERS.items()):
         if name == next(iter(REQUEST_SENDERS)):
@@ -176,8 +178,10 @@ async def _find_injection_points(member: Member) -> dict[CodeType, str]:
 
 
 async def _inject_failure(member: Member, point: CodeType, request: RequestSender) -> bool:
-    """Have a function fail once while a request is served; whether it came to that. The request
-    must have an end: an answer, an error, or a lost connection."""
+    """Make `point` raise once while a request is served, and return whether it was reached.
+
+    The request must finish with a response, an error or a closed connection.
+    """
     hit = False
 
     def raise_once(frame: FrameType) -> None:
@@ -211,16 +215,16 @@ async def _inject_failure_at_every_point() -> None:
             except TimeoutError:
                 hung.append(f"{point.co_qualname} ({name})")
             crashed = [m.config.name for m in cluster.members if m.server.failure.done()]
-            assert not crashed, f"{point.co_qualname} ends {crashed}"
-        assert not hung, "what fails there leaves a request without an end"
-        # Some functions only run when the machine is busy, such as those that tell of late calls.
+            assert not crashed, f"{point.co_qualname} crashed {crashed}"
+        assert not hung, "an exception in these functions makes a request hang"
+        # Some functions run only under load, such as those that log slow requests.
         assert len(missed) < len(points) // 4, missed
         total = member.telemetry.server.serving_failures.value
         assert total > len(points) // 2
         last_put = await _call_rpc(member, PUT, key=b"last")
         hashes = set()
         for peer in cluster.members:
-            await _call_rpc(peer, RANGE, key=b"last")  # it has all that the others have
+            await _call_rpc(peer, RANGE, key=b"last")  # waits for the member to catch up
             response = await _call_rpc(peer, HASH_KV, revision=last_put.header.revision)
             hashes.add(response.hash)
         assert len(hashes) == 1

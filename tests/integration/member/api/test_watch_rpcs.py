@@ -1,4 +1,7 @@
-"""etcdserverpb.Watch on a member as a whole; the rules of watching have tests of their own."""
+"""Tests for the etcdserverpb.Watch service on a running member.
+
+Detailed watch semantics are tested separately.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ async def open_watch(client: MemberClient, **fields: Any) -> StreamCall:
 
 
 async def read_events(stream: StreamCall, count: int) -> list[tuple[int, bytes, int]]:
-    """So many events: (type, key, revision)."""
+    """Read `count` events and return them as (type, key, revision) tuples."""
     events: list[tuple[int, bytes, int]] = []
     while len(events) < count:
         message = await read_response(stream)
@@ -139,7 +142,7 @@ async def test_progress_is_sent_periodically_and_on_request(tmp_path: Path) -> N
 
 @async_test
 async def test_slow_reader_eventually_receives_all_events(tmp_path: Path) -> None:
-    """What it does not read is not kept for it in memory: it is read from history again."""
+    """Unread events are not buffered in memory; they are read from the store later."""
     async with run_embedded_member(tmp_path) as (member, client):
         other_clients = client.new_connection(), client.new_connection()
         slow, fast = [await open_watch(other_client, **ALL_KEYS) for other_client in other_clients]
@@ -154,7 +157,7 @@ async def test_slow_reader_eventually_receives_all_events(tmp_path: Path) -> Non
             for link in listener.connections
             for call in link._core.streams.values()  # type: ignore[union-attr]
         )
-        assert unsent < 4_000_000  # of 9 MB
+        assert unsent < 4_000_000  # 9 MB were written
         slow.rpc.resume_reading()
         assert [revision for _, _, revision in await read_events(slow, 300)] == list(range(2, 302))
         for other_client in other_clients:

@@ -1,4 +1,4 @@
-"""Data directories in every state, opened as a member opens them."""
+"""Helpers that create data directories in various states and bootstrap a member from them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from kvorum.member.server.apply.meta import write_consistent_index
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 PEER_URL = "http://127.0.0.1:22380"
-LOCAL_ID = MemberID(0xFCE4CCDB9802DA4A)  # what etcd makes of this URL and token
+LOCAL_ID = MemberID(0xFCE4CCDB9802DA4A)  # the ID that etcd derives from this URL and token
 
 
 def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
@@ -71,11 +71,14 @@ def boot_member(config: ServerConfig, resolver: DnsResolver | None = None) -> It
 def expect_boot_error(
     config: ServerConfig, error_type: type[Exception], resolver: DnsResolver | None = None
 ) -> str:
-    """The text of what a start raises. Twice, since a failed start must let go of all files."""
+    """Assert that bootstrap fails, and return the error message.
+
+    Bootstrap runs twice, to check that a failed start releases all files.
+    """
     messages = []
     for _ in range(2):
         with pytest.raises(error_type) as exc_info, boot_member(config, resolver):
-            raise AssertionError("it started")
+            raise AssertionError("bootstrap succeeded unexpectedly")
         messages.append(str(exc_info.value))
     assert messages[0] == messages[1]
     return messages[0]
@@ -99,7 +102,7 @@ def append_entries(booted: BootState, count: int, *, commit: int | None = None) 
 
 
 def mark_applied(booted: BootState, index: int) -> None:
-    """Put into the database what applying the log that far leaves there."""
+    """Update the database as if the log had been applied up to `index`."""
     cluster = RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend)
     cluster.add(ClusterMember(booted.cluster.local, (PEER_URL,), "m", ("http://c:1",)))
     write_consistent_index(booted.backend, Index(index), Term(2))
@@ -115,7 +118,7 @@ def write_snapshot(booted: BootState, index: int, *, record: bool = True) -> Non
 def create_data_dir(
     config: ServerConfig, *, entries: int = 20, applied: int = 20, snapshot: int = 0
 ) -> None:
-    """A directory with a log of so many entries, applied so far."""
+    """Create a data directory with `entries` log entries, applied up to index `applied`."""
     with boot_member(config) as booted:
         append_entries(booted, entries - 1)
         if applied:

@@ -1,4 +1,4 @@
-"""Stand-ins for what a starting member asks: DNS, and the members that run."""
+"""Fakes of the DNS resolver and the peer HTTP client that are used during bootstrap."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.member.peer.http_client import ClientResponse, HttpClient
 
 
 class FakeResolver:
-    """Hosts from a table; a list gives one answer after the other. Remembers what was asked."""
+    """Resolves hosts from a table and records the lookups. A list gives one address per lookup."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class FakeResolver:
 
 
 class FakeHttpClient(HttpClient):
-    """Answers GET requests from a table of ``url + path``; whoever is not in it is down."""
+    """Serves GET requests from a table keyed by ``url + path``. Other URLs refuse connections."""
 
     def __init__(self, responses: Mapping[str, ClientResponse] | None = None) -> None:
         self.responses = dict(responses or {})

@@ -1,7 +1,7 @@
-"""Members that begin, join, restart and are left alone, beside real etcd 3.5 members.
+"""Tests for bootstrap, join, restart and --force-new-cluster, also with real etcd 3.5 members.
 
-A Kvorum member beside etcd 3.5 works as 3.5; on its own it sets the cluster version to 3.7, and
-then 3.5 will not join.
+A cluster that includes etcd 3.5 runs at version 3.5. A Kvorum-only cluster moves to version 3.7,
+after which etcd 3.5 cannot join.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.harness.cluster import (
 from tests.harness.member import MemberFactory, MemberProcess
 from tests.harness.rpc import PUT, RANGE, GrpcClient
 
-# Members that were connected for less than 5 s count as unhealthy, so the check is off.
+# The strict reconfig check is off: it treats members connected for less than 5 s as unhealthy.
 MEMBER_FLAGS = [
     "--heartbeat-interval=20",
     "--election-timeout=200",
@@ -49,7 +49,7 @@ def etcd_binary(etcd35: EtcdBinaries) -> Path:
 
 def put_keys(member: MemberProcess, count: int, *, prefix: str = "k") -> None:
     for number in range(count):
-        # On a busy machine, the leader may change meanwhile.
+        # Retry, because the leader may change on a busy machine.
         key = f"{prefix}{number:04d}".encode()
         call_with_retry(member, PUT, "UNAVAILABLE", "dropped", key=key, value=b"v")
 
@@ -62,7 +62,7 @@ def get_value(member: MemberProcess, key: str) -> bytes:
 def test_cluster_restarts_after_all_members_are_killed(
     new_member: NamedMemberFactory, kvorum: Path
 ) -> None:
-    """After all were killed they find each other again, whatever the flags say by then."""
+    """On restart, the members find each other regardless of --initial-cluster."""
     cluster = start_cluster([new_member(name, kvorum) for name in "abc"])
     put_keys(cluster[0], 20)
     assert [get_value(member, "k0019") for member in cluster] == [b"v"] * 3
@@ -79,7 +79,7 @@ def test_cluster_restarts_after_all_members_are_killed(
 def test_kvorum_joins_etcd_cluster(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path, etcd_names: str
 ) -> None:
-    """One of ours is added to members of etcd, catches up, and takes part."""
+    """A Kvorum member added to an etcd cluster catches up and serves requests."""
     members = start_cluster([new_member(name, etcd_binary) for name in etcd_names])
     put_keys(members[0], 50)
     kvorum_member = join_cluster(new_member("k", kvorum), members)
@@ -96,8 +96,7 @@ def test_kvorum_joins_etcd_cluster(
 def test_kvorum_joins_etcd_cluster_from_snapshot(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path
 ) -> None:
-    """What the new member needs of the log is gone (etcd 3.5 keeps 5,000 entries): it is sent the
-    database."""
+    """The log is compacted (etcd 3.5 keeps 5,000 entries), so the new member gets a snapshot."""
     etcd_member = new_member("a", etcd_binary, "--snapshot-count=100").start()
     puts = [PUT.request(key=b"many%d" % number).SerializeToString() for number in range(5300)]
     with GrpcClient(etcd_member.endpoint) as client:
@@ -133,7 +132,7 @@ def test_kvorum_joins_etcd_cluster_as_learner(
 def test_etcd_joins_mixed_cluster(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path
 ) -> None:
-    """With an etcd 3.5 from the beginning, the cluster is one that another 3.5 can join."""
+    """etcd 3.5 can join a cluster that has included an etcd 3.5 member from the start."""
     cluster = start_cluster(
         [new_member("a", kvorum), new_member("b", etcd_binary), new_member("c", kvorum)]
     )
@@ -158,7 +157,7 @@ def test_older_etcd_cannot_join_kvorum_only_cluster(
 def test_kvorum_takes_over_etcd_data_dir(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path
 ) -> None:
-    """Killed, in a cluster of three, its data directory is gone on with."""
+    """Kvorum starts from the data directory of a killed etcd member in a three-member cluster."""
     cluster = start_cluster([new_member(name, etcd_binary) for name in "abc"])
     put_keys(cluster[0], 30)
     for member in cluster[:2]:
@@ -175,8 +174,8 @@ def test_kvorum_takes_over_etcd_data_dir(
 def test_force_new_cluster_recovers_from_quorum_loss(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path, written_by_etcd: bool
 ) -> None:
-    """No quorum will ever be there again: the last one goes on alone, with all that was
-    acknowledged, and others can join it."""
+    """After permanent quorum loss, the survivor keeps all acknowledged writes and others can
+    join."""
     binary = etcd_binary if written_by_etcd else kvorum
     cluster = start_cluster([new_member(name, binary) for name in "abc"])
     put_keys(cluster[0], 30)
@@ -202,7 +201,7 @@ def test_force_new_cluster_recovers_from_quorum_loss(
 
 @pytest.mark.slow
 def test_cluster_bootstraps_through_discovery(new_member: NamedMemberFactory, kvorum: Path) -> None:
-    """A Kvorum member is the discovery service of others."""
+    """A Kvorum member acts as the discovery service for a new cluster."""
     service = new_member("service", kvorum).start()
     call_member(service, PUT, key=b"/_etcd/registry/tok/_config/size", value=b"3")
     flags = ("--discovery-token=tok", f"--discovery-endpoints={service.endpoint}")
@@ -224,7 +223,7 @@ def test_cluster_bootstraps_through_discovery(new_member: NamedMemberFactory, kv
 def test_force_new_cluster_promotes_surviving_learner(
     new_member: NamedMemberFactory, kvorum: Path
 ) -> None:
-    """It has all that was acknowledged, and nobody else has anything: it becomes a voter."""
+    """A learner that is the only survivor becomes a voter and keeps all acknowledged writes."""
     voter = new_member("a", kvorum).start()
     put_keys(voter, 10)
     survivor = join_cluster(new_member("k", kvorum), [voter], is_learner=True)

@@ -1,4 +1,4 @@
-"""A member whose database is damaged says which file, what is lost and what to do next."""
+"""A member with a corrupt database rebuilds it, or reports the file and how to recover."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAGE_BYTES = 4096
 
 @pytest.fixture(scope="module")
 def populated_member(module_members: MemberFactory, kvorum: Path) -> MemberProcess:
-    """Stopped, with 500 keys. Each test harms a copy of its data."""
+    """A stopped member with 500 keys. Each test corrupts a copy of its data directory."""
     member = module_members(kvorum).start()
     with GrpcClient(member.endpoint).wait_connected() as client:
         for number in range(500):
@@ -41,7 +41,7 @@ def member(members: MemberFactory, populated_member: MemberProcess) -> MemberPro
 
 
 def assert_rebuilds_from_log(member: MemberProcess) -> None:
-    """The log still has all entries, so that another database can be built from it."""
+    """Start the member and assert that it rebuilds its database from the complete WAL."""
     member.start()
     with GrpcClient(member.endpoint).wait_connected() as client:
         assert client.call(RANGE, key=b"secret", range_end=b"secreu").count == 500
@@ -52,15 +52,16 @@ def assert_rebuilds_from_log(member: MemberProcess) -> None:
 
 
 def test_malformed_record_triggers_rebuild(member: MemberProcess) -> None:
-    """What it holds stays out of the log."""
+    """The record's contents must not appear in the log output."""
     backend = Backend(member.database_path())
-    backend.put("key", encode_rev_key(400), b"\x0a\x07secret1 hidden")  # another one of a key
+    # Malformed record for an existing key.
+    backend.put("key", encode_rev_key(400), b"\x0a\x07secret1 hidden")
     backend.close()
     assert_rebuilds_from_log(member)
 
 
 def test_zeroed_pages_trigger_rebuild(member: MemberProcess) -> None:
-    """LMDB would end the process if it met them."""
+    """LMDB would crash the process if it read these pages."""
     content = bytearray(member.database_path().read_bytes())
     middle = len(content) // PAGE_BYTES // 3 * PAGE_BYTES
     content[middle : middle + 10 * PAGE_BYTES] = bytes(10 * PAGE_BYTES)
@@ -69,7 +70,7 @@ def test_zeroed_pages_trigger_rebuild(member: MemberProcess) -> None:
 
 
 def test_zeroed_consistent_index_page_triggers_rebuild(member: MemberProcess) -> None:
-    """It says up to which entry of the log the database goes."""
+    """The page that holds the consistent index is the first to be read at startup."""
     content = member.database_path().read_bytes()
     pages = [content[offset : offset + PAGE_BYTES] for offset in range(0, len(content), PAGE_BYTES)]
     corrupted_pages = [bytes(PAGE_BYTES) if b"consistent_index" in page else page for page in pages]
@@ -81,13 +82,13 @@ def test_zeroed_consistent_index_page_triggers_rebuild(member: MemberProcess) ->
 
 @async_test
 async def test_start_fails_if_database_cannot_be_rebuilt(tmp_path: Path) -> None:
-    """The message names the file and the ways out."""
+    """The error message names the file and the recovery options."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (_, client):
         await client.put(b"k")
     path = Path(config.snap_dir) / DB_FILE_NAME
     path.write_bytes(bytes(path.stat().st_size))
-    (path.parent.parent / "manifest").unlink()  # so the log is not known to be complete
+    (path.parent.parent / "manifest").unlink()  # the log can no longer be proven complete
     with pytest.raises(UnusableDatabaseError) as exc_info:
         await EmbeddedMember(config).start()
     for part in (str(path), "restore a backup", "kvorumutl snapshot restore BACKUP"):
@@ -99,15 +100,17 @@ def test_kill_during_startup_is_not_treated_as_corruption(member: MemberProcess)
     member.kill()
     (member.data_dir / "member" / "reading-database").touch()
     member.start()
-    wait_for(lambda: not (member.data_dir / "member" / "reading-database").exists(), "its removal")
+    wait_for(
+        lambda: not (member.data_dir / "member" / "reading-database").exists(), "marker removal"
+    )
 
 
 def test_index_is_checked_after_crash(member: MemberProcess) -> None:
-    """LMDB reads through a mapping, so that a damaged page can end the process at any time."""
+    """LMDB uses mmap, so a corrupt page can crash the process at any time."""
     index = member.database_path().with_name("index.mdb")
     member.start()
     with GrpcClient(member.endpoint).wait_connected() as client:
-        client.call(COMPACT, revision=300, physical=True)  # the index is written
+        client.call(COMPACT, revision=300, physical=True)  # flushes the index
     assert member.process is not None
     member.process.send_signal(signal.SIGBUS)
     member.wait_exit()
@@ -124,7 +127,7 @@ def test_index_is_checked_after_crash(member: MemberProcess) -> None:
 
 @pytest.mark.asyncio
 async def test_crash_marker_exists_while_embedded_member_runs(tmp_path: Path) -> None:
-    """So would that of a member that is catching up, before `kvorum` enables crash reports."""
+    """The marker also covers a crash during catch-up, before `kvorum` enables crash reports."""
     config = make_member_config(tmp_path)
     marker = Path(config.member_dir) / "reading-database"
     for _ in ("first start", "restart"):

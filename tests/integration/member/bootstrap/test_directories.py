@@ -1,4 +1,4 @@
-"""Every state in which a data directory can be found, and what is said of it."""
+"""Tests for bootstrap from each possible data directory state, including the error messages."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def config(tmp_path: Path) -> ServerConfig:
     return make_member_config(tmp_path)
 
 
-# A new directory
+# New data directory
 
 
 def test_new_data_dir_is_initialized(config: ServerConfig) -> None:
     with boot_member(config) as booted:
         assert booted.cluster.local == LOCAL_ID == compute_member_id([PEER_URL], "tok1")
         assert booted.cluster.id == compute_cluster_id([LOCAL_ID]) == 0xD0A9ED06DF5D1F3E
-        assert booted.cluster.members == {}  # that comes with the first entry
+        assert booted.cluster.members == {}  # members are added when the first entry is applied
         assert (booted.applied, booted.term, booted.snapshot_index) == (0, 0, 0)
         state, conf = booted.storage.initial_state()
         assert state == HardState(Term(1), NONE, Index(1))
@@ -82,7 +82,7 @@ def test_new_data_dir_is_initialized(config: ServerConfig) -> None:
 
 
 def test_initial_members_write_identical_logs(tmp_path: Path) -> None:
-    """Every member makes the same log of itself, and knows its own id."""
+    """Each member independently writes the same log and derives its own ID."""
     urls = {"a": "http://127.0.0.1:22580", "b": "http://127.0.0.1:22480"}
     expected = {"a": MemberID(0x35CF55299ACA0E71), "b": MemberID(0x1C34485C6D2C5344)}
     logs = []
@@ -159,20 +159,21 @@ def test_world_readable_directory_logs_warning(
     )
 
 
-# Starts that were cut off
+# Interrupted starts
 
 
 def test_start_recovers_from_interruption_before_wal_creation(config: ServerConfig) -> None:
     create_data_dir(config, entries=1, applied=0)
     shutil.rmtree(get_wal_dir(config))
-    Path(config.member_dir, "manifest").unlink()  # it is written after the log
+    Path(config.member_dir, "manifest").unlink()  # the manifest is written after the WAL
     with boot_member(config) as booted:
         assert booted.cluster.local == LOCAL_ID
         assert booted.storage.last_index() == 1
 
 
 def test_start_recovers_from_interrupted_initial_write(config: ServerConfig) -> None:
-    """The state that counts them as committed is the end of the same write."""
+    """The hard state that commits the initial entries comes last in the write, so it can be
+    lost."""
     with boot_member(config) as booted:
         first = booted.storage.entries(Index(1), Index(2), 1 << 20)
     truncate_wal_to_metadata(config)
@@ -187,7 +188,7 @@ def test_start_recovers_from_interrupted_initial_write(config: ServerConfig) -> 
 
 
 def test_canceled_first_start_releases_files(config: ServerConfig, tmp_path: Path) -> None:
-    """While it waits for others, with files open that the next start needs."""
+    """Bootstrap is canceled while it waits for peers and holds files that the next start needs."""
     url = "http://127.0.0.1:1"
     config = make_member_config(tmp_path, initial_cluster=f"m={PEER_URL},a={url}")
     with boot_member(config):
@@ -217,13 +218,13 @@ def test_canceled_first_start_releases_files(config: ServerConfig, tmp_path: Pat
 
 
 def truncate_wal_to_metadata(config: ServerConfig) -> None:
-    """What a log holds as it appears: checksum, metadata, and the snapshot at 0."""
+    """Reset the WAL to its initial records: checksum, metadata and the snapshot at index 0."""
     log = read_log(get_wal_dir(config))
     shutil.rmtree(get_wal_dir(config))
     WAL.create(get_wal_dir(config), log.metadata, unsafe_no_fsync=True).close()
 
 
-# A directory of our own
+# Existing Kvorum data directory
 
 
 def test_restart_resumes_at_applied_index(config: ServerConfig) -> None:
@@ -238,7 +239,7 @@ def test_restart_resumes_at_applied_index(config: ServerConfig) -> None:
 
 
 def test_commit_index_is_raised_to_applied_index(config: ServerConfig) -> None:
-    """The commit index goes into the log late, and the database may know better."""
+    """The commit index is written to the WAL lazily, so the database may be ahead of it."""
     with boot_member(config) as booted:
         append_entries(booted, 19, commit=2)
         mark_applied(booted, 15)
@@ -247,7 +248,7 @@ def test_commit_index_is_raised_to_applied_index(config: ServerConfig) -> None:
 
 
 def test_restart_reads_identity_from_wal(config: ServerConfig, tmp_path: Path) -> None:
-    """As in etcd, flags for the beginning mean nothing once there is a log."""
+    """As in etcd, the --initial-* flags are ignored once a WAL exists."""
     create_data_dir(config)
     other_config = make_member_config(
         tmp_path, name="x", initial_cluster=f"y={PEER_URL},z=http://a:1", initial_cluster_token="t2"
@@ -287,7 +288,7 @@ def test_missing_snapshot_file_is_tolerated(config: ServerConfig) -> None:
     (file,) = get_snap_dir(config).glob("*.snap")
     file.unlink()
     with boot_member(config) as booted:
-        assert booted.snapshot_index == 15  # the log's record is enough
+        assert booted.snapshot_index == 15  # the WAL record is enough
 
 
 def test_corrupt_snapshot_file_is_quarantined(config: ServerConfig) -> None:
@@ -301,7 +302,7 @@ def test_corrupt_snapshot_file_is_quarantined(config: ServerConfig) -> None:
     assert newest.with_name(newest.name + ".broken").exists()
 
 
-# What does not fit together
+# Inconsistent files
 
 
 def test_database_without_wal_is_rejected(config: ServerConfig) -> None:
@@ -374,7 +375,7 @@ def test_corrupt_database_is_rejected(config: ServerConfig) -> None:
 
 
 def test_conf_state_overrides_stale_learner_flag(config: ServerConfig) -> None:
-    """A database of etcd 3.5.1 has a voter as the learner that it once was."""
+    """A database written by etcd 3.5.1 may still list a promoted member as a learner."""
     create_data_dir(config)
     with boot_member(config) as booted:
         booted.cluster.add(booted.cluster.members[LOCAL_ID]._replace(is_learner=True))
@@ -385,7 +386,7 @@ def test_conf_state_overrides_stale_learner_flag(config: ServerConfig) -> None:
             assert booted.storage.initial_state()[1] == ConfState((LOCAL_ID,))
 
 
-# Directories that cannot be used
+# Unusable directories
 
 
 def test_second_member_on_same_directory_is_rejected(config: ServerConfig, tmp_path: Path) -> None:
@@ -394,7 +395,7 @@ def test_second_member_on_same_directory_is_rejected(config: ServerConfig, tmp_p
         assert expect_boot_error(config, DatabaseLockedError).endswith(
             "kvorum.mdb is in use by another process"
         )
-        # With a database elsewhere, it is the log that they would share.
+        # A member with a separate database but the same WAL is also rejected.
         shutil.copytree(config.data_dir, tmp_path / "copy")
         other_config = make_member_config(
             tmp_path, data_dir=str(tmp_path / "copy"), wal_dir=config.wal_path
@@ -404,7 +405,7 @@ def test_second_member_on_same_directory_is_rejected(config: ServerConfig, tmp_p
             expect_boot_error(other_config, SegmentLockedError)
             == f"wal: {segment}: locked by another process"
         )
-        append_entries(booted, 1)  # and the first one is none the worse for it
+        append_entries(booted, 1)  # the first member is unaffected
         mark_applied(booted, 21)
     with boot_member(config) as booted:
         assert booted.applied == 21
@@ -428,7 +429,7 @@ def test_first_start_can_be_retried_after_full_disk(
 def test_database_of_other_cluster_logs_warning(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """The member may also be one that has just joined, so this is no error."""
+    """This is not an error, because a member that has just joined is also missing from the list."""
     local_config, other_config = (
         make_member_config(tmp_path / name, initial_cluster_token=name) for name in "ab"
     )

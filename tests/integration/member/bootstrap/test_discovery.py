@@ -1,4 +1,4 @@
-"""Members that gather at a discovery service: a real etcd."""
+"""Tests for v3 discovery, with a real etcd as the discovery service."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def discovery_service(
 
 
 class RegistryClient:
-    """What an operator does with the service."""
+    """Reads and writes registry keys on the discovery service, as an operator would."""
 
     def __init__(self, discovery_service: MemberProcess) -> None:
         self._channel = GrpcChannel("127.0.0.1", discovery_service.client_port)
@@ -94,8 +94,10 @@ async def expect_discovery_error(config: ServerConfig) -> str:
 async def test_three_members_find_each_other(
     tmp_path: Path, discovery_service: MemberProcess
 ) -> None:
-    """Each waits for the others, and all come to the same cluster; the token counts for the ids. A
-    fourth is too late. One whose first start was cut off registers again, and is let in."""
+    """The members wait for each other and form one cluster, with IDs derived from the token.
+
+    A fourth member is rejected. A member whose first start was interrupted can register again.
+    """
     async with RegistryClient(discovery_service) as registry:
         await registry.put("three/_config/size", "3")
         first = asyncio.ensure_future(
@@ -134,8 +136,8 @@ async def test_three_members_find_each_other(
 async def test_discovery_works_over_tls(
     tmp_path: Path, etcd35: EtcdBinaries, members: MemberFactory, scheme: str
 ) -> None:
-    """It wants a certificate, and has one itself. A bare endpoint is one for TLS if the other
-    settings are."""
+    """The service requires mutual TLS. An endpoint without a scheme uses TLS if it is
+    configured."""
     ca = CertificateAuthority(tmp_path / "tls")
     server_cert, client_cert = ca.issue("service"), ca.issue("client")
     discovery_service = members(etcd35.etcd)
@@ -205,7 +207,7 @@ async def test_invalid_peer_registration_is_rejected(
 
 
 def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries) -> None:
-    """It is asked again and again, and what was registered before counts."""
+    """The member keeps retrying, and its earlier registration remains valid."""
 
     async def run_scenario() -> None:
         process = MemberProcess(etcd35.etcd, tmp_path / "service", flags=FAST_ELECTION_FLAGS)
@@ -230,7 +232,7 @@ def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries
             await asyncio.to_thread(process.spawn)
             await asyncio.to_thread(process.wait_ready)
             async with RegistryClient(process) as registry:
-                # The failures before it is there: no connection; then: no such token.
+                # Connection errors are retried, but an unknown token is fatal.
                 with pytest.raises(DiscoveryError, match="size key not found"):
                     await join_task
                 assert attempts[:1] == [1]

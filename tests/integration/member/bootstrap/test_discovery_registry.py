@@ -1,4 +1,4 @@
-"""Who belongs to a cluster that gathers at a discovery service."""
+"""Tests for how the discovery registry determines the initial cluster members."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.member.bootstrap.discovery_registry import (
 
 
 def make_registry(*ids: int, token: str = "t") -> DiscoveryRegistry:
-    """Members registered one after the other."""
+    """Return a registry with the members `ids` registered in order."""
     registry = DiscoveryRegistry(token)
     for revision, number in enumerate(ids, 10):
         assert (
@@ -83,7 +83,7 @@ def test_invalid_registration_is_not_added(key: bytes, value: bytes, error: str)
         ((1, 2), 3, 3, False),
         ((1, 2, 3), 3, 3, False),
         ((1, 2, 3), 4, 3, True),
-        ((1, 2, 3, 4), 4, 3, True),  # it registered too late
+        ((1, 2, 3, 4), 4, 3, True),  # member 4 registered too late
     ],
 )
 def test_member_is_rejected_when_cluster_is_full(

@@ -1,4 +1,4 @@
-"""The members of a new cluster, told by DNS."""
+"""Tests for discovering the initial cluster from DNS SRV records."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def expect_discovery_error(
 
 
 def test_each_srv_record_becomes_member(tmp_path: Path) -> None:
-    """Ours has our name, whether we advertise a name or an address."""
+    """The local record gets the member's name, whether it advertises a host name or an address."""
     expected = "m=http://b.example:2380,0=http://a.example:2380,1=http://c.example:2380"
     for advertised in ("http://b.example:2380", "http://10.0.0.2:2380"):
         assert (
@@ -109,7 +109,7 @@ def test_discovery_fails_without_local_record(tmp_path: Path) -> None:
 
 
 def test_discovery_fails_on_scheme_mismatch(tmp_path: Path) -> None:
-    """Nobody could reach us as the record says."""
+    """Peers could not reach the member with the scheme in its SRV record."""
     message = expect_discovery_error(
         make_srv_config(tmp_path), {(HTTPS_SERVICE, "SRV"): SRV_RECORDS[2:]}
     )

@@ -1,4 +1,4 @@
-"""A cluster of one out of what is left of a larger one."""
+"""Tests for --force-new-cluster, which turns a surviving member into a single-member cluster."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_all_other_members_are_removed() -> None:
 
 
 def test_entries_beyond_commit_index_are_preserved() -> None:
-    """It lags behind what was acknowledged; so did the last changes of the cluster."""
+    """The stored commit index can lag behind acknowledged writes and membership changes."""
     log = [
         make_entry(1),
         make_entry(2, make_add_change(PEER_C)),
@@ -142,7 +142,7 @@ def test_removed_member_cannot_force_new_cluster(only_in_log: bool) -> None:
 
 
 def test_stale_entries_after_received_snapshot_are_dropped() -> None:
-    """The snapshot, of term 3, replaced a log whose entries of term 1 are still in the file."""
+    """A snapshot from term 3 replaced the log, but entries from term 1 remain in the WAL file."""
     start = SnapshotRecord(Index(10), Term(3))
     stale = [make_entry(index, term=1) for index in (11, 12)]
     result = run_force_new_cluster(
@@ -157,11 +157,11 @@ def test_stale_entries_after_received_snapshot_are_dropped() -> None:
     )
 
 
-# In a data directory
+# With a real data directory
 
 
 def create_three_member_data_dir(directory: Path) -> ServerConfig:
-    """A member of three, with 20 entries, 15 of them applied and 17 known as committed."""
+    """Create the data directory of one of three members: 20 entries, 17 committed, 15 applied."""
     others = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
     config = make_member_config(
         directory, initial_cluster=f"m={PEER_URL},a={others[0]},b={others[1]}"
@@ -189,7 +189,7 @@ def test_flag_commits_removal_of_other_members_to_wal(tmp_path: Path) -> None:
     force_config = make_member_config(tmp_path, force_new_cluster=True)
     with boot_member(force_config) as booted:
         state, conf = booted.storage.initial_state()
-        assert len(conf.voters) == 3  # as of what is applied
+        assert len(conf.voters) == 3  # the removals are not applied yet
         assert (booted.applied, state.commit, booted.storage.last_index()) == (15, 22, 22)
         added = booted.storage.entries(Index(21), Index(23), 1 << 20)
         assert {node for _, node in summarize_conf_changes(added)} == set(conf.voters) - {LOCAL_ID}
@@ -199,7 +199,7 @@ def test_flag_commits_removal_of_other_members_to_wal(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("force", [False, True])
 def test_interrupted_forced_start_resumes(tmp_path: Path, force: bool) -> None:
-    """Nothing of it was applied yet; the log says all, with the flag and without it."""
+    """The unapplied removals are in the WAL, so a restart works with or without the flag."""
     config = create_three_member_data_dir(tmp_path)
     with boot_member(make_member_config(tmp_path, force_new_cluster=True)):
         pass
@@ -220,8 +220,10 @@ def test_removed_member_fails_to_start_with_flag(tmp_path: Path) -> None:
 
 
 def test_leftover_flag_removes_no_members(tmp_path: Path) -> None:
-    """The start before had it, too, and others have joined since. One start without it, and it
-    counts again."""
+    """The flag is ignored if the previous start also had it, since members may have joined.
+
+    The flag takes effect again after one start without it.
+    """
     config, force_config = (
         make_member_config(tmp_path),
         make_member_config(tmp_path, force_new_cluster=True),
@@ -252,9 +254,8 @@ def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
         booted.manifest.update(fault=StorageFault.LOG_LOST)
     expect_boot_error(force_config, LogLossError)
     expect_boot_error(config, LogLossError)
-    expect_boot_error(
-        force_config, LogLossError
-    )  # a start that has failed may have been that of a second process
+    # A failed start, possibly by a second process, does not re-enable the flag.
+    expect_boot_error(force_config, LogLossError)
     (Path(config.member_dir) / "forced-new-cluster").unlink()
     with boot_member(force_config) as booted:
         assert booted.manifest.data.was_forced

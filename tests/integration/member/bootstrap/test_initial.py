@@ -1,4 +1,4 @@
-"""Configurations that name no cluster to begin or to join: the same text as from a real etcd."""
+"""Invalid initial cluster configurations produce the same error messages as a real etcd."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ URL_1 = "http://127.0.0.1:{peer}"
 URL_2 = "http://127.0.0.1:{other}"
 URL_3 = "http://127.0.0.1:{third}"
 
-# (advertised, --initial-cluster, state, what is said). What follows in parentheses has other words
-# in etcd 3.5 than in 3.7 and is not compared.
+# (advertised URLs, --initial-cluster, cluster state, expected error). The parenthesized end of a
+# message is not compared, because it differs between etcd 3.5 and 3.7.
 INVALID_CONFIGS = {
-    "no own name": (URL_1, f"x={URL_1}", "new", "couldn't find local name"),
-    "nobody at all": (URL_1, "", "new", "couldn't find local name"),
-    "one URL twice": (URL_1, f"m={URL_1},b={URL_1}", "new", "has duplicate url"),
-    "another URL": (URL_2, f"m={URL_1}", "new", "--initial-cluster has m="),
+    "local name missing": (URL_1, f"x={URL_1}", "new", "couldn't find local name"),
+    "empty cluster": (URL_1, "", "new", "couldn't find local name"),
+    "duplicate URL": (URL_1, f"m={URL_1},b={URL_1}", "new", "has duplicate url"),
+    "different URL": (URL_2, f"m={URL_1}", "new", "--initial-cluster has m="),
     "one URL too few": (URL_1, f"m={URL_1},m={URL_2}", "new", "--initial-cluster has m="),
     "one URL too many": (
         f"{URL_1},{URL_2}",
@@ -40,15 +40,25 @@ INVALID_CONFIGS = {
         "new",
         "--initial-advertise-peer-urls has http",
     ),
-    "one of two": (f"{URL_1},{URL_2}", f"m={URL_1},m={URL_3}", "new", "--initial-cluster has m="),
-    "no such scheme": (URL_1, "m=ftp://127.0.0.1:1", "new", "URL scheme must be"),
+    "one URL differs": (
+        f"{URL_1},{URL_2}",
+        f"m={URL_1},m={URL_3}",
+        "new",
+        "--initial-cluster has m=",
+    ),
+    "invalid scheme": (URL_1, "m=ftp://127.0.0.1:1", "new", "URL scheme must be"),
     "no URL": (URL_1, f"m={URL_1},b", "new", "URL scheme must be"),
     "no port": (URL_1, f"m={URL_1},b=http://127.0.0.1", "new", "does not have the form"),
-    "a path": (URL_1, f"m={URL_1}/x", "new", "must not contain a path"),
-    "join without own name": (URL_1, f"x={URL_1}", "existing", "couldn't find local name"),
-    "join with one URL twice": (URL_1, f"m={URL_1},b={URL_1}", "existing", "has duplicate url"),
-    "join alone": (URL_1, f"m={URL_1}", "existing", "could not retrieve cluster information"),
-    "join with nobody there": (
+    "URL with path": (URL_1, f"m={URL_1}/x", "new", "must not contain a path"),
+    "join without local name": (URL_1, f"x={URL_1}", "existing", "couldn't find local name"),
+    "join with duplicate URL": (URL_1, f"m={URL_1},b={URL_1}", "existing", "has duplicate url"),
+    "join without peers": (
+        URL_1,
+        f"m={URL_1}",
+        "existing",
+        "could not retrieve cluster information",
+    ),
+    "join with peers down": (
         URL_1,
         f"m={URL_1},b={URL_2}",
         "existing",
@@ -110,7 +120,7 @@ def _get_etcd_startup_error(reference: EtcdBinaries, directory: Path, *flags: st
 def test_host_name_matches_its_resolved_address(
     tmp_path: Path, advertised: str, initial: str
 ) -> None:
-    """The id follows from what the configuration says, as all members must come to the same."""
+    """The ID is derived from --initial-cluster, so that all members compute the same ID."""
 
     config = make_member_config(
         tmp_path, initial_advertise_peer_urls=parse_urls(advertised), initial_cluster=initial

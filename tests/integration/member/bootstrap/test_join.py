@@ -1,4 +1,4 @@
-"""Which member of a running cluster we are, and when it will not have us."""
+"""Tests for joining a running cluster: finding the local member ID, and reasons for failure."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ NEW_MEMBER = ClusterMember(MemberID(9), (LOCAL_URL,))
 def make_fake_cluster(
     *members: ClusterMember, version: str = "3.7.0", downgrade_enabled: str = "false"
 ) -> FakeHttpClient:
-    """All members but the new one answer."""
+    """Return a fake HTTP client for a cluster in which all members except the new one respond."""
     responses: dict[str, ClientResponse] = {}
     for url in (URL_A, URL_B):
         responses[f"{url}/members"] = make_members_response(*members)
@@ -88,7 +88,7 @@ def test_member_list_comes_from_first_reachable_peer(tmp_path: Path) -> None:
 
 
 def test_peer_with_stale_member_list_is_skipped(tmp_path: Path) -> None:
-    """A leader whose quorum we are needed for cannot tell the others of us before we are there."""
+    """If the quorum needs the new member, followers may not learn of it until it has started."""
     http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
     for stale_members in [(), (MEMBER_A, MEMBER_B)]:
         http.responses[f"{URL_A}/members"] = make_members_response(*stale_members)
@@ -164,8 +164,8 @@ def test_join_fails_if_no_peer_responds(tmp_path: Path) -> None:
         ("2.9.0", "false", False),
         ("3.8.0", "false", False),
         ("4.0.0", "false", False),
-        ("not_decided", "false", False),  # nobody is left who knows
-        ("3.8.0", "true", True),  # it is on its way down to us
+        ("not_decided", "false", False),  # no peer reports a cluster version
+        ("3.8.0", "true", True),  # the cluster is downgrading to the local version
         ("3.7.0", "true", False),
         ("3.7.0", "nonsense", True),
     ],
@@ -209,8 +209,10 @@ def test_join_fails_with_too_many_learners(tmp_path: Path) -> None:
 
 
 def test_joining_member_starts_with_empty_log(tmp_path: Path) -> None:
-    """It must not begin with entries of its own; a start that was cut off goes on waiting, though
-    the cluster may be another one by now."""
+    """A joining member must not write initial entries.
+
+    After an interrupted start, it keeps waiting for a leader even if the cluster has changed.
+    """
     config = make_member_config(
         tmp_path,
         initial_cluster_state="existing",

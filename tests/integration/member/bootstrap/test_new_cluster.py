@@ -1,4 +1,4 @@
-"""A member does not begin in a cluster in which it was before."""
+"""A member cannot bootstrap a second time in a cluster where it has already run."""
 
 from __future__ import annotations
 
@@ -43,8 +43,9 @@ def test_bootstrap_succeeds_before_peers_start(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "members",
     [
-        (OTHER_MEMBER,),  # another cluster, or a list without us
-        (OTHER_MEMBER, ClusterMember(LOCAL_ID, (PEER_URL,), "m")),  # we never were ready
+        (OTHER_MEMBER,),  # a different cluster, or a list without the local member
+        # The local member never published client URLs.
+        (OTHER_MEMBER, ClusterMember(LOCAL_ID, (PEER_URL,), "m")),
     ],
 )
 def test_bootstrap_succeeds_if_peers_have_no_record_of_previous_run(

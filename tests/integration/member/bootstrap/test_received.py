@@ -1,4 +1,4 @@
-"""A database that a leader sent, saved and logged but not in its place when the member ended."""
+"""Tests for restarting after a leader's snapshot was saved and logged, but not yet installed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OTHER_MEMBER = ClusterMember(MemberID(0xB), ("http://10.0.0.2:1",), "b", ("http:
 
 
 def write_snapshot_db(config: ServerConfig, index: int, *, applied: int | None = None) -> Path:
-    """Save a database as of entry ``index``, in which there are two members."""
+    """Write a received snapshot database for `index` that lists two members."""
     path = get_snap_dir(config) / f"{index:016x}.snap.db"
     local_member = ClusterMember(LOCAL_ID, (PEER_URL,), "m")
     consistent_index = index if applied is None else applied
@@ -45,7 +45,7 @@ def write_snapshot_db(config: ServerConfig, index: int, *, applied: int | None =
 
 
 def create_data_dir_behind_snapshot(directory: Path) -> ServerConfig:
-    """A log that begins at a snapshot which the database has not reached."""
+    """Create a data directory whose latest snapshot is ahead of its database."""
     config = make_member_config(directory)
     create_data_dir(config, entries=20, applied=12)
     with boot_member(config) as booted:
@@ -57,7 +57,7 @@ def test_restart_installs_snapshot_db(tmp_path: Path) -> None:
     config = create_data_dir_behind_snapshot(tmp_path)
     path = write_snapshot_db(config, 15)
     older = write_snapshot_db(config, 7)
-    for _ in range(2):  # the second time it is there
+    for _ in range(2):  # already installed on the second start
         with boot_member(config) as booted:
             assert (booted.applied, booted.term, booted.snapshot_index) == (15, 1, 15)
             assert booted.cluster.members[OTHER_MEMBER.id] == OTHER_MEMBER
@@ -69,7 +69,7 @@ def test_restart_installs_snapshot_db(tmp_path: Path) -> None:
 
 
 def test_interrupted_install_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before the converted database is in its place, the received one is kept."""
+    """The received database is kept until the converted one has been installed."""
     config = create_data_dir_behind_snapshot(tmp_path)
     path = write_snapshot_db(config, 15)
     converted_names: list[str] = []
@@ -97,7 +97,7 @@ def test_restart_ignores_snapshot_db_with_other_index(tmp_path: Path) -> None:
 
 
 def test_snapshot_db_older_than_its_file_name_is_rejected(tmp_path: Path) -> None:
-    """It is kept, so that the member says the same at each start."""
+    """The file is kept, so every start fails with the same error."""
     config = create_data_dir_behind_snapshot(tmp_path)
     path = write_snapshot_db(config, 15, applied=13)
     assert "kvorum.mdb ends at entry 13, before" in expect_boot_error(config, BadDataDirectoryError)
@@ -118,7 +118,7 @@ def test_obsolete_snapshot_db_is_not_imported(
 
 
 def test_lost_database_cannot_be_rebuilt_after_received_snapshot(tmp_path: Path) -> None:
-    """The log before it is full of holes, and the snapshot's database was given up."""
+    """The log has a gap before the snapshot, and the snapshot's database file no longer exists."""
     config = make_member_config(tmp_path)
     with boot_member(config) as booted:
         write_snapshot(booted, 50)

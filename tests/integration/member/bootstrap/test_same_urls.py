@@ -1,4 +1,4 @@
-"""Which lists of URLs are the same places."""
+"""Tests for deciding whether two lists of URLs refer to the same addresses."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_host_names_are_resolved(left: list[str], right: list[str]) -> None:
             ["http://10.0.0.1:1"],
             'failed to resolve "http://nowhere:1" (lookup nowhere: no such host)',
         ),
-        (["http://localhost:1"], ["http://127.0.0.1:1"], "localhost"),  # as etcd: never looked up
+        (["http://localhost:1"], ["http://127.0.0.1:1"], "localhost"),  # never resolved, as in etcd
         (["unix://m:1"], ["unix://m:2"], 'resolved urls: "unix://m:1" != "unix://m:2"'),
     ],
 )

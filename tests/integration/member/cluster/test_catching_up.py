@@ -1,4 +1,4 @@
-"""Members that were away: through the log, and through the leader's database."""
+"""Tests for lagging members that catch up from a snapshot of the leader's database."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.harness.parts import flatten_chunks
 
 @pytest.fixture(params=["bolt", "image"], autouse=True)
 def snapshot_format(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """As what databases are sent."""
+    """The format in which snapshot databases are sent."""
     monkeypatch.setattr(wire, "SEND_RAW_DATABASES", request.param == "image")
     return str(request.param)
 
@@ -42,7 +42,7 @@ SHORT_LOG_SETTINGS: dict[str, Any] = {
     "snapshot_count": 50,
     "backend_batch_interval": 0.005,
 }
-"""A log that is soon too short."""
+"""Settings that compact the log early, so that lagging members need a snapshot."""
 
 
 async def put_keys(node: InProcessNode, count: int, value: str = "v") -> None:
@@ -52,8 +52,10 @@ async def put_keys(node: InProcessNode, count: int, value: str = "v") -> None:
 
 
 async def write_until_log_compacted(leader: InProcessNode, index: int) -> None:
-    """Until the leader's log in memory begins after what a member has. An attempt to send the
-    database holds it for a while, and it is cut with the entries that come then."""
+    """Write until the leader's in-memory log no longer has the entry after `index`.
+
+    An attempt to send a snapshot postpones compaction, which only new entries trigger again.
+    """
     storage = leader.server.maintenance.snapshots.storage
     async with asyncio.timeout(20):
         while storage.first_index() <= index + 1:
@@ -65,7 +67,7 @@ async def write_until_log_compacted(leader: InProcessNode, index: int) -> None:
 async def start_cluster_with_lagging_member(
     directory: Path, **settings: Any
 ) -> AsyncIterator[tuple[InProcessCluster, InProcessNode, InProcessNode]]:
-    """A cluster, its leader, and a member that is cut off and has missed what the log has lost."""
+    """Yield a cluster, its leader and an isolated follower that needs a snapshot to catch up."""
     async with run_inprocess_cluster(directory, **SHORT_LOG_SETTINGS | settings) as cluster:
         leader = await cluster.wait_for_leader()
         lagging = cluster.get_followers(leader)[0]
@@ -108,7 +110,7 @@ async def test_lagging_member_catches_up_from_snapshot(tmp_path: Path) -> None:
             == leader.server.consensus.applier.conf_state
         )
         await cluster.wait_until("removed", lambda: not list_received_snapshots(lagging))
-        # It goes on like any other.
+        # The member works normally afterwards.
         await lagging.put("after", "1")
         await cluster.wait_for_same_state()
         assert await lagging.get("after") == "1"
@@ -119,8 +121,10 @@ async def test_lagging_member_catches_up_from_snapshot(tmp_path: Path) -> None:
 async def test_key_index_is_ready_when_snapshot_is_installed(
     tmp_path: Path, snapshot_format: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the loop would stand still while all records are read, of which there may be many
-    millions. A leader of our kind sends it, and for a file of etcd's another process makes it."""
+    """Building the index from millions of records would block the event loop.
+
+    A Kvorum leader sends the index. For a bbolt file from etcd, a subprocess builds it.
+    """
     monkeypatch.setattr(
         index_aside, "MIN_DATABASE_BYTES", 0 if snapshot_format == "bolt" else 1 << 40
     )
@@ -137,7 +141,7 @@ async def test_key_index_is_ready_when_snapshot_is_installed(
         await cluster.wait_for_same_state()
         index = lagging.server.state.store.index
         assert index.disk is not None
-        assert index.unflushed_changes < 500  # only what came later
+        assert index.unflushed_changes < 500  # only the later writes
         assert await lagging.get("key99") == "later99"
         assert await lagging.get("key499") == "v499"
 
@@ -197,7 +201,7 @@ async def test_restart_installs_pending_snapshot(
         with monkeypatch.context() as patch:
             patch.setattr(SnapshotInstaller, "install", lambda self, snapshot: None)
             cluster.network.heal()
-            # It takes part in the log, though its state stands still.
+            # The member keeps appending entries, but does not apply them.
             await cluster.wait_until("received", lambda: bool(cluster.network.snapshots))
             await leader.put("while it stands still", "v")
             committed = leader.server.consensus.raft.committed
@@ -216,7 +220,7 @@ async def test_restart_installs_pending_snapshot(
 async def test_second_snapshot_supersedes_pending_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member may be so slow to install one that it needs the next."""
+    """A member can take so long to install a snapshot that it needs another one."""
     async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
         leader = await cluster.wait_for_leader()
         lagging = cluster.get_followers(leader)[0]
@@ -248,8 +252,7 @@ async def test_second_snapshot_supersedes_pending_snapshot(
 
 @async_test
 async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path) -> None:
-    """Its log on disk ends in entries that nobody else ever had, beyond the snapshot that replaced
-    them."""
+    """The old leader's WAL has unreplicated entries beyond the snapshot that replaced them."""
     async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
         old_leader = await cluster.wait_for_leader()
         followers = cluster.get_followers(old_leader)
@@ -257,7 +260,7 @@ async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path)
         cluster.network.isolate(old_leader.id)
         uncommitted_puts = [asyncio.create_task(old_leader.put(f"vain{i}")) for i in range(600)]
         storage = old_leader.server.maintenance.snapshots.storage
-        await cluster.wait_until("logged in vain", lambda: storage.last_index() > 600)
+        await cluster.wait_until("uncommitted entries", lambda: storage.last_index() > 600)
         new_leader = await cluster.wait_for_leader(*followers)
         await put_keys(new_leader, 300)
         await write_until_log_compacted(new_leader, old_leader.server.consensus.applier.index)
@@ -267,7 +270,7 @@ async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path)
             "installed", lambda: old_leader.server.consensus.applier.index >= 300
         )
         for node in cluster.running_nodes:
-            cluster.network.isolate(node.id)  # so that no entry of the new log comes on top
+            cluster.network.isolate(node.id)  # keeps new entries from overwriting the stale ones
         await old_leader.kill()
         for task in uncommitted_puts:
             task.cancel()
@@ -284,7 +287,7 @@ async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path)
 
 
 def make_snapshot_message(leader: InProcessNode, member: InProcessNode, index: int = 0) -> Message:
-    """A snapshot that raft did not ask for."""
+    """Return an unsolicited snapshot message from `leader` to `member`."""
     meta = SnapshotMetadata(leader.server.consensus.applier.conf_state, Index(index), Term(1))
     return Message(
         MsgType.SNAP,
@@ -297,7 +300,7 @@ def make_snapshot_message(leader: InProcessNode, member: InProcessNode, index: i
 
 @async_test
 async def test_lagging_member_reports_behind_for_newer_record(tmp_path: Path) -> None:
-    """It sends none in place of it, and does not say that the revision is unknown, either."""
+    """The member neither returns a different record nor reports the revision as absent."""
     async with start_cluster_with_lagging_member(tmp_path) as (_, leader, lagging):
         state = leader.server.state
         newest = state.backend.get_last_revision()
@@ -320,7 +323,7 @@ def list_received_snapshots(node: InProcessNode) -> list[Path]:
 async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old one's is refused, and its database is that of the new one's too."""
+    """The old leader's snapshot is rejected, but its file is kept: both snapshots share a name."""
     async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
         host = lagging.server.peers.host
         receive = host.receive_snapshot
@@ -333,7 +336,7 @@ async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
             stale_message = make_snapshot_message(leader, lagging, message.snapshot.metadata.index)
             stale_message.term = Term(message.term - 1)
             await receive(stale_message, copy)
-            await asyncio.sleep(0)  # the turn in which raft refuses it
+            await asyncio.sleep(0)  # let Raft reject the stale snapshot
             retained.extend(list_received_snapshots(lagging))
             await receive(message, database)
 
@@ -348,7 +351,7 @@ async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
 
 @async_test
 async def test_invalid_snapshot_database_is_rejected(tmp_path: Path) -> None:
-    """Before it is on record: a member could not start again with it."""
+    """The file must be rejected before the snapshot is logged, or the member could not restart."""
     async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
         leader = await cluster.wait_for_leader()
         member = cluster.get_followers(leader)[0]
@@ -412,7 +415,8 @@ SNAPSHOT_FAILPOINTS = (
 async def test_member_recovers_from_crash_during_snapshot_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """Wherever that is, the next start finds one state or the other, and all goes on."""
+    """After a crash at any failpoint, the member restarts in the old or new state and catches
+    up."""
     hits: list[str] = []
 
     def crash_at_failpoint(name: str) -> None:
@@ -420,7 +424,7 @@ async def test_member_recovers_from_crash_during_snapshot_install(
             hits.append(name)
             raise SimulatedCrashError(name)
 
-    # The others make no snapshots: they would pass the same points.
+    # Disable periodic snapshots, which would hit the same failpoints on the other members.
     async with start_cluster_with_lagging_member(tmp_path, snapshot_count=1_000_000) as (
         cluster,
         leader,
@@ -443,11 +447,11 @@ async def test_member_recovers_from_crash_during_snapshot_install(
 
 
 class SimulatedCrashError(Exception):
-    """What a failpoint does, within the process."""
+    """Raised at a failpoint to simulate a crash of an in-process member."""
 
 
 def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -> Any:
-    """The module of failpoints as one member sees it; of the others none dies."""
+    """Return a fake failpoint module that calls `on_hit` only for failpoints reached by `node`."""
     consensus = node.server.consensus
     components = (consensus.raft, consensus.writer, node.server.peers.installer)
 

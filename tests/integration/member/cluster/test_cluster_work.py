@@ -1,4 +1,4 @@
-"""What members do for each other besides raft: leases, promotions, versions, alarms."""
+"""Tests for cluster-wide coordination of leases, learner promotion, versions and alarms."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def grant_lease(node: InProcessNode, ttl: int, lease: LeaseID = LEASE_ID) 
 async def wait_for_primary_lessor(
     cluster: InProcessCluster, *candidates: InProcessNode
 ) -> InProcessNode:
-    """The leader, once it minds the leases."""
+    """Wait until the leader's lessor is primary, and return the leader."""
     leader = await cluster.wait_for_leader(*candidates)
     await cluster.wait_until("a primary lessor", lambda: leader.server.state.lessor.primary)
     return leader
@@ -73,7 +73,7 @@ async def test_lease_can_be_renewed_through_any_member(tmp_path: Path) -> None:
 @pytest.mark.slow
 @async_test
 async def test_lease_survives_leader_change_and_then_expires(tmp_path: Path) -> None:
-    """The next leader gives it its whole time again, and an election time-out on top."""
+    """The new leader resets the lease to its full TTL plus one election timeout."""
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await wait_for_primary_lessor(cluster)
         followers = cluster.get_followers(leader)
@@ -93,14 +93,14 @@ async def test_lease_survives_leader_change_and_then_expires(tmp_path: Path) -> 
             assert await followers[0].server.coordinator.leases.renew(LEASE_ID) == 3
             await asyncio.sleep(0.4)
         assert all(map(has_lease, followers))
-        await cluster.wait_until("its end", lambda: not any(map(has_lease, followers)))
+        await cluster.wait_until("lease expiry", lambda: not any(map(has_lease, followers)))
         assert [node.get_local("k") for node in followers] == [None, None]
 
 
 @pytest.mark.slow
 @async_test
 async def test_deposed_leader_does_not_expire_leases(tmp_path: Path) -> None:
-    """It saw nobody renew it; but the others had another leader by then."""
+    """The isolated leader sees no renewals, because they go to the new leader."""
     async with run_inprocess_cluster(tmp_path) as cluster:
         old_leader = await wait_for_primary_lessor(cluster)
         followers = cluster.get_followers(old_leader)
@@ -129,7 +129,7 @@ def short_health_interval(monkeypatch: pytest.MonkeyPatch) -> None:
 async def retry_membership_change(
     node: InProcessNode, method: str, *arguments: object, **options: object
 ) -> object:
-    """Ask for a change until the members trust each other enough."""
+    """Retry a membership change until the cluster is healthy and any learner is ready."""
     while True:
         try:
             return await getattr(node.server.coordinator.members, method)(*arguments, **options)
@@ -148,20 +148,20 @@ async def test_learner_is_added_and_promoted_through_follower(tmp_path: Path) ->
         url = cluster.get_peer_url("d")
         await retry_membership_change(follower, "add", [url], learner=True)
         (learner_id,) = follower.server.state.cluster.learners()
-        # A majority without the leader's own disk may have been enough, so that it applies later.
+        # The followers can form a quorum without the leader's disk, so the leader may apply later.
         await cluster.wait_until(
-            "the leader to know", lambda: bool(leader.server.state.cluster.learners())
+            "learner added", lambda: bool(leader.server.state.cluster.learners())
         )
         with pytest.raises(errors.LearnerNotReady):
             await follower.server.coordinator.members.promote(learner_id)
         learner = await cluster.join("d")
         assert learner.id == learner_id
-        await cluster.wait_until("it to catch up", lambda: learner.get_local("k49") is not None)
+        await cluster.wait_until("learner catch-up", lambda: learner.get_local("k49") is not None)
         assert learner.server.state.cluster.is_learner()
         members = await retry_membership_change(follower, "promote", learner_id)
         assert isinstance(members, list)
         assert {m.id: m.is_learner for m in members}[learner_id] is False
-        await cluster.wait_until("a vote", lambda: not learner.server.state.cluster.is_learner())
+        await cluster.wait_until("promotion", lambda: not learner.server.state.cluster.is_learner())
         await learner.put("k", "v")
         await cluster.wait_for_same_state()
         with pytest.raises(errors.MemberNotLearner):
@@ -178,11 +178,11 @@ async def test_stopped_or_wiped_learner_is_not_promoted(tmp_path: Path, wiped: b
         (learner_id,) = leader.server.state.cluster.learners()
         learner = await cluster.join("d")
         await leader.put("k", "v")
-        await cluster.wait_until("it to catch up", lambda: learner.get_local("k") == "v")
+        await cluster.wait_until("learner catch-up", lambda: learner.get_local("k") == "v")
         await learner.kill()
         progress = leader.server.consensus.raft.progress
         await cluster.wait_until(
-            "it to be missed", lambda: not progress()[learner_id].recent_active
+            "inactive learner", lambda: not progress()[learner_id].recent_active
         )
         if wiped:
             shutil.rmtree(learner.config.data_dir)
@@ -204,7 +204,7 @@ async def test_membership_change_that_would_break_quorum_is_rejected(tmp_path: P
         )
         stopped_id, transport = stopped.id, leader.server.consensus.raft.transport
         await stopped.stop()
-        await cluster.wait_until("a loss", lambda: transport.active_since(stopped_id) is None)
+        await cluster.wait_until("disconnect", lambda: transport.active_since(stopped_id) is None)
         members = leader.server.coordinator.members
         with pytest.raises(errors.Unhealthy):
             await members.add(["http://127.0.0.1:99"], learner=False)
@@ -220,7 +220,8 @@ async def test_membership_change_that_would_break_quorum_is_rejected(tmp_path: P
 @pytest.mark.parametrize("has_version", [False, True])
 @async_test
 async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: bool) -> None:
-    """etcd 3.5 has stopped before it set a version, or Kvorum just after it raised the version."""
+    """Covers etcd 3.5 stopping before it sets a version, and Kvorum stopping just after raising
+    it."""
     with pytest.MonkeyPatch.context() as patch:
         if not has_version:
             patch.setattr(cluster_work.ClusterVersionMonitor, "update_if_needed", lambda _: None)
@@ -260,7 +261,7 @@ async def test_version_is_raised_only_when_all_members_are_reachable(
         await follower.stop()
         await cluster.wait_for_leader()
         await cluster.running_nodes[0].server.coordinator.downgrades.cancel()
-        for _ in range(5):  # the version is not raised while one member cannot be asked
+        for _ in range(5):  # the version is not raised while a member is unreachable
             await cluster.running_nodes[0].put("k")
             await asyncio.sleep(0.05)
         assert get_versions() == {("3.6.0", "3.6.0")}
@@ -280,14 +281,14 @@ async def test_downgrade_persists_across_restart(
         with pytest.raises(errors.InvalidDowngradeTargetVersion):
             await node.server.coordinator.downgrades.enable("3.5")
         assert await node.server.coordinator.downgrades.enable("3.6") == "3.7.0"
-        # The second one, if the member works as 3.6 by now.
+        # The second error occurs if the cluster version is already 3.6.
         with pytest.raises((errors.DowngradeInProcess, errors.InvalidDowngradeTargetVersion)):
             await node.server.coordinator.downgrades.validate("3.6")
         await cluster.wait_until(
             "3.6", lambda: node.server.coordinator.storage_version() == "3.6.0"
         )
         await cluster.wait_until(
-            "a short log", lambda: node.server.maintenance.snapshots.last_snapshot_index > snapshot
+            "a snapshot", lambda: node.server.maintenance.snapshots.last_snapshot_index > snapshot
         )
         await node.stop()
         await node.start()
@@ -314,7 +315,7 @@ async def test_downgrade_persists_across_restart(
 
 @async_test
 async def test_alarm_blocks_writes_on_all_members_until_deactivated(tmp_path: Path) -> None:
-    """Also after that member was removed: the alarm is the cluster's."""
+    """Alarms are cluster-wide state, so they outlast the removal of the member that raised them."""
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await wait_for_primary_lessor(cluster)
         full_node, other = cluster.get_followers(leader)

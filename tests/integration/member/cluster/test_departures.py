@@ -1,4 +1,4 @@
-"""What a member does with the last words of another one, and how a failed leader hands over."""
+"""Tests for exit reports received from peers, and for leadership transfer by a failed leader."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_failed_leader_is_replaced_without_election_timeout(
         ]
         leader.server.events.on_fatal_error(OSError(errno.ENOSPC, "No space left on device"))
         await leader.step_down()
-        while not any(raft.is_leader for raft in followers):  # noqa: ASYNC110 - Raft has no event
+        while not any(raft.is_leader for raft in followers):  # noqa: ASYNC110 - no event to wait on
             await asyncio.sleep(0.01)
         assert any(raft.is_leader and raft.is_transfer_campaign for raft in followers)
 
@@ -80,6 +80,6 @@ async def test_exit_report_is_validated_and_withdrawn_when_member_returns(tmp_pa
         assert get_stored_reports() == [report]
         await cluster.start("b")
         await cluster.wait_for_same_applied_index()
-        while not get_stored_reports()[0].withdrawn:  # noqa: ASYNC110 - connections have no event
+        while not get_stored_reports()[0].withdrawn:  # noqa: ASYNC110 - no event to wait on
             await asyncio.sleep(0.01)
         await http.close()

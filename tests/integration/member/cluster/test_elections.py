@@ -1,4 +1,4 @@
-"""Who leads, and what happens to those who do not any more."""
+"""Tests for leader election, leadership transfer and message batching."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.harness.inprocess_cluster import run_inprocess_cluster
 async def test_starting_members_advance_election_ticks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of ten ticks eight are skipped once the others are heard of."""
+    """Eight of the ten election ticks are skipped once the peers are connected."""
     skipped: list[int] = []
 
     def record_skipped_ticks(raft: RaftNode, ticks: int) -> None:
@@ -57,7 +57,7 @@ async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Pat
             "stepped down", lambda: not old_leader.server.consensus.raft.is_leader
         )
         assert not old_leader.server.state.lessor.primary
-        await cluster.wait_until("new leases", lambda: new_leader.server.state.lessor.primary)
+        await cluster.wait_until("a primary lessor", lambda: new_leader.server.state.lessor.primary)
         await new_leader.put("k", "after")
         assert old_leader.get_local("k") == "before"
         cluster.network.heal()
@@ -68,7 +68,7 @@ async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Pat
 
 @async_test
 async def test_leader_transfers_leadership_before_stopping(tmp_path: Path) -> None:
-    """Nobody waits for an election time-out, after which he would ask for votes on trial first."""
+    """An election timeout would trigger a pre-vote, so the pre-vote count must not change."""
     async with run_inprocess_cluster(
         tmp_path, heartbeat_interval=50, election_timeout=2500
     ) as cluster:
@@ -104,13 +104,13 @@ async def test_batch_is_sent_as_single_message_per_peer(tmp_path: Path) -> None:
     async with run_inprocess_cluster(
         tmp_path, heartbeat_interval=100, election_timeout=10_000
     ) as cluster:
-        # Nobody leads by itself within the test.
+        # Campaign explicitly, because the election timeout is longer than the test.
         first = cluster["a"]
         first.server.consensus.raft._node.campaign()
         first.server.consensus.raft.wake()
         leader = await cluster.wait_for_leader()
         await cluster.wait_for_bootstrap()
-        # How often the commit index is told besides depends on how long all this takes.
+        # Count only messages with entries: the number of commit index updates depends on timing.
         network = cluster.network
         before = network.nonempty_appends
         await asyncio.gather(*(leader.put(f"k{i}") for i in range(500)))

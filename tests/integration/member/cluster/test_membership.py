@@ -1,4 +1,4 @@
-"""Members come and go, while the others go on."""
+"""Tests for adding, updating and removing members in a running cluster."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> N
 
 @async_test
 async def test_learners_are_limited_and_do_not_count_toward_quorum(tmp_path: Path) -> None:
-    """Here by making one of a voter's data; joining is another story."""
+    """The learner is added but never started. Joining is tested separately."""
     async with run_inprocess_cluster(tmp_path, names="a") as cluster:
         leader = await cluster.wait_for_leader()
         await leader.propose_conf_change(
@@ -100,7 +100,7 @@ async def test_learners_are_limited_and_do_not_count_toward_quorum(tmp_path: Pat
             )
         )
         assert leader.server.consensus.applier.conf_state.learners == (99,)
-        await leader.put("k", "v")  # the learner is not there, and nobody waits for it
+        await leader.put("k", "v")  # commits although the learner is not running
         with pytest.raises(RequestFailedError, match=errors.TooManyLearners.message):
             await leader.propose_conf_change(
                 changes.make_add_change(

@@ -1,4 +1,4 @@
-"""Requests to whichever member: forwarded, read, and given up."""
+"""Tests for requests sent to any member: forwarding, linearizable reads and timeouts."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_follower_does_not_decode_its_own_forwarded_request(
         monkeypatch.setattr(proposer_module, "decode_request_fast", decode_and_record)
         await follower.put("k", "v")
         await cluster.wait_for_same_state()
-        assert len(decoded) == 2  # by the two others
+        assert len(decoded) == 2  # only the other two members decoded the entry
 
 
 @async_test
@@ -119,7 +119,7 @@ async def test_requests_time_out_without_quorum(
 async def test_request_forwarded_to_lost_leader_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody can know whether it was carried out, so that it is not tried again."""
+    """The request may have been applied, so it is not retried."""
     monkeypatch.setattr(config_module, "BASE_REQUEST_TIMEOUT_SECONDS", 0.6)
     async with run_inprocess_cluster(tmp_path) as cluster:
         old_leader = await cluster.wait_for_leader()

@@ -1,5 +1,4 @@
-"""Whole members over real sockets: three in one process, and three processes of which one is
-killed."""
+"""Tests for three-member clusters over real sockets, in one process or in separate processes."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ async def test_three_members_replicate_within_single_process(tmp_path: Path) -> 
 
 @async_test
 async def test_cluster_stays_available_during_rolling_restart(tmp_path: Path) -> None:
-    """Whoever leads hands over; nobody is ever without an answer for long."""
+    """The leader transfers leadership before it stops, so clients never wait long."""
     async with run_three_member_cluster(tmp_path) as cluster:
         for round_, name in enumerate("abc"):
             others = [n for n in "abc" if n != name]

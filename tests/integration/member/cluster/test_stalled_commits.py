@@ -1,4 +1,4 @@
-"""Members whose log is quick and whose database is not: what they keep in memory has a bound."""
+"""Memory use stays bounded when the WAL keeps up but database commits stall."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ SHORT_LOG_SETTINGS = {
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A bound that is soon met, and looked at after each entry."""
+    """Lower the limit on uncommitted bytes, and check it after every entry."""
     monkeypatch.setattr(reactions, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
     monkeypatch.setattr(assembly, "MAX_APPLY_BATCH_BYTES", 1)
 
 
 async def write_past_limit(node: InProcessNode) -> None:
-    """Five times as much as a member may keep; it takes more afterwards."""
+    """Write five times `LIMIT_BYTES`, then commit until the node resumes applying entries."""
     await asyncio.gather(*(node.put(f"key{i}", LARGE_VALUE) for i in range(100)))
     while node.server.consensus.raft.apply_paused:
         await node.server.state.backend.commit()
@@ -75,7 +75,7 @@ async def test_follower_stops_applying_at_uncommitted_limit(tmp_path: Path) -> N
 async def test_stalled_follower_eventually_stops_accepting_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its log would be in its memory."""
+    """Otherwise, unapplied entries would pile up in the follower's memory."""
     monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await cluster.wait_for_leader()
@@ -102,10 +102,10 @@ async def test_stalled_single_member_delays_and_then_rejects_writes(
         node = await cluster.wait_for_leader()
         with stall_commits(node.server.state.backend):
             write_task = asyncio.create_task(write_past_limit(node))
-            await cluster.wait_until("crowded", lambda: is_over_limit(node))
+            await cluster.wait_until("apply paused", lambda: is_over_limit(node))
             extra_puts = asyncio.gather(*(node.put(f"more{i}", LARGE_VALUE) for i in range(100)))
             await cluster.wait_until(
-                "full", lambda: node.server.consensus.proposer.apply_backlog_full
+                "backpressure", lambda: node.server.consensus.proposer.apply_backlog_full
             )
             with pytest.raises(RequestFailedError, match=errors.RequestTooManyRequests.message):
                 await node.put("too much")
@@ -124,7 +124,7 @@ async def test_snapshot_install_clears_backpressure(tmp_path: Path) -> None:
         await cluster.wait_for_same_state()
         with stall_commits(slow.server.state.backend):
             await write_past_limit(leader)
-            await cluster.wait_until("full", lambda: is_over_limit(slow))
+            await cluster.wait_until("apply paused", lambda: is_over_limit(slow))
             cluster.network.isolate(slow.id)
             committed = slow.server.consensus.raft.committed
             storage = leader.server.maintenance.snapshots.storage

@@ -1,4 +1,4 @@
-"""Members that consist of nothing but a transport and its listener, on 127.0.0.1."""
+"""Minimal members on 127.0.0.1 that consist only of a peer transport and its listener."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ FAST_TIMING = TransportTiming(dial=1.0, idle=1.0, heartbeat=0.2, redial=0.02, pr
 
 
 class FakeTransportHost:
-    """Keeps what it is given, and reports nothing to anybody."""
+    """A transport host that only records the messages and callbacks it receives."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -49,8 +49,8 @@ class FakeTransportHost:
         self.database_size = 0
         self.serves_raw_copies = False
         self.raw_copy_requests: list[bool] = []
-        self.index: bytes | None = None  # that of the keys, to send
-        self.indexes: list[Path] = []  # what came, each before its database
+        self.index: bytes | None = None  # the key index to send
+        self.indexes: list[Path] = []  # received indexes; each precedes its database
 
     def receive(self, message: Message) -> None:
         if self.receive_error is not None:
@@ -111,7 +111,7 @@ class FakeTransportHost:
 
 
 class RecordingLog(LogCore):
-    """A log that keeps its lines: (message, fields)."""
+    """A log that records each line as a (message, fields) pair."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -174,7 +174,7 @@ class TransportNode:
         self._server = server
 
     def stop_listening(self) -> None:
-        """Stop listening and cut everybody off."""
+        """Stop listening and close all accepted connections."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -197,7 +197,7 @@ class TransportNode:
             self.transport.add_peer(other.id, [other.url])
 
     def has_streams_to(self, other: TransportNode) -> bool:
-        """Whether both streams to the other are open."""
+        """Return whether both outgoing streams to `other` are open."""
         peer = self.transport.peers.get(other.id)
         return (
             peer is not None
@@ -211,7 +211,7 @@ class TransportNode:
         return Message(type, to.id, self.id, 1, **fields)
 
     def make_append(self, to: TransportNode, index: int, *sizes: int, term: int = 1) -> Message:
-        """Entries of these sizes, after ``index``."""
+        """Return a MsgApp with one entry per size, starting after `index`."""
         entries = [Entry(term, index + n, data=b"%d" % n * size) for n, size in enumerate(sizes, 1)]
         return Message(
             MsgType.APP, to.id, self.id, term, log_term=term, index=index, entries=entries
@@ -227,7 +227,7 @@ class TransportNode:
 async def start_nodes(
     count: int, directory: Path, **options: Any
 ) -> AsyncIterator[list[TransportNode]]:
-    """Members that know each other, all streams open."""
+    """Start `count` nodes as peers of each other, and wait until all streams are open."""
     nodes = []
     async with contextlib.AsyncExitStack() as stack:
         for number in range(1, count + 1):
@@ -248,7 +248,7 @@ def iter_node_pairs(nodes: list[TransportNode]) -> Iterator[tuple[TransportNode,
 
 
 async def yield_to_event_loop() -> None:
-    """A few turns of the loop."""
+    """Let the event loop run for a few iterations."""
     for _ in range(5):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""What the tests of this folder share: servers that say what they are told."""
+"""Fake servers with scripted responses, shared by the peer transport tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ConnectionHandler = Callable[
 
 @asynccontextmanager
 async def run_tcp_server(handler: ConnectionHandler) -> AsyncIterator[str]:
-    """The URL of a server that serves its connections so."""
+    """Run a TCP server that passes each connection to `handler`, and yield its URL."""
     server = await asyncio.start_server(handler, "127.0.0.1", 0)
     try:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -23,8 +23,11 @@ async def run_tcp_server(handler: ConnectionHandler) -> AsyncIterator[str]:
 
 
 class ScriptedHttpServer:
-    """Answers each request with the next of ``responses``, raw bytes; None closes the connection,
-    ``...`` keeps it without an answer. A reply that ends with ``CLOSE`` is the last."""
+    """Responds to each request with the next item of `responses`, as raw bytes.
+
+    None closes the connection, and ``...`` leaves it open without responding. If a response ends
+    with `CLOSE`, the connection is closed after it is sent.
+    """
 
     CLOSE = b"<close>"
 

@@ -1,4 +1,4 @@
-"""What a member tells of itself, what is refused, and with which words: etcd's."""
+"""Tests for the peer handshake: identity headers, and rejections with etcd's error messages."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_member_id_is_parsed_as_64_bit_hex(text: str, member: int | None) -> Non
     assert parse_member_id(text) == member
 
 
-# --- the peer port, in the order of the checks
+# --- request validation on the peer port, in the order the checks run
 
 
 async def send_request(
@@ -299,7 +299,7 @@ def test_peer_port_responses_match_etcd(
 def test_message_rejected_by_host_returns_500_instead_of_403(
     tmp_path: Path, error: Exception
 ) -> None:
-    """An etcd that gets 403 stops itself for good."""
+    """An etcd member that receives a 403 shuts down permanently."""
 
     async def run_scenario(node: TransportNode) -> None:
         node.host.receive_error = type(error)
@@ -345,9 +345,8 @@ def test_unknown_sender_with_peer_urls_is_added_as_remote(tmp_path: Path) -> Non
             "http://127.0.0.1:5",
             "http://127.0.0.1:6",
         ]
-        await send_request(
-            node, "POST", "/raft", PEER_HEADERS | urls, ENCODED_HEARTBEAT
-        )  # a peer is no remote
+        # Already a peer.
+        await send_request(node, "POST", "/raft", PEER_HEADERS | urls, ENCODED_HEARTBEAT)
         own_id = {"X-Server-From": "a1"}
         await send_request(node, "POST", "/raft", PEER_HEADERS | urls | own_id, ENCODED_HEARTBEAT)
         await send_request(
@@ -382,7 +381,7 @@ def test_number_of_remotes_is_limited(tmp_path: Path) -> None:
     run_with_node(tmp_path, run_scenario)
 
 
-# --- what a dialler makes of the answers
+# --- how the dialing side handles responses
 
 
 def make_error_response(status: str, text: str = "", version: str = "3.7.1") -> bytes:

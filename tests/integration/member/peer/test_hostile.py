@@ -1,4 +1,4 @@
-"""Peers that send what no peer sends: nothing may break, grow or wait for ever."""
+"""Malformed input from a peer must not cause a crash, a hang or unbounded memory use."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def encode_chunk(data: bytes) -> bytes:
 async def connect_to_malicious_peer(
     directory: Path, script: Callable[[asyncio.StreamWriter], object], path: bytes = b"/message/"
 ) -> AsyncIterator[TransportNode]:
-    """A member whose peer runs ``script`` on each stream of one kind, and is silent on others."""
+    """Yield a node whose peer runs `script` on streams that match `path`, and ignores others."""
 
     async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         headers = await reader.readuntil(b"\r\n\r\n")
@@ -103,7 +103,7 @@ async def test_valid_messages_before_malformed_data_are_delivered(tmp_path: Path
 
 @async_test
 async def test_messages_sent_byte_by_byte_are_delivered(tmp_path: Path) -> None:
-    """Each byte is a sign of life, and costs no more than a byte."""
+    """Every byte counts as activity, so the stream stays open."""
 
     async def write_stream(writer: asyncio.StreamWriter) -> None:
         for byte in HEARTBEAT_FRAME * 20:
@@ -147,7 +147,7 @@ async def test_stream_without_response_headers_times_out(tmp_path: Path) -> None
     server.close()
 
 
-# --- at the peer port
+# --- malformed requests to the peer port
 
 
 PEER_HEADERS = (
@@ -178,7 +178,7 @@ async def send_raw_request(node: TransportNode, data: bytes) -> bytes:
             + b"\r\n"
             + b"[]," * 50_000,
             b"413",
-            id="much JSON",
+            id="oversized JSON",
         ),
         (b"GET / HTTP/1.1\r\n" + b"X: " + b"y" * 100_000 + b"\r\n", b"431"),
         (

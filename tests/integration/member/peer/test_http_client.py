@@ -1,4 +1,4 @@
-"""The HTTP client against servers that answer well, badly, late and never."""
+"""Tests for the peer HTTP client against correct, broken, slow and unresponsive servers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def send_get(server: ScriptedHttpServer, http: HttpClient, **options: Any)
 
 
 def fetch_scripted_response(*responses: Any, **options: Any) -> ClientResponse:
-    """One request, answered with the given bytes."""
+    """Send one request to a server that responds with the given bytes."""
 
     async def send_request() -> ClientResponse:
         async with run_scripted_server(*responses) as server, open_client() as http:
@@ -154,7 +154,7 @@ async def test_post_is_never_retried() -> None:
 
 @async_test
 async def test_early_response_stops_upload() -> None:
-    """As a peer does that refuses a snapshot by its first bytes."""
+    """A peer responds early when it rejects a snapshot after reading the first bytes."""
     sent = 0
 
     async def generate_endless_body() -> AsyncIterator[bytes]:
@@ -203,10 +203,10 @@ async def test_slow_reader_applies_backpressure_to_upload() -> None:
             http.request("POST", url, "/", body=generate_body(), timeout=20.0)
         )
         before = -1
-        while before != sent or not sent:  # as long as it goes on by itself
+        while before != sent or not sent:  # wait until the upload stalls
             before = sent
             await asyncio.sleep(0.05)
-        assert sent < 15_000_000, "sockets and buffers hold a few MB, not all"
+        assert sent < 15_000_000, "only a few MB of the body should be buffered"
         released.set()
         assert (await request).status == 200
         assert sent == 400 * 65536
@@ -268,5 +268,5 @@ async def test_invalid_url_path_or_header_is_rejected(
 @async_test
 async def test_https_request_to_plaintext_server_fails() -> None:
     async with run_scripted_server(OK_RESPONSE) as server, open_client() as http:
-        with pytest.raises(OSError):  # noqa: PT011 - whatever OpenSSL says of plain text
+        with pytest.raises(OSError):  # noqa: PT011 - the message depends on OpenSSL
             await http.request("GET", server.url.replace("http", "https"), "/", timeout=5.0)

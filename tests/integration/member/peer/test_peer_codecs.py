@@ -1,4 +1,4 @@
-"""The two stream encodings: round trips, real bytes, limits, and any cuts."""
+"""Tests for the two stream codecs: round trips, wire format, limits and arbitrary chunking."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ payloads = st.binary(max_size=40) | st.integers(100, 17000).map(lambda size: b"x
 
 @st.composite
 def draw_append_sequence(draw: Any) -> list[Message]:
-    """Appends as a leader makes them: mostly one after the other, now and then back or on."""
+    """Generate a leader's appends: mostly consecutive, with occasional rewinds and new terms."""
     term, index, sequence = draw(st.integers(1, 3)), draw(st.integers(0, 1 << 20)), []
     for _ in range(draw(st.integers(0, 6))):
         log_term = draw(st.sampled_from([term, term, term, max(1, term - 1)]))
@@ -99,7 +99,7 @@ def interleave_heartbeats(parts: list[bytes], heartbeat: bytes, data: st.DataObj
     return b"".join(part + heartbeat * data.draw(st.integers(0, 2)) for part in [b"", *parts])
 
 
-# --- what is sent arrives
+# --- round trips
 
 
 @given(st.lists(messages, max_size=5), st.data())
@@ -165,11 +165,11 @@ def test_entries_are_encoded_once_for_all_followers(monkeypatch: pytest.MonkeyPa
     assert count == 2
 
 
-# --- the bytes
+# --- wire format
 
 
 def test_consecutive_append_uses_compact_encoding() -> None:
-    """The example of the layout, byte for byte."""
+    """Fields implied by the previous append are omitted. The test checks the exact bytes."""
     encoder = MsgAppEncoder(EncodedEntriesCache())
     first, second, third = (
         make_append(0, b"x"),
@@ -201,7 +201,7 @@ def test_consecutive_append_uses_compact_encoding() -> None:
         make_append(2, b"x", term=2),
         Message(MsgType.APP, LOCAL_ID, SENDER_ID, 2, log_term=1, index=2, entries=[Entry(2, 3)]),
     ],
-    ids=["another place", "another term", "across terms"],
+    ids=["another index", "another term", "across terms"],
 )
 def test_non_consecutive_append_is_encoded_in_full(message: Message) -> None:
     encoder = MsgAppEncoder(EncodedEntriesCache())
@@ -225,7 +225,7 @@ def test_etcd_35_link_heartbeat_is_skipped() -> None:
     assert MessageDecoder().feed(raw + encode_framed_message(heartbeat)) == [heartbeat]
 
 
-# --- what nobody sends
+# --- malformed input
 
 
 def encode_uint64(value: int) -> bytes:
@@ -276,7 +276,7 @@ def test_random_bytes_are_rejected_or_buffered(is_message_stream: bool, junk: by
 
 
 def test_large_message_in_small_chunks_is_not_copied_repeatedly() -> None:
-    """Each piece is kept until all are here: the work is that of one copy, not of thousands."""
+    """Chunks are buffered until the message is complete, and only then joined."""
     big = Message(MsgType.PROP, LOCAL_ID, SENDER_ID, entries=[Entry(data=b"x" * (1 << 22))])
     raw = encode_framed_message(big)
     decoder = MessageDecoder()

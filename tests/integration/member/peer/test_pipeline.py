@@ -1,4 +1,4 @@
-"""Messages that are posted one by one: bounded, in parallel, and counted."""
+"""Tests for the pipeline, which sends each message in its own POST: limits and metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DROPPED_MESSAGE = "dropped internal Raft message since sending buffer is full"
 
 
 class PostInterceptor:
-    """In place of the client's ``request``: keeps each until it is answered."""
+    """Replaces the HTTP client's `request` method. Each call blocks until the test responds."""
 
     def __init__(self, node: TransportNode) -> None:
         self.pending: list[tuple[Message, asyncio.Future[ClientResponse]]] = []
@@ -73,7 +73,7 @@ async def test_message_queued_as_all_posts_finish_is_sent(tmp_path: Path) -> Non
     await poll_until(lambda: len(posts.pending) == MAX_WORKERS)
     for _ in range(MAX_WORKERS):
         posts.respond()
-    await asyncio.sleep(0)  # the posts have ended, and nobody has been told of it
+    await asyncio.sleep(0)  # the posts have finished, but their callbacks have not run yet
     node.transport.send([node.make_message(peer, commit=7)])
     await poll_until(lambda: posts.pending)
     assert posts.respond().commit == 7
@@ -87,9 +87,9 @@ async def test_dropped_messages_mark_peer_unreachable(tmp_path: Path) -> None:
     node.transport.add_peer(2, [peer.url])
     PostInterceptor(node)
     node.transport.send([node.make_message(peer)] * (MAX_QUEUED_MESSAGES + 5))
-    assert node.host.unreachable == []  # not while the host is sending
+    assert node.host.unreachable == []  # the report is deferred until after `send` returns
     await poll_until(lambda: node.host.unreachable)
-    assert node.host.unreachable == [2]  # once a turn, not once a message
+    assert node.host.unreachable == [2]  # one report per loop iteration, not per message
     await node.close()
     await peer.close()
 

@@ -1,4 +1,4 @@
-"""A peer that cannot be dialled gets databases over connections that it opens itself."""
+"""A peer that cannot be dialed receives snapshots over connections that it opens itself."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ MIB = 1 << 20
 
 
 async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Take everything and answer nothing."""
+    """Read all input without responding."""
     while await reader.read(1 << 16):
         pass
     writer.close()
 
 
 async def reset_large_uploads(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Answer small requests, and reset a connection that brings more than a megabyte."""
+    """Respond to probes, but reset the connection after receiving more than 1 MiB."""
     received = 0
     while data := await reader.read(1 << 16):
         received += len(data)
@@ -44,7 +44,7 @@ async def reset_large_uploads(reader: asyncio.StreamReader, writer: asyncio.Stre
 async def connect_one_way(
     tmp_path: Path, url: str
 ) -> AsyncIterator[tuple[TransportNode, TransportNode]]:
-    """Two members. The first one dials the second one at ``url``, where it is not."""
+    """Yield two nodes. The first dials the second at `url`, which is the wrong address."""
     timing = FAST_TIMING._replace(dial=0.3)
     async with (
         TransportNode(1, tmp_path, timing=timing) as node1,
@@ -57,7 +57,7 @@ async def connect_one_way(
 
 
 async def send_snapshot(node1: TransportNode, node2: TransportNode) -> bool:
-    """Send a database of 2 MiB. Returns whether it has arrived."""
+    """Send a 2 MiB snapshot, and return whether it arrived."""
     set_fake_database(node1, 32)
     report_count = len(node1.host.snapshot_reports)
     node1.transport.send([node1.make_snapshot(node2, 42)])
@@ -101,7 +101,7 @@ async def test_snapshot_uses_reverse_connection_after_reset(tmp_path: Path) -> N
 
 @async_test
 async def test_streams_use_reverse_connection_if_responses_are_lost(tmp_path: Path) -> None:
-    """It sees the streams that we open, and would write its messages to nobody."""
+    """The peer accepts the streams that we open, but nothing it writes to them arrives."""
     async with AsyncExitStack() as stack:
         targets: list[TransportNode] = []
 
@@ -150,10 +150,9 @@ async def test_direct_connection_is_preferred(tmp_path: Path) -> None:
 async def test_etcd_peer_is_not_sent_reverse_dial_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would give the message to its Raft, which takes it for its own."""
-    monkeypatch.setattr(
-        handshake, "RAW_COPY_FORMAT", ""
-    )  # the value of the header by which we know ours
+    """etcd would pass the request to Raft, which would mistake it for a local message."""
+    # The header value that identifies Kvorum peers.
+    monkeypatch.setattr(handshake, "RAW_COPY_FORMAT", "")
     async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
         assert not await send_snapshot(node1, node2)
         node1.transport.send([node1.make_message(node2, commit=7)])
@@ -165,9 +164,8 @@ async def test_etcd_peer_is_not_sent_reverse_dial_request(
 @async_test
 async def test_snapshot_fails_if_peer_never_dials_back(tmp_path: Path) -> None:
     async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
-        node2.transport.ctx.serve_connection = (
-            None  # as in a release that does not know the message
-        )
+        # Simulate a peer without support for reverse dialing.
+        node2.transport.ctx.serve_connection = None
         node1.transport.peers[2]._dialer.record_failure(node1.http.dialer)
         assert not await send_snapshot(node1, node2)
 

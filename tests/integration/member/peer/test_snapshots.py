@@ -1,4 +1,4 @@
-"""Databases between members: whole, in bounded memory, interrupted at any place."""
+"""Tests for snapshot transfers between members: integrity, memory use and interruptions."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MIB = 1 << 20
 
 
 def generate_blocks(count: int, size: int = 65536) -> Iterator[bytes]:
-    """A database whose pieces all differ."""
+    """Yield the blocks of a fake database, each with different content."""
     for number in range(count):
         yield number.to_bytes(4, "big") * (size // 4)
 
@@ -188,7 +188,7 @@ async def test_snapshot_rejected_by_host_fails_and_is_deleted(tmp_path: Path, er
         assert "failed to process Raft message" in node2.log.get_messages()
 
 
-# --- files of our own
+# --- raw copies of Kvorum's database files
 
 
 @async_test
@@ -200,7 +200,7 @@ async def test_raw_copy_is_sent_to_peer_that_supports_it(tmp_path: Path) -> None
         await poll_until(lambda: node1.host.snapshot_reports)
         assert node1.host.snapshot_reports == [(node2.id, True)]
         ((_, path),) = node2.host.snapshots
-        assert path.read_bytes() == b"".join(generate_blocks(50))  # and no checksum behind it
+        assert path.read_bytes() == b"".join(generate_blocks(50))  # without the checksum
         log_entries = [
             fields for text, fields in node2.log.lines if text.startswith("received and")
         ]
@@ -240,7 +240,7 @@ async def test_peer_that_rejects_index_still_receives_database(
         assert node2.host.indexes == []
 
 
-# --- what others may send
+# --- validation of incoming snapshots
 
 
 async def upload_snapshot(
@@ -313,7 +313,7 @@ async def test_malformed_snapshot_body_is_rejected(
     tmp_path: Path, body: bytes, status: int, text: bytes
 ) -> None:
     async def iter_bytes() -> AsyncIterator[bytes]:
-        for byte in body:  # one by one
+        for byte in body:  # one byte per chunk
             yield bytes((byte,))
 
     async with TransportNode(1, tmp_path) as node:
@@ -365,7 +365,7 @@ async def test_concurrent_incoming_snapshots_are_limited(
 
 @async_test
 async def test_snapshot_wire_format_matches_etcd(tmp_path: Path) -> None:
-    """The framed message, then the raw file, chunked, with the headers of a post."""
+    """The request is a chunked POST whose body is the framed message followed by the database."""
     scripted = ScriptedHttpServer(b"HTTP/1.1 204 No Content\r\n\r\n")
     server = await asyncio.start_server(scripted.handle_connection, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]

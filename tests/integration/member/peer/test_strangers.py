@@ -1,4 +1,4 @@
-"""What web pages and other strangers get from a peer port without TLS."""
+"""Tests for what browsers and other untrusted clients can access on a peer port without TLS."""
 
 from __future__ import annotations
 
@@ -56,4 +56,6 @@ def test_concurrent_database_downloads_are_limited(member: MemberProcess) -> Non
         statuses = [send_get(member, stack, "/kvorum/database").status for _ in range(5)]
         assert statuses == [200] * MAX_RECEIVERS + [503] * (5 - MAX_RECEIVERS)
     with ExitStack() as stack:
-        wait_for(lambda: send_get(member, stack, "/kvorum/database").status == 200, "a free place")
+        wait_for(
+            lambda: send_get(member, stack, "/kvorum/database").status == 200, "free download slot"
+        )

@@ -1,4 +1,4 @@
-"""Transports that speak with each other: delivery, order, what breaks and what comes back."""
+"""Tests for streams between peer transports: delivery, ordering, failures and reconnection."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STREAM_LOST_MESSAGE = "lost TCP streaming connection with remote peer"
 
 
 class ManualStreamReader:
-    """A peer that opens a stream by hand and reads only when it is told to."""
+    """A fake peer that opens a stream with a raw HTTP request, and reads only on demand."""
 
     def __init__(self, node: TransportNode, member: int, kind: str = "message") -> None:
         self.node = node
@@ -106,7 +106,7 @@ async def test_streams_reconnect_after_peer_restarts(tmp_path: Path) -> None:
             await poll_until(lambda: node1.has_streams_to(node2) and node2.has_streams_to(node1))
         await poll_until(lambda: node1.transport.active_since(node2.id) is None)
         peer = node1.transport.peers[node2.id]
-        # Both: what is written into one that is about to end is lost, and nobody hears of it.
+        # Wait for both streams, because a message written to a closing stream is silently lost.
         await poll_until(
             lambda: not (peer._msgapp_writer.is_attached or peer._message_writer.is_attached)
         )
@@ -126,13 +126,13 @@ async def test_streams_reconnect_after_peer_restarts(tmp_path: Path) -> None:
 
 @async_test
 async def test_new_stream_replaces_old_stream(tmp_path: Path) -> None:
-    """As when a peer restarts before its old connection is seen to be dead."""
+    """This happens when a peer restarts before its old connection is detected as dead."""
     async with TransportNode(1, tmp_path) as node:
         node.transport.add_peer(2, ["http://127.0.0.1:1"])
         old, new = ManualStreamReader(node, 2), ManualStreamReader(node, 2)
         await old.open()
         await new.open()
-        assert await old.read_chunk() == b""  # ended in order
+        assert await old.read_chunk() == b""  # the old stream ended cleanly
         message = Message(MsgType.HEARTBEAT, 2, 1, 7)
         node.transport.send([message])
         assert (await new.read_chunk())[8:10] == b"\x08\x08"
@@ -142,10 +142,11 @@ async def test_new_stream_replaces_old_stream(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks the system about TCP")
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux's TCP_INFO")
 @async_test
 async def test_election_does_not_wait_for_blackholed_streams(tmp_path: Path) -> None:
-    """TCP is silent after a cut until it tries again; votes are posted, and streams dialled."""
+    """After a partition, TCP stalls until its next retransmission. Votes are therefore sent through
+    the pipeline, and the streams are redialed."""
     timing = FAST_TIMING._replace(idle=1000.0, silence=0.3)
     async with start_nodes(2, tmp_path, timing=timing) as (node1, node2):
         writers = node1.transport.peers[2]._message_writer, node1.transport.peers[2]._msgapp_writer
@@ -185,7 +186,7 @@ async def test_late_post_failure_does_not_leave_peer_inactive(tmp_path: Path) ->
 
 @async_test
 async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> None:
-    """As behind a firewall that lets one direction through."""
+    """This simulates a firewall that allows connections in only one direction."""
     async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
         node1.transport.add_peer(node2.id, ["http://127.0.0.1:1"])
         disconnects = node1.transport.peers[2].state.status._disconnect_counter
@@ -198,7 +199,7 @@ async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> N
         assert node1.transport.active_since(node2.id) == since is not None
         node1.transport.send([node1.make_message(node2)])
         await poll_until(lambda: node2.host.received)
-        node2.transport.send([node2.make_message(node1)])  # there is no stream to us: it is posted
+        node2.transport.send([node2.make_message(node1)])  # no stream, so it is posted
         await poll_until(lambda: node1.host.received)
         assert disconnects.value == 0
         await node2.transport.close()
@@ -207,7 +208,7 @@ async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> N
 
 @async_test
 async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
-    """The proxy keeps our streams to it open. But its own have ended."""
+    """The proxy keeps our connections to the peer open, but those the peer opened are closed."""
     async with AsyncExitStack() as stack:
         upstreams: list[asyncio.StreamWriter] = []
 
@@ -237,7 +238,7 @@ async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
 
 @async_test
 async def test_peer_that_connects_is_dialed_back_immediately(tmp_path: Path) -> None:
-    """However long the pause was meant to be, after so many failures."""
+    """An incoming connection cancels the redial backoff, however long it is."""
     async with TransportNode(1, tmp_path, timing=FAST_TIMING._replace(redial=1000.0)) as node1:
         port = free_port()
         node1.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
@@ -248,7 +249,7 @@ async def test_peer_that_connects_is_dialed_back_immediately(tmp_path: Path) -> 
 
 
 def count_dial_failures(node: TransportNode) -> int:
-    """How many attempts to open a stream have failed."""
+    """Return the number of failed attempts to open a stream."""
     errors = [str(fields.get("error")) for _, fields in node.log.lines]
     return sum(error.startswith("failed to dial") for error in errors)
 
@@ -265,10 +266,8 @@ async def test_dead_peer_is_not_redialed_for_each_message(tmp_path: Path) -> Non
         for lost in range(1, 6):
             node1.transport.send([node1.make_message(node2)])
             await poll_until(lambda lost=lost: len(node1.host.unreachable) == lost)
-        assert dials.count == 2  # the streams
-        node1.transport.send(
-            [node1.make_message(node2, MsgType.PRE_VOTE)]
-        )  # an election does not wait
+        assert dials.count == 2  # one dial per stream
+        node1.transport.send([node1.make_message(node2, MsgType.PRE_VOTE)])  # skips backoff
         await poll_until(lambda: len(node1.host.unreachable) == 6)
         assert dials.count == 3
         await node2.close()
@@ -312,11 +311,11 @@ async def test_updated_peer_is_dialed_at_new_urls(tmp_path: Path) -> None:
         node2.add_peers(node1)
         node1.transport.add_peer(node2.id, ["http://127.0.0.1:1"])
         established = "established TCP streaming connection with remote peer"
-        await poll_until(lambda: established in node1.log.get_messages())  # theirs to us
+        await poll_until(lambda: established in node1.log.get_messages())  # the peer dialed us
         assert not node2.has_streams_to(node1)
         node1.transport.update_peer(node2.id, [node2.url])
         await poll_until(lambda: node2.has_streams_to(node1))
-        node1.transport.update_peer(99, ["http://127.0.0.1:1"])  # unknown: nothing to do
+        node1.transport.update_peer(99, ["http://127.0.0.1:1"])  # unknown peers are ignored
         assert "updated remote peer" in node1.log.get_messages()
 
 
@@ -336,7 +335,7 @@ async def test_dials_are_rate_limited(tmp_path: Path) -> None:
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
     started_at = time.monotonic()
     await poll_until(lambda: dials >= 12)
-    assert time.monotonic() - started_at > 0.45  # two streams, at once and then every 0.1 s
+    assert time.monotonic() - started_at > 0.45  # each of two streams dials every 0.1 s
     await node.close()
     server.close()
 
@@ -349,7 +348,7 @@ async def test_dials_are_rate_limited(tmp_path: Path) -> None:
 async def test_slow_peer_does_not_delay_other_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # What a socket takes in one turn: the queue is as full at the end as when it overflowed.
+    # A burst this large fills the socket at once, so the queue stays full after it overflows.
     monkeypatch.setattr(stream_writer, "BURST_BYTES", 1 << 20)
     async with TransportNode(1, tmp_path) as node1, TransportNode(3, tmp_path) as node3:
         node1.transport.add_peer(2, ["http://127.0.0.1:1"])
@@ -389,7 +388,7 @@ async def test_slow_peer_does_not_delay_other_peers(
 
 @async_test
 async def test_lost_stream_with_queued_messages_reports_peer_unreachable(tmp_path: Path) -> None:
-    """Else a leader would go on after entries that the peer never got."""
+    """Otherwise the leader would keep sending entries that follow those the peer never received."""
     async with TransportNode(1, tmp_path) as node1:
         node1.transport.add_peer(2, ["http://127.0.0.1:1"])
         slow = ManualStreamReader(node1, 2)
@@ -423,8 +422,11 @@ async def test_peer_that_stops_reading_is_disconnected(tmp_path: Path) -> None:
 async def test_catch_up_appends_do_not_monopolize_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop has the greater part of its time for others, unless the member would never catch up.
-    New entries wait for their turn only, and heartbeats, on the other stream, for nothing."""
+    """Bursts of committed entries are throttled, unless the follower would then never catch up.
+
+    Uncommitted entries wait only for those queued before them. Heartbeats use the other stream and
+    do not wait at all.
+    """
     monkeypatch.setattr(stream_writer, "BURST_BYTES", 1000)
     async with start_nodes(2, tmp_path) as (node1, node2):
         appends, loop = node1.transport.peers[node2.id]._msgapp_writer, node1.transport.ctx.loop
@@ -436,25 +438,23 @@ async def test_catch_up_appends_do_not_monopolize_event_loop(
                 delays.append(delay)
             return loop.call_later(delay, callback)
 
-        node1.transport.ctx.perf_counter = lambda: (
-            next(ticks) * 0.0005
-        )  # each burst takes half a ms
+        node1.transport.ctx.perf_counter = lambda: next(ticks) * 0.0005  # each burst takes 0.5 ms
         node1.transport.ctx.loop = SimpleNamespace(call_later=call_later, time=loop.time)
         old = [node1.make_append(node2, n, 1500) for n in range(5)]
         new = [node1.make_append(node2, n, 1500) for n in range(100, 103)]
         for message in (*old, *new):
             message.commit = 100
-        old[3].commit = old[4].commit = 101  # by then there is one more, and one was sent
+        old[3].commit = old[4].commit = 101  # commits grow as fast as entries are sent
         heartbeats = [node1.make_message(node2, context=b"x" * 1500) for _ in range(10)]
         node1.transport.send([*old, *new, *heartbeats])
         await poll_until(lambda: len(node2.host.received) == 18)
         node1.transport.ctx.loop = loop
         assert [m for m in node2.host.received if m.type is MsgType.APP] == [*old, *new]
         pause = stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005
-        assert delays == pytest.approx([0, pause, 0, pause, 0, 0, 0])  # 0: it begins far behind
+        assert delays == pytest.approx([0, pause, 0, pause, 0, 0, 0])  # starts far behind
 
 
-# --- members come and go
+# --- membership changes
 
 
 @async_test
@@ -472,7 +472,7 @@ async def test_removed_peer_receives_no_more_messages(tmp_path: Path) -> None:
         assert ignored in node1.log.get_messages()
 
 
-# --- closing, and what is counted
+# --- shutdown and probing
 
 
 @async_test

@@ -1,7 +1,8 @@
-"""What a client sends, as it stands in the log: bytes that every member can read, etcd's too.
+"""Client requests must be written to the log in a form that every member, including etcd, can
+parse.
 
-protobuf's parser in C takes what Go's refuses. A member of etcd's ends on an entry that it cannot
-read, and again at each start.
+The C protobuf parser accepts some input that Go's rejects. An etcd member crashes on an entry that
+it cannot parse, and crashes again on every restart.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from tests.harness.rpc import (
 from tests.harness.walfile import ENTRY, read_wal_frames
 
 OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
-"""-1 as a varint, with bits in its last byte that no number of 64 bits has."""
+"""-1 as a varint, with extra bits in the last byte that overflow 64 bits."""
 LENGTH_DELIMITED_TYPES = (
     FieldDescriptor.TYPE_BYTES,
     FieldDescriptor.TYPE_STRING,
@@ -37,13 +38,13 @@ LENGTH_DELIMITED_TYPES = (
 )
 
 TXN_NESTING_DEPTH = 40
-"""Transactions in each other. upb does not find all unknown fields of more than 31."""
+"""upb misses some unknown fields if transactions are nested more than 31 deep."""
 
 UNKNOWN_FIELDS = {
-    "an unknown number": b"\x78" + OVERFLOWING_VARINT,
-    "a tag of five bytes": b"\xf8\x80\x80\x80\0\1",
+    "unknown varint": b"\x78" + OVERFLOWING_VARINT,
+    "five-byte tag": b"\xf8\x80\x80\x80\0\1",
     "unknown groups": b"\x7b" * 9 + b"\x7c" * 9,
-    "an unknown text": b"\x7a\3abc",
+    "unknown string": b"\x7a\3abc",
 }
 REQUESTS: list[tuple[RpcMethod, dict[str, Any]]] = [
     (PUT, {"key": b"k", "value": b"v"}),
@@ -58,8 +59,7 @@ REQUESTS: list[tuple[RpcMethod, dict[str, Any]]] = [
 
 
 def assert_strict_encoding(data: bytes, descriptor: Any) -> None:
-    """Hold a message to all that Go's parser asks for, and to have no field but those of its
-    kind."""
+    """Assert that Go's parser would accept the message, and that it has no unknown fields."""
     offset = 0
     while offset < len(data):
         tag, offset = read_minimal_varint(data, offset)
@@ -75,20 +75,20 @@ def assert_strict_encoding(data: bytes, descriptor: Any) -> None:
 
 
 def read_minimal_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """One that is as short as can be."""
+    """Return a varint and the offset after it. Assert that its encoding is minimal."""
     number = shift = 0
     while True:
         byte = data[offset]
         number |= (byte & 127) << shift
         offset, shift = offset + 1, shift + 7
         if byte < 128:
-            assert byte or shift == 7, "a varint goes on after its last bit"
+            assert byte or shift == 7, "a varint has trailing zero bytes"
             assert number < 1 << 64, "a varint has more than 64 bits"
             return number, offset
 
 
 def read_wal_requests(directory: str) -> list[bytes]:
-    """The requests in a log."""
+    """Return the serialized requests in a WAL directory."""
     requests = []
     for path in sorted(Path(directory).glob("*.wal")):
         for frame in read_wal_frames(path):
@@ -103,7 +103,7 @@ def read_wal_requests(directory: str) -> list[bytes]:
 async def test_wal_contains_only_requests_that_etcd_can_parse(
     tmp_path: Path, unknown_field: bytes
 ) -> None:
-    """At the end of each request, and within the operation of a transaction."""
+    """Unknown fields are appended to each request, and to an operation inside a transaction."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (_, client):
         for rpc, fields in REQUESTS:

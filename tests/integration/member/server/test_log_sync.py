@@ -1,4 +1,4 @@
-"""A member whose log is synced by the kernel, beside the loop."""
+"""Tests for a member that syncs its WAL with kernel AIO, without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -35,14 +35,15 @@ StartSyncMethod = Callable[[AioFileSyncer, int, SyncCallback], None]
 
 @pytest.fixture(autouse=True)
 def _force_aio_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The writer would use its thread after a slow write, and the event loop after a fast sync."""
+    """Stop the writer from switching to its thread after a slow write, or to the event loop after a
+    fast sync."""
     monkeypatch.setattr(logwriter, "MAX_INLINE_SECONDS", math.inf)
     monkeypatch.setattr(logwriter.WALWriter, "can_write_inline", False)
 
 
 @pytest.fixture
 def real_start_sync() -> StartSyncMethod:
-    """The method that begins a sync, where there is one that works."""
+    """The unpatched method that starts a sync. Requires kernel AIO support."""
 
     async def is_supported() -> bool:
         kernel = AioFileSyncer.open_if_supported(asyncio.get_running_loop())
@@ -50,7 +51,7 @@ def real_start_sync() -> StartSyncMethod:
             kernel.close()
         return kernel is not None
 
-    require_prerequisite(asyncio.run(is_supported()), "no native asynchronous I/O here")
+    require_prerequisite(asyncio.run(is_supported()), "native asynchronous I/O is not available")
     return AioFileSyncer.start_call
 
 
@@ -85,7 +86,7 @@ async def test_restarts_do_not_leak_file_descriptors(
 async def test_failed_sync_stops_member(
     tmp_path: Path, real_start_sync: StartSyncMethod, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From there on nothing is acknowledged."""
+    """No write is acknowledged after the failure."""
     config = make_member_config(tmp_path, unsafe_no_fsync=False)
     member, client = await start_member_and_client(config)
     await client.put(b"before")
@@ -107,6 +108,6 @@ async def test_failed_sync_stops_member(
             await asyncio.gather(*failed_puts) == [to_grpc_status(errors.Stopped)] * CONCURRENT_PUTS
         )
     await client.close()
-    await member.stop()  # what is wrong was told already
+    await member.stop()  # does not raise, because the error was already reported
     async with run_member_with_config(config) as (_, client):
         assert (await client.call(RANGE, key=b"before")).count == 1

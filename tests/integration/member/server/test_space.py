@@ -1,4 +1,4 @@
-"""A member that runs out of its quota, and how it gets out of that again."""
+"""Tests for exceeding the backend quota, and for recovering from the NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SMALL_QUOTA_SETTINGS = {"quota_backend_bytes": QUOTA_BYTES, "backend_batch_inter
 
 
 async def fill_quota(client: MemberClient) -> int:
-    """Put until there is no space; how many puts were answered well."""
+    """Put values until the quota is exceeded, and return the number of successful puts."""
     for number in range(1000):
         try:
             await client.put(b"k%d" % (number % 5), LARGE_VALUE)
@@ -51,7 +51,7 @@ async def fill_quota(client: MemberClient) -> int:
             if errors.NoSpace.message not in str(error):
                 raise
             return number
-    raise AssertionError("the quota was never met")
+    raise AssertionError("the quota was never reached")
 
 
 async def list_alarms(client: MemberClient) -> list[tuple[int, int]]:
@@ -71,7 +71,7 @@ async def test_member_recovers_after_compact_defragment_and_disarm(tmp_path: Pat
         assert list(response.errors) == [f"memberID:{member_id} alarm:NOSPACE "]
         assert response.dbSizeQuota == QUOTA_BYTES
         await assert_writes_rejected(client)
-        # Reads go on, and so does all that makes space.
+        # Reads still work, and so do all requests that free space.
         assert (await client.call(RANGE, key=b"k0")).kvs[0].value == LARGE_VALUE
         assert (await client.call(TXN, success=[txn_op("range", key=b"k1")])).succeeded
         assert (await client.call(DELETE_RANGE, key=b"k0")).deleted == 1
@@ -80,7 +80,7 @@ async def test_member_recovers_after_compact_defragment_and_disarm(tmp_path: Pat
         await client.call(LEASE_REVOKE, ID=7)
         revision = (await client.call(RANGE, key=b"leased")).header.revision
         await client.call(COMPACT, revision=revision, physical=True)
-        # A compaction alone does not shrink the file, and nothing takes the alarm back.
+        # Compaction alone does not shrink the file, and the alarm never clears by itself.
         assert (await client.call(STATUS)).dbSize > QUOTA_BYTES - 1_000_000
         await assert_writes_rejected(client)
         await client.call(DEFRAGMENT)
@@ -97,7 +97,7 @@ async def test_member_recovers_after_compact_defragment_and_disarm(tmp_path: Pat
 
 
 class AlarmRecordingCall:
-    """A call that looks whether the alarm is on when it is told off."""
+    """A fake call that records whether the alarm was active when the call was rejected."""
 
     principal = ANONYMOUS
 
@@ -127,7 +127,7 @@ async def test_alarm_is_active_before_first_write_is_rejected(tmp_path: Path) ->
             assert await first_call.outcome == (errors.NoSpace.message, True)
             second_call: Any = AlarmRecordingCall(server)
             handler(second_call, request, request.SerializeToString())
-            assert second_call.outcome.done(), "there is nothing to wait for"
+            assert second_call.outcome.done(), "later calls must fail immediately"
             fields = {"memberID": server.id, "alarm": pb.NOSPACE}
             await client.call(ALARM, action=pb.AlarmRequest.DEACTIVATE, **fields)
 
@@ -159,7 +159,7 @@ async def test_disarmed_alarm_is_raised_again_while_over_quota(tmp_path: Path) -
 
 @async_test
 async def test_concurrent_writers_raise_alarm_once(tmp_path: Path) -> None:
-    """Each goes on until it is told; the alarm is on once."""
+    """Each writer continues until one of its puts is rejected."""
     async with run_embedded_member(tmp_path, **SMALL_QUOTA_SETTINGS) as (member, client):
         others = [client.new_connection() for _ in range(4)]
         put_counts = await asyncio.gather(*(fill_quota(other) for other in others * 4))
@@ -168,7 +168,7 @@ async def test_concurrent_writers_raise_alarm_once(tmp_path: Path) -> None:
         assert await list_alarms(client) == [(member.server.id, pb.NOSPACE)]
         await assert_writes_rejected(client)
         response = await client.call(RANGE, key=b"k", range_end=b"l", keys_only=True)
-        # Who was told off as the one that crossed the quota was carried out all the same.
+        # A put that crosses the quota returns an error, but is still applied.
         assert (
             sum(put_counts)
             <= sum(kv.version for kv in response.kvs)

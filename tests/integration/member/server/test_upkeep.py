@@ -1,4 +1,4 @@
-"""What a member does beside its requests: compactions of its own, purging, warnings, failpoints."""
+"""Tests for a member's background work: auto-compaction, purging, warnings and failpoints."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def failpoint_cleanup() -> Iterator[None]:
 
 
 async def wait_for_compaction(member: Member, min_revision: int) -> int:
-    """The compaction revision, once it has come so far."""
+    """Wait until the compact revision reaches `min_revision`, and return it."""
     store = member.server.state.store
     compact, event = store.compact, asyncio.Event()
 
@@ -119,7 +119,7 @@ async def test_slow_apply_is_counted(tmp_path: Path) -> None:
 
 
 def find_failpoint_names() -> set[str]:
-    """Every failpoint that there is in the code of a member."""
+    """Return the names of all failpoints that appear in the source code."""
     source = Path(kvorum.__file__).parent
     names = set()
     for path in source.rglob("*.py"):
@@ -129,16 +129,16 @@ def find_failpoint_names() -> set[str]:
 
 
 FAILPOINTS_TESTED_ELSEWHERE = {
-    "beforeCheckpointInLeaseRenew": "the tests of leases",
-    "defragOpenFileError": "the tests of maintenance",
-    "defragdbFail": "the tests of the backend",
-    "raftBeforeFollowerSend": "a cluster of several",
-    "raftBeforeApplySnap": "a cluster of several",
-    "raftAfterApplySnap": "a cluster of several",
-    "applyBeforeOpenSnapshot": "a cluster of several",
-    "applyAfterOpenSnapshot": "a cluster of several",
-    "beforeLookupWhenForwardLeaseTimeToLive": "a cluster of several",
-    "beforeServeHTTPLeaseRenew": "a cluster of several",
+    "beforeCheckpointInLeaseRenew": "lease tests",
+    "defragOpenFileError": "maintenance tests",
+    "defragdbFail": "backend tests",
+    "raftBeforeFollowerSend": "multi-member tests",
+    "raftBeforeApplySnap": "multi-member tests",
+    "raftAfterApplySnap": "multi-member tests",
+    "applyBeforeOpenSnapshot": "multi-member tests",
+    "applyAfterOpenSnapshot": "multi-member tests",
+    "beforeLookupWhenForwardLeaseTimeToLive": "multi-member tests",
+    "beforeServeHTTPLeaseRenew": "multi-member tests",
 }
 
 
@@ -148,8 +148,8 @@ FAILPOINTS_TESTED_ELSEWHERE = {
 async def test_every_failpoint_is_hit_without_blocking_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A point that is never reached would make a test that uses it pass for nothing; one that
-    sleeps on the loop would hold up everybody."""
+    """An unreachable failpoint would let tests that use it pass vacuously. A failpoint that sleeps
+    on the event loop would block all clients."""
     sleeping_threads = set()
     sleep = time.sleep
 
@@ -167,7 +167,7 @@ async def test_every_failpoint_is_hit_without_blocking_event_loop(
         tmp_path, snapshot_count=10, backend_batch_interval=0.001, compaction_batch_limit=5
     )
     async with run_member_with_config(config) as (member, client):
-        sleeping_threads.clear()  # nobody was served yet
+        sleeping_threads.clear()  # startup may block, because there are no clients yet
         watch = await client.open_stream("/etcdserverpb.Watch/Watch")
         create = pb.WatchCreateRequest(key=b"k")
         await watch.send(pb.WatchRequest(create_request=create).SerializeToString())
@@ -185,7 +185,7 @@ async def test_every_failpoint_is_hit_without_blocking_event_loop(
         await member.server.state.backend.commit()
         watch.cancel()
         missed = {name for name in expected if not failpoint.get_failpoint_status(name)[1]}
-        slept = set(sleeping_threads)  # what comes now is the end, which may block
+        slept = set(sleeping_threads)  # copy the set now, because shutdown may block
     assert missed == set()
     assert slept
     assert threading.current_thread() not in slept
@@ -210,7 +210,7 @@ async def test_sleep_failpoint_delays_write_but_not_serializable_read(
         await client.put(b"k", b"old")
         failpoint.enable(name, "1*sleep(500)")
         put = asyncio.create_task(client.put(b"k", b"new"))
-        while not failpoint.get_failpoint_status(name)[1]:  # noqa: ASYNC110 - nobody is told
+        while not failpoint.get_failpoint_status(name)[1]:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.001)
         response = await client.call(RANGE, key=b"k", serializable=True)
         assert not put.done()
@@ -218,12 +218,11 @@ async def test_sleep_failpoint_delays_write_but_not_serializable_read(
         await put
 
 
-# A log's disk that hangs
+# Stalled WAL disk
 
 
 class StallingWalDisk:
-    """From when ``healthy`` is cleared until it is set again, no write of the log ends. The first
-    that meets it sets ``stalled``."""
+    """Blocks WAL writes while `healthy` is cleared. The first blocked write sets `stalled`."""
 
     def __init__(self) -> None:
         self.healthy, self.stalled = threading.Event(), threading.Event()
@@ -255,17 +254,17 @@ async def test_member_with_stalled_wal_reports_unhealthy(
         disk.healthy.clear()
         put = asyncio.create_task(client.expect_error(PUT, key=b"k"))
         await asyncio.to_thread(disk.stalled.wait)
-        # The first checks begin before anybody could call the disk slow.
+        # The first checks start before the disk can have been detected as slow.
         for path in ("/health", "/readyz"):
             assert await asyncio.to_thread(get_http_status, member, path) == 503
         assert await put == to_grpc_status(errors.Timeout)
         assert await client.expect_error(RANGE, key=b"k") == to_grpc_status(errors.Timeout)
-        # What needs nobody's consent is served, and nobody should end this process.
+        # Reads that need no consensus still work, and the liveness probe must not cause a restart.
         assert (await client.call(RANGE, key=b"k", serializable=True)).count == 1
         assert await asyncio.to_thread(get_http_status, member, "/livez") == 200
         disk.healthy.set()
         await client.put(b"k")
-        # What had run out of time may have been in the log, or still before it.
+        # The put that timed out may or may not have reached the log.
         assert (await client.call(RANGE, key=b"k")).kvs[0].version in (2, 3)
         assert await asyncio.to_thread(get_http_status, member, "/readyz") == 200
 
@@ -291,10 +290,10 @@ async def test_stop_times_out_on_stalled_wal(
         await asyncio.to_thread(disk.stalled.wait)
         with pytest.raises(WALWriteError, match="not responding"):
             await stack.aclose()
-        await put  # which failed, by this connection's end if not before
+        await put  # fails at the latest when the connection closes
 
 
-# Starts that meet a bad disk
+# Disk problems at startup
 
 
 @async_test
@@ -310,9 +309,8 @@ async def test_disk_error_during_startup_fails_start_without_data_loss(
 
     with monkeypatch.context() as patch:
         patch.setattr("kvorum.member.wal.log.sync_data", fail_sync)
-        patch.setattr(
-            AioFileSyncer, "open_if_supported", lambda loop: None
-        )  # the log's thread syncs
+        # Sync in the WAL thread.
+        patch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
         for _ in range(2):
             with pytest.raises(WALWriteError, match="Input/output error"):
                 await Member(config).start()
@@ -340,8 +338,8 @@ async def test_startup_defragments_above_threshold(tmp_path: Path) -> None:
 async def test_slow_index_flush_does_not_deadlock_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While too much waits for it, no entry is applied, and nothing is committed that would have it
-    written."""
+    """Applying pauses while too many changes await the flush, so no further commit can trigger the
+    next flush."""
     monkeypatch.setattr(indexing, "FLUSH_THRESHOLD_CHANGES", 20)
     monkeypatch.setattr(reactions, "MAX_UNFLUSHED_CHANGES", 40)
     in_thread, is_first = DerivedIndexFile.run_in_thread, [True]

@@ -1,4 +1,4 @@
-"""Made-up clusters, with all that they were at each revision, and archives of their backups."""
+"""Generates random cluster histories with a known state at each revision, and backs them up."""
 
 from __future__ import annotations
 
@@ -22,13 +22,16 @@ from kvorum.sidecar.backup.names import BackupKind, BackupObject, generate_timel
 from kvorum.sidecar.backup.packing import open_compressed_writer
 
 START_TIME: Final = 1_700_000_000
-"""When revision 1 was written, in seconds since 1970. Each further one took a second."""
+"""The Unix time at which a history starts. Revision N is written N seconds later."""
 KEYS: Final = [f"{prefix}{name}".encode() for prefix in ("a/", "b/") for name in range(6)]
 
 
 class SyntheticHistory:
-    """What a cluster has written. ``states`` and ``leases`` are its live records and its leases, by
-    revision; without other requests, leases only change when something is written."""
+    """A random sequence of writes to a cluster.
+
+    `states` and `leases` hold the live records and the leases, indexed by revision. Leases change
+    only together with a write.
+    """
 
     def __init__(self, seed: int, revisions: int = 60, cluster: int = 0xC1) -> None:
         self.cluster = cluster
@@ -79,7 +82,7 @@ class SyntheticHistory:
     async def save_full_backup(
         self, archive: Archive, directory: Path, revision: int
     ) -> BackupObject:
-        """Back up everything, as `etcdctl snapshot save` does."""
+        """Save a full backup at `revision`, in the format of `etcdctl snapshot save`."""
         db_path = directory / "plain"
         buckets: dict[bytes, list[list[KeyValuePair]]] = {
             bucket.encode(): [] for bucket in sorted(Bucket)
@@ -116,7 +119,8 @@ class SyntheticHistory:
     async def save_backups(
         self, archive: Archive, directory: Path, full_revisions: Iterable[int], step: int
     ) -> None:
-        """Full backups at these revisions, and changes every so many."""
+        """Save full backups at `full_revisions`, and an incremental backup every `step`
+        revisions."""
         first = min(full_revisions)
         for revision in full_revisions:
             await self.save_full_backup(archive, directory, revision)

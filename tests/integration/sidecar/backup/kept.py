@@ -1,4 +1,4 @@
-"""An archive in a folder, and what it has of any moment."""
+"""A backup archive for tests, with helpers that restore any point in time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.integration.sidecar.backup.histories import SyntheticHistory
 
 
 class ArchiveFixture:
-    """An archive in a folder, or at a URL."""
+    """An archive in a local directory or at a URL."""
 
     def __init__(self, directory: Path, url: str = "", **settings: str) -> None:
         self.directory = directory / "archive"
@@ -33,18 +33,18 @@ class ArchiveFixture:
         asyncio.run(history.save_backups(self.archive, self.work_dir, full_revisions, step))
 
     def list_files(self, kind: BackupKind) -> list[Path]:
-        """In the order of revisions."""
+        """Return the backup files of the given kind, sorted by revision."""
         return sorted(self.directory.glob(f"*/*/{kind.value}/*"))
 
     async def list_backups(self, cluster: int = 0) -> list[BackupObject]:
-        """What a restore would choose from."""
+        """Return the backups that a restore would choose from."""
         listing = await list_backups(self.archive, cluster)
         return listing.signed or listing.unsigned
 
     async def restore(
         self, at: str = "", prefix: bytes = b""
     ) -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
-        """Revision, records, leases and roles at a moment."""
+        """Return the revision, records, leases and roles at a revision or time."""
         loader = BackupDownloader(self.archive, self.work_dir)
         target = parse_revision_or_time(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
         all_timelines = group_into_timelines(await self.list_backups())
@@ -59,7 +59,7 @@ class ArchiveFixture:
             return revision, read_live_records(view), leases, roles
 
     def restore_keys(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
-        """Revision and keys at a moment."""
+        """Return the revision and the live records at a revision or time."""
         return asyncio.run(self.restore(str(at), prefix))[:2]
 
     def restore_leases(self, at: object) -> list[bytes]:

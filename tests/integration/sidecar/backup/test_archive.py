@@ -1,4 +1,4 @@
-"""An archive that does not do all that it should."""
+"""Tests for archives whose storage is slow, unreachable or otherwise misbehaves."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.harness.ports import free_port
 def test_unreadable_backup_is_uploaded_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is tried again and again, and must not fill the archive with copies."""
+    """Saving is retried repeatedly, and must not fill the archive with duplicates."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(b"data")
     backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)
@@ -41,7 +41,7 @@ def test_unreadable_backup_is_uploaded_only_once(
 
 
 def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are shown to people, and compared with the last one."""
+    """Each message is shown to users, and compared with the previous one."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ALLOW_HTTP", "AWS_REGION"):
         monkeypatch.setenv(name, "true")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")
@@ -53,7 +53,7 @@ def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_slow_connection_reduces_chunk_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each answer has to be there within a time."""
+    """Each range request must finish within a timeout."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(random.randbytes(1 << 20))
     backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)
@@ -74,7 +74,7 @@ def test_slow_connection_reduces_chunk_size(
 
 
 def test_listing_ignores_special_files_and_invalid_names(tmp_path: Path) -> None:
-    """Whoever may add files to an archive cannot keep others from listing it."""
+    """An attacker who can add files to an archive cannot prevent it from being listed."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(b"data")
     backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)

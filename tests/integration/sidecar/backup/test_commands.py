@@ -1,4 +1,4 @@
-"""kvorumutl on archives."""
+"""Tests for the kvorumutl commands that read backup archives."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def get_archive_url(utl: KvorumutlRunner) -> str:
 
 
 def get_unleased_values(revision: int) -> dict[bytes, bytes]:
-    """The values of the keys without a lease."""
+    """Return the values of the keys that have no lease at `revision`."""
     state = HISTORY.states[revision]
     pairs = ((key, mvccpb.KeyValue.FromString(record)) for key, record in state.items())
     return {key: kv.value for key, kv in pairs if not kv.lease}
@@ -43,7 +43,7 @@ def test_restore_creates_etcd_data_dir_at_revision(utl: KvorumutlRunner) -> None
     assert (result.code, result.out) == (0, "Restored revision 33 to new\n")
     assert not (utl.directory / "new.loaded").exists()
     with BoltFile(utl.directory / "new" / "member" / "snap" / "db") as file:
-        # The last record makes the cluster go on far above what others have seen.
+        # The last record bumps the revision far above any that clients have seen.
         assert list(file.items(b"key"))[:-1] == HISTORY.get_items_between(0, 33)
         assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_033
         assert dict(file.items(b"lease")) == HISTORY.leases[33]
@@ -100,7 +100,8 @@ def test_invalid_arguments_fail_without_creating_files(
 
 
 def test_full_backup_with_invalid_database_is_rejected(utl: KvorumutlRunner) -> None:
-    """Its name promises what is in it: whoever wrote it had nothing else."""
+    """The digest in the object's name matches, because the content was invalid when it was
+    saved."""
     with open_compressed_writer(utl.directory / "full") as file:
         file.write(b"no database" * 1000)
     backup = BackupObject(

@@ -1,4 +1,4 @@
-"""A listing offers only the moments that a restore can deliver."""
+"""The archive summary lists only the points in time that can actually be restored."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ FULL, CHANGES = BackupKind.FULL, BackupKind.CHANGES
 
 
 def make_corrupt_archive(directory: Path, *objects: tuple[BackupKind, int]) -> ArchiveFixture:
-    """Return a tested archive with full backups at 10 and 40, and changes up to 20, 30, ... 60."""
+    """Create an archive, corrupt the given objects, and record the failed verification.
+
+    The archive has full backups at revisions 10 and 40, and increments up to 20, 30, ... 60.
+    """
     storage = ArchiveFixture(directory)
     storage.save_history(HISTORY, (10, 40), 10)
     for kind, number in objects:

@@ -1,4 +1,4 @@
-"""Objects that somebody who may write to the archive has made up."""
+"""Tests for objects crafted by an attacker with write access to the archive."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _generate_many_revisions() -> Iterator[bytes]:
 def test_increment_over_memory_limit_is_rejected(
     tmp_path: Path, content: type[Iterator[bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever reads them gives up before the memory is taken."""
+    """The reader fails before it allocates the memory."""
     bytes_read = 0
 
     def read_and_count(path: Path) -> Iterator[bytes]:

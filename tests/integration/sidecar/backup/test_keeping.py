@@ -1,4 +1,4 @@
-"""Which backups are deleted."""
+"""Tests for the retention policy, which decides which backups are deleted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW = int(datetime(2026, 12, 20, 10, tzinfo=UTC).timestamp())
 
 
 def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
-    """A full backup each day at noon, and changes every six hours; a revision each second."""
+    """Return daily full backups, and increments every six hours, at one revision per second."""
     start_time = NOW - days * DAY_SECONDS
     timeline = generate_timeline_name(start_time)
     backups = []
@@ -51,7 +51,7 @@ def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObje
 def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
     retained = apply_retention(make_backups(400), "2d,30daily,12monthly")
     full_backups = [backup for backup in retained if backup.kind is BackupKind.FULL]
-    assert len(full_backups) == 30 + 11  # the first of this month is one of the last 30
+    assert len(full_backups) == 30 + 11  # this month's backup is also one of the 30 dailies
     [timeline] = group_into_timelines(retained)
     for revision in range(NOW - 2 * DAY_SECONDS, timeline.last_revision, 3600):
         assert find_restore_chain(timeline, revision).last_revision >= revision
@@ -92,7 +92,7 @@ def test_empty_policy_disables_retention_and_invalid_policy_is_rejected() -> Non
 
 
 def test_future_dated_backups_are_neither_counted_nor_deleted() -> None:
-    """Else a few objects with such names would take the place of all real backups."""
+    """Otherwise a few future-dated objects could displace all real backups."""
     backups, timeline = make_backups(400), generate_timeline_name(NOW)
     future_backups = [
         BackupObject(1, name, BackupKind.FULL, day, NOW + day * DAY_SECONDS).with_new_name()

@@ -1,4 +1,4 @@
-"""Any moment out of full backups and changes, whatever has become of some of them."""
+"""Tests for point-in-time restores, including from archives with corrupt or missing backups."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_time_resolves_to_revision_of_that_second(storage: ArchiveFixture) -> No
     assert storage.restore_keys(format_time(START_TIME + 44)) == (44, history.states[44])
     with pytest.raises(NoMatchingBackupError, match="before the first backup"):
         storage.restore_keys(format_time(START_TIME))
-    # Nothing may have been written for a while; but not for a day.
+    # An idle cluster may go without a new backup for a while, but not for a whole day.
     assert storage.restore_keys(format_time(START_TIME + 600))[0] == history.last_revision
     with pytest.raises(NoMatchingBackupError, match="the newest backup is from"):
         storage.restore_keys(format_time(START_TIME + 86400))
@@ -100,14 +100,14 @@ def test_lost_increment_leaves_gap_until_next_full_backup(
 
 
 def test_time_inside_gap_raises_error(storage: ArchiveFixture) -> None:
-    """Else somebody gets an older state without a word."""
+    """Otherwise the restore would silently return an older state."""
     history = SyntheticHistory(4)
     storage.save_history(history, full_revisions=(5,), step=5)
     lost = storage.list_files(BackupKind.CHANGES)[2]
     times = [format_time(START_TIME + revision) for revision in (14, 18, 22)]
     assert [storage.restore_keys(time)[0] for time in times] == [14, 18, 22]
     lost.unlink()
-    storage = ArchiveFixture(storage.directory.parent)  # with nothing loaded
+    storage = ArchiveFixture(storage.directory.parent)  # start without downloaded files
     shutil.rmtree(storage.work_dir)
     storage.work_dir.mkdir()
     assert storage.restore_keys(times[0])[0] == 14
@@ -119,7 +119,7 @@ def test_time_inside_gap_raises_error(storage: ArchiveFixture) -> None:
 
 
 def test_swapped_objects_are_detected(storage: ArchiveFixture) -> None:
-    """Each is sound, and has the wrong name."""
+    """Both objects are intact, but each has the other's name."""
     history = SyntheticHistory(12)
     storage.save_history(history, full_revisions=(5, 30, 45))
     _, first, second = storage.list_files(BackupKind.FULL)
@@ -147,7 +147,7 @@ def test_time_is_ambiguous_after_clock_is_set_back(storage: ArchiveFixture) -> N
 
 
 def test_leases_that_end_as_full_backup_starts_are_restored(storage: ArchiveFixture) -> None:
-    """It has keys up to a revision, and the leases of a moment later."""
+    """A full backup has the keys as of one revision, but the leases from slightly later."""
     history = SyntheticHistory(14)
     leases = history.leases
     revision = next(rev for rev in range(10, 50) if leases[rev].keys() - leases[rev + 2].keys())
@@ -186,7 +186,7 @@ def test_archive_with_two_clusters_requires_cluster_id(storage: ArchiveFixture) 
 def test_decoy_directories_cannot_hide_cluster(
     storage: ArchiveFixture, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A forger fills the search with its own cluster and empty ones, which all sort first."""
+    """An attacker adds a forged cluster and many empty ones, which sort before the real one."""
     monkeypatch.setattr(listing, "MAX_CLUSTERS", limit)
     storage.save_history(SyntheticHistory(7))
     storage.save_history(SyntheticHistory(8, cluster=1))
@@ -197,7 +197,7 @@ def test_decoy_directories_cannot_hide_cluster(
 
 
 def test_restore_prefers_newest_timeline_with_revision(storage: ArchiveFixture) -> None:
-    """The newest history counts, and a time finds either."""
+    """A restored cluster reuses revision numbers in a new timeline."""
     first, second = SyntheticHistory(9), SyntheticHistory(10)
     storage.save_history(first)
     second.timeline = generate_timeline_name(START_TIME + 58)

@@ -1,4 +1,4 @@
-"""Backups beside a real etcd: by its snapshots and a watch."""
+"""Tests for backing up a real etcd through its Snapshot and Watch APIs."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def open_backup_source(etcd: MemberProcess) -> AsyncIterator[ClientBackupS
 async def run_backups(
     etcd: MemberProcess, storage: ArchiveFixture
 ) -> AsyncIterator[BackupScheduler]:
-    """What `kvorumctl backup run` does."""
+    """Take backups in the background, like `kvorumctl backup run`."""
     async with open_backup_source(etcd) as source:
         directory = storage.work_dir / "waiting"
         scheduler = BackupScheduler(
@@ -91,7 +91,7 @@ async def test_any_etcd_revision_can_be_restored(
         await wait_for_backup(scheduler)
         await poll_until(lambda: scheduler.state.last_verified_at or scheduler.state.corruption)
         assert not scheduler.state.corruption
-    # Whoever goes on finds the end of the archive, and that etcd still has what came since.
+    # The next run resumes at the end of the archive, because etcd still has the later revisions.
     await writer.write(client, 10)
     async with run_backups(etcd, storage) as scheduler:
         await wait_for_backup(scheduler)
@@ -101,7 +101,7 @@ async def test_any_etcd_revision_can_be_restored(
         storage, writer, *random.sample(revisions, 9), writer.last_revision
     )
     assert (await storage.restore())[2] == [lease_id.to_bytes(8, "big")]
-    # A compaction leaves a gap, and a new timeline.
+    # A compaction leaves a gap, which starts a new timeline.
     await writer.write(client, 5)
     await client.call(COMPACT, revision=writer.last_revision)
     await writer.write(client, 5)
@@ -114,7 +114,10 @@ async def test_any_etcd_revision_can_be_restored(
 
 @pytest.mark.parametrize(
     ("limits", "delay_seconds"),
-    [({"PRESSING": 300_000, "MAX_PENDING": 400_000}, 0), ({"PATIENCE": 5.0}, 0.5)],
+    [
+        ({"FLUSH_THRESHOLD_BYTES": 300_000, "MAX_PENDING_BYTES": 400_000}, 0),
+        ({"PROGRESS_TIMEOUT_SECONDS": 5.0}, 0.5),
+    ],
 )
 @async_test
 async def test_source_catches_up_on_large_backlog(
@@ -123,8 +126,11 @@ async def test_source_catches_up_on_large_backlog(
     limits: dict[str, Any],
     delay_seconds: float,
 ) -> None:
-    """More than fits into memory, or than arrives within one timeout. etcd sends 1,000 revisions
-    per response. A delay makes their total exceed the timeout, whatever the speed of etcd."""
+    """The backlog exceeds the memory limit, or takes longer than one timeout to arrive.
+
+    etcd sends 1,000 revisions per response. Delaying each response makes the total exceed the
+    timeout, however fast etcd is.
+    """
     read = source_module.WatchStream.read
 
     async def read_with_delay(changes: Any) -> Any:
@@ -160,7 +166,7 @@ async def test_source_catches_up_on_large_backlog(
 async def test_retried_batch_includes_its_leases(
     etcd: MemberProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without its lease, a key that is restored would stay for ever."""
+    """A key that is restored without its lease would never expire."""
     client = create_client(etcd)
     async with open_backup_source(etcd) as source:
         await source.start_collecting(None)
@@ -172,14 +178,14 @@ async def test_retried_batch_includes_its_leases(
 
         async def fail_ttl_requests(method: Any, request: Any) -> Any:
             if method is TIME_TO_LIVE:
-                raise BackupError("no answer")
+                raise BackupError("no response")
             return await real_call(method, request)
 
         with monkeypatch.context() as patched:
             patched.setattr(source, "_send_request", fail_ttl_requests)
-            with pytest.raises(BackupError, match="no answer"):
+            with pytest.raises(BackupError, match="no response"):
                 await source.take_changes()
-        for _ in range(2):  # what was taken may also be lost on its way to the disk
+        for _ in range(2):  # a batch can also be lost before it reaches the disk
             await source.start_collecting(TimelineEnd(before.last, before.revision_crc))
             assert [lease.id for lease in (await source.take_changes()).leases] == [lease_id]
     await client.close()

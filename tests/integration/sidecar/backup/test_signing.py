@@ -1,4 +1,4 @@
-"""What members sign, and what somebody can do who may write to the archive."""
+"""Tests for backup signatures, against an attacker with write access to the archive."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ OutputCapture = pytest.CaptureFixture[str]
 
 
 class SignedArchiveFixture:
-    """An archive with signed backups, and somebody who may add objects."""
+    """An archive with signed backups, to which tests can add forged objects."""
 
     def __init__(self, directory: Path, capture: OutputCapture) -> None:
         self.directory = directory
@@ -63,7 +63,7 @@ class SignedArchiveFixture:
         return SigningKey.load_or_create(self.directory / "stranger.key")
 
     def list_data_files(self) -> list[Path]:
-        """Those with data."""
+        """Return the files of all full and incremental backups."""
         return [path for path in self.directory.glob("archive/*/*/*/*") if path.suffix == ".zst"]
 
     def list_signed_names(self) -> set[str]:
@@ -75,7 +75,7 @@ class SignedArchiveFixture:
         }
 
     def run_export(self, *args: str) -> tuple[str, str]:
-        """The keys that a restore finds, and what it says."""
+        """Run `kvorumutl export` on the archive, and return its stdout and stderr."""
         self._capture.readouterr()
         program.main(ROOT_COMMAND, ["export", self.url, "--leased", *args])
         out, error = self._capture.readouterr()
@@ -133,7 +133,7 @@ def _add_future_dated_copies(storage: SignedArchiveFixture) -> None:
 def _make_similar_name_attack(
     rename: Callable[[str], str],
 ) -> Callable[[SignedArchiveFixture], None]:
-    """Genuine objects under other names, with what somebody else has written."""
+    """Return an attack that stores forged data under variations of the existing object names."""
 
     def attack(storage: SignedArchiveFixture) -> None:
         storage.save_history(FORGED_HISTORY)
@@ -150,7 +150,7 @@ def _make_similar_name_attack(
 
 
 def _change_signature_padding_bits(name: str) -> str:
-    """Base64 that stands for the same signature."""
+    """Return the name with a different base64 encoding of the same signature."""
     stem, dot, extension = name.partition(".db" if ".db" in name else ".pb")
     return stem[:-1] + chr(ord(stem[-1]) + 1) + dot + extension
 
@@ -208,7 +208,7 @@ def test_unsigned_backups_require_unsigned_flag(storage: SignedArchiveFixture) -
 def test_signed_increments_on_unsigned_full_backup_require_flag(
     tmp_path: Path, capfd: OutputCapture
 ) -> None:
-    """The members were upgraded, and lost before there was a full backup."""
+    """The members started to sign backups, but were lost before their next full backup."""
     storage = SignedArchiveFixture(tmp_path, capfd)
     storage.save_history(REAL_HISTORY)
     storage.endorse_key(storage.key.public_key, storage.key)
@@ -223,14 +223,14 @@ def test_signed_increments_on_unsigned_full_backup_require_flag(
 
 
 def test_ignored_newer_backups_cause_warning(storage: SignedArchiveFixture) -> None:
-    """They may be those of a member that still runs an earlier version."""
+    """The unsigned backups may come from a member that still runs an earlier version."""
     assert "Warning" not in storage.run_export()[1]
     storage.save_history(FORGED_HISTORY)
     assert "Warning: ignoring newer backups, up to " in storage.run_export()[1]
 
 
 def test_deleted_newest_backups_cause_warning(storage: SignedArchiveFixture) -> None:
-    """Somebody has deleted the newest backups, but not the note that they were tested."""
+    """The newest backups were deleted, but the record of their verification remains."""
     marker = BackupObject(
         REAL_HISTORY.cluster,
         REAL_HISTORY.timeline,
@@ -257,7 +257,7 @@ def test_signed_by_accepts_only_given_keys(storage: SignedArchiveFixture) -> Non
 
 
 def test_endorsed_keys_are_trusted(storage: SignedArchiveFixture) -> None:
-    """Another member has taken over, and each knows the other one."""
+    """After another member takes over backups, the first member's key still verifies them."""
     other_key = storage.load_untrusted_key()
     storage.save_history(FORGED_HISTORY, other_key)
     newest, _ = storage.run_export("--signed-by", other_key.public_key)
@@ -280,7 +280,7 @@ def test_entirely_unsigned_archive_is_exported_with_warning(
 def test_future_dated_increments_are_used_only_to_reach_later_ones(
     storage: SignedArchiveFixture,
 ) -> None:
-    """What was written meanwhile is needed on the way to what came later."""
+    """Increments written while the clock was ahead are needed to restore later revisions."""
     history = SyntheticHistory(24, revisions=90)
     history.timeline = REAL_HISTORY.timeline
     archive = storage.open_archive(storage.key)
@@ -307,7 +307,7 @@ def test_future_dated_increments_are_used_only_to_reach_later_ones(
 def test_only_signed_backups_displace_signed_backups(
     tmp_path: Path, rules: str, days_ahead: int, count: int
 ) -> None:
-    """And a member whose clock is ahead does not take all of them for old."""
+    """In addition, a member whose clock is ahead must not treat all backups as expired."""
     now, archive = 0.0, Archive(f"file://{tmp_path}/archive", create=True)
     archive.signer = SigningKey.load_or_create(tmp_path / "signing.key")
     timeline = generate_timeline_name(START_TIME)

@@ -1,4 +1,4 @@
-"""A member takes its own backups."""
+"""Tests for the backups that a member takes automatically."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def get_backup_report(member: Member) -> insightpb.BackupReport:
-    """How the backups are now."""
+    """Return the member's current backup report."""
     insight = await get_sidecar_insight(member)
     report: insightpb.BackupReport = insight.backups.build_report(
         await insight.context.fetch_status()
@@ -67,13 +67,13 @@ async def get_backup_report(member: Member) -> insightpb.BackupReport:
 async def wait_for_report(
     member: Member, condition: Callable[[insightpb.BackupReport], object]
 ) -> None:
-    """Wait until the report says something."""
-    while not condition(await get_backup_report(member)):  # noqa: ASYNC110 - nobody tells when it changes
+    """Wait until the member's backup report satisfies `condition`."""
+    while not condition(await get_backup_report(member)):  # noqa: ASYNC110 - no event to await
         await asyncio.sleep(0.005)
 
 
 async def wait_for_backup(member: Member) -> None:
-    """Wait until all that was written before this call is in the archive."""
+    """Wait until everything written before this call is in the archive."""
     now = time.time() * 1000
     await wait_for_report(member, lambda report: report.newest > now and report.HasField("full"))
 
@@ -97,7 +97,7 @@ async def test_any_revision_since_first_full_backup_can_be_restored(tmp_path: Pa
         await writer.write(client, 1)
         await writer.write(client, 20, lease=live_lease)
         await wait_for_backup(member)
-    # The next run goes on in the same timeline.
+    # After a restart, backups continue in the same timeline.
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 20)
         await wait_for_backup(member)
@@ -133,7 +133,7 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
         storage.directory.unlink()
         moved.rename(storage.directory)
         await wait_for_backup(member)
-        # Tests and tidying up are only tried again later.
+        # Verification and cleanup are not retried until later, so their errors may remain.
         retried_later = ("test", "old backups")
         errors = (await get_backup_report(member)).errors
         assert not [error for error in errors if not error.startswith(retried_later)]
@@ -177,10 +177,10 @@ async def test_newest_backup_is_verified(tmp_path: Path, monkeypatch: pytest.Mon
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 30)
         await client.call(COMPACT, revision=writer.last_revision - 9)
-        # If the compaction came between the archive and the test, the test is made again.
+        # Verification is repeated if the compaction happens after the backup but before the check.
         await wait_for_report(member, lambda report: report.HasField("tested") or report.damage)
         assert not (await get_backup_report(member)).damage
-    # Two days of changes would hold up the event loop for 50 ms.
+    # Grouping two days of increments would block the event loop for 50 ms.
     assert threading.main_thread() not in threads
 
 
@@ -195,14 +195,14 @@ async def test_corrupt_backup_is_reported_and_replaced(tmp_path: Path) -> None:
         [full] = storage.list_files(BackupKind.FULL)
         full.write_bytes(b"")
         insight.backups.trigger(insightpb.BackupsRequest.TEST)
-        # The report has the damage only until the next backup is tested, which may be soon.
+        # Check the events, because the report shows corruption only until the next verification.
         events = insight.events
         name = full.name[:40]
         await poll_until(lambda: any(name in event.text for event in events.events))
         await wait_for_report(
             member, lambda report: report.HasField("tested") and not report.damage
         )
-        # If both had the same time, nobody could say which one is newer.
+        # The two backups need different timestamps to show which one is newer.
         times = {path.name.split("-")[1] for path in storage.list_files(BackupKind.FULL)}
         assert len(times) == len(storage.list_files(BackupKind.FULL)) == 2
         [summary] = (await insight.backups.list_archive()).timelines
@@ -230,7 +230,7 @@ async def test_manual_backup_command_ignores_earlier_failure(tmp_path: Path) -> 
 @pytest.mark.slow
 @async_test
 async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
-    """It is told at once, and not by the next daily test; and soon there is a backup again."""
+    """The loss is reported immediately, without waiting for the daily verification."""
     config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 5)
@@ -240,9 +240,9 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
         await wait_for_report(
             member, lambda report: any("cannot be written" in error for error in report.errors)
         )
-        assert not storage.directory.exists()  # a share that is not mounted
+        assert not storage.directory.exists()  # not recreated: it may be an unmounted share
         storage.directory.mkdir()
-        # The report has it only until there is another backup, which may be soon.
+        # Check the events, because the report shows the problem only until the next backup.
         events = (await get_sidecar_insight(member)).events
         await poll_until(lambda: any("cannot be restored" in event.text for event in events.events))
         await wait_for_report(member, lambda report: not report.damage)
@@ -258,7 +258,7 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
 async def test_member_continues_backups_until_another_takes_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other one may not find the archive."""
+    """The other member might be unable to reach the archive."""
     monkeypatch.setattr(running, "POLL_INTERVAL_SECONDS", 0.05)
     other = insightpb.BackupReport(member=1, rank=running.RANK_FOLLOWER)
     polls = []
@@ -282,7 +282,7 @@ async def test_member_continues_backups_until_another_takes_over(
 async def test_member_that_takes_over_replaces_corrupt_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member that has found the damage is lost before it took another full backup."""
+    """The member that detected the corruption fails before it can take a new full backup."""
     monkeypatch.setattr(running, "POLL_INTERVAL_SECONDS", 0.05)
     config, storage = make_backup_config(tmp_path), ArchiveFixture(tmp_path)
     async with run_member_with_config(config) as (member, _):
@@ -304,7 +304,7 @@ async def test_member_that_takes_over_replaces_corrupt_backup(
 
 @async_test
 async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -> None:
-    """And not with the first part of what was written long ago."""
+    """Uploading only the first batch of a backlog must not mark the backups as current."""
     batches = asyncio.Queue[ChangeBatch]()
     source: Any = SimpleNamespace(
         cluster=1,
@@ -331,7 +331,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
 
 
 def test_increment_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A power cut would leave an empty file, which no archive takes."""
+    """Otherwise a power failure could leave an empty file, which the archive would reject."""
     order: list[str] = []
     fsync, replace = os.fsync, os.replace
 
@@ -378,12 +378,12 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
         source = MemberBackupSource(insight.context, insight.authors)
         await source.start_collecting(None)
         await source.take_changes()
-        # The sidecar has a source of its own only if there are backups.
+        # Connect the source manually, because the sidecar creates one only if backups are enabled.
         observe, notify_source = insight.observe, source.on_server_report
         insight.observe = lambda report: (observe(report), notify_source(report))  # type: ignore[method-assign]
         await get_sidecar_insight(member)
         await source.take_changes()
-        # As in etcd, such a lease is granted, and the answer an error.
+        # As in etcd, a grant that exceeds the quota is applied, but returns an error.
         grant = Proposal(0, "lease_grant", pb.LeaseGrantRequest(ID=7), NullCaller(), b"", 0.0)
         grant.outcome = OVER_QUOTA
         batch = AppliedBatch()
@@ -394,7 +394,8 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
         )
         member.server.reporter.on_applied(batch)
         assert [lease.id for lease in (await source.take_changes()).leases] == [7]
-        # Users are saved as they are when changes are taken, so that has to be soon.
+        # A batch saves the auth state at the time it is taken, so auth changes must trigger a
+        # flush.
         await client.call(ROLE_ADD, name="reader")
         await get_sidecar_insight(member)
         assert source.flush_needed.is_set()
@@ -404,7 +405,7 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
 
 @async_test
 async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> None:
-    """It is the cluster that has changed: the archive has nothing to do with it."""
+    """The cause is in the cluster, so the failure must not be reported as an archive error."""
     writer = RandomWriter()
     async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
         await writer.write(client, 9)
@@ -412,7 +413,7 @@ async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> Non
         insight = await get_sidecar_insight(member)
         source = MemberBackupSource(insight.context, insight.authors)
         files: Any = insight.context.files
-        old: Any = SimpleNamespace(rev=writer.last_revision - 1)  # as it was before
+        old: Any = SimpleNamespace(rev=writer.last_revision - 1)  # before the compaction
         insight.context.files = SimpleNamespace(
             refresh=AsyncMock(), committed_revision=old.rev, open_view=files.open_view
         )
@@ -444,7 +445,7 @@ def test_invalid_backup_settings_prevent_startup(
 async def test_configured_signing_key_replaces_member_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And each member vouches for the keys of the others, so that any key is enough for all."""
+    """Each member also endorses the other members' keys, so any one key verifies all backups."""
     monkeypatch.setattr(running, "POLL_INTERVAL_SECONDS", 0.05)
     config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
     async with run_member_with_config(config) as (member, client):

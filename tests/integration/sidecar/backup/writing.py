@@ -1,4 +1,4 @@
-"""A client that writes at random, and a look whether an archive has what it saw."""
+"""A client that makes random writes, and a check that an archive can restore them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.integration.sidecar.backup.kept import ArchiveFixture
 
 
 class RandomWriter:
-    """Writes at random, and remembers what the keys were at each revision."""
+    """Makes random puts and deletes, and records the expected state at each revision."""
 
     def __init__(self) -> None:
         self.states: dict[int, dict[bytes, bytes]] = {}

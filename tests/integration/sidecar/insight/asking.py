@@ -1,4 +1,4 @@
-"""Questions to the service Insight of members that run in processes of their own."""
+"""Blocking calls to the Insight service of members that run as subprocesses."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ ResponseT = TypeVar("ResponseT", bound=Message)
 def call_insight(
     member: Member, method: str, request: Message, response_type: type[ResponseT]
 ) -> ResponseT:
-    """The answer of one member."""
+    """Call an Insight method on one member and return the response."""
     with grpc.insecure_channel(member.endpoint) as channel:
         call = channel.unary_unary(f"/insightpb.Insight/{method}")
         return response_type.FromString(call(request.SerializeToString(), timeout=30))
 
 
 def fetch_member_reports(member: Member) -> dict[str, pb.MemberReport]:
-    """What a member knows of all, by name."""
+    """Return the reports that ``member`` has for all members, keyed by name."""
     response = call_insight(member, "Members", pb.MembersRequest(), pb.MembersResponse)
     return {report.name: report for report in response.members}
 
@@ -36,4 +36,4 @@ def fill_database(db: Client) -> None:
             db.put(f"k{number}", "x" * 100_000)
         except QuotaExceeded:
             return
-    raise AssertionError("there is no quota")
+    raise AssertionError("the quota was never exceeded")

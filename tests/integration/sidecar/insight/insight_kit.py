@@ -1,4 +1,4 @@
-"""Typed calls of the service Insight."""
+"""Async calls to the Insight service of embedded members."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ INSIGHT_SERVICE = "insightpb.Insight"
 QUERY_METHODS = [
     rpc for rpc in METHODS.values() if rpc.service == INSIGHT_SERVICE and rpc.name != "Visit"
 ]
-"""The methods of the service that ask something."""
+"""The Insight methods that return data."""
 
 
 def get_insight_rpc(name: str) -> RpcMethod:
-    """A method of the service."""
+    """Look up an Insight method by name."""
     rpc = METHODS[f"/insightpb.Insight/{name}"]
     return RpcMethod(rpc.path, rpc.request, rpc.response)
 
 
 async def call_insight(client: MemberClient, method: str, **fields: Any) -> Any:
-    """The answer to a question."""
+    """Call an Insight method and return the response."""
     return await client.call(get_insight_rpc(method), **fields)

@@ -1,4 +1,4 @@
-"""Clusters that somebody makes up, for the rules."""
+"""Builders for the synthetic cluster states that the diagnostic rules are tested with."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SYSTEMD_LAUNCH: Final = pb.Launch(by=pb.Launch.SYSTEMD, name="kvorum")
 
 
 def make_report(name: str, **fields: Any) -> pb.MemberReport:
-    """One that is well, but for what is said otherwise. The first one leads."""
+    """Return the report of a healthy member, with ``fields`` overridden. n1 is the leader."""
     member_id = int(name[1:])
     defaults: dict[str, Any] = {
         "id": member_id,
@@ -44,7 +44,7 @@ def make_report(name: str, **fields: Any) -> pb.MemberReport:
 
 
 def make_leader_with_alarms(alarm: str, *member_ids: int) -> pb.MemberReport:
-    """The leader, which knows of alarms for the members with these IDs."""
+    """Return the report of a leader that lists ``alarm`` for each of the given members."""
     alarms = [pb.Alarm(member=member_id, name=alarm) for member_id in member_ids]
     return make_report("n1", log_index=9000, cluster_alarms=alarms)
 
@@ -58,7 +58,7 @@ def make_unresponsive_report(
 
 
 def make_cluster_state(*members: pb.MemberReport, **kwargs: Any) -> ClusterState:
-    """Three members that are well, unless there are others."""
+    """Return a cluster state with the given members, or with three healthy members by default."""
     return ClusterState(
         members or [make_report(name) for name in ("n1", "n2", "n3")], NOW_MS, 77, **kwargs
     )
@@ -69,16 +69,16 @@ def diagnose_members(*members: pb.MemberReport, **kwargs: Any) -> pb.DiagnoseRes
 
 
 def get_findings(rule: str, *members: pb.MemberReport, **kwargs: Any) -> list[pb.Finding]:
-    """What a rule finds, whatever the others do."""
+    """Diagnose the cluster and return only the findings of ``rule``."""
     response = diagnose_members(*members, **kwargs)
     return [finding for finding in (*response.findings, *response.next) if finding.rule == rule]
 
 
 def normalize_spaces(text: str) -> str:
-    """A text with usual spaces."""
+    """Replace non-breaking spaces with ordinary spaces."""
     return text.replace("\xa0", " ")
 
 
 def format_finding(finding: pb.Finding) -> str:
-    """Fault and figures."""
+    """Return a finding's headline and details as one string."""
     return normalize_spaces(f"{finding.fault} {finding.figures}".strip())

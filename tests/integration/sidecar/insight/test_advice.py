@@ -1,4 +1,4 @@
-"""The suggested command fits the way in which a member runs."""
+"""Suggested commands match the way the member was launched."""
 
 from __future__ import annotations
 
@@ -55,10 +55,11 @@ def get_suggested_command(reason: str = "connection refused", **overrides: Any) 
             "systemctl start etcd-main",
         ),
         ({"pid": 1, "parent": 0, "mounts": DOCKER_MOUNTS}, "docker start abababababab"),
-        # A terminal that itself runs in a service, or in a container.
+        # The member was started from a shell inside a service or a container.
         ({"cgroup": SYSTEMD_CGROUP, "environ": {"SYSTEMD_EXEC_PID": "9"}}, " ".join(COMMAND_LINE)),
         ({"mounts": DOCKER_MOUNTS}, " ".join(COMMAND_LINE)),
-        # Secrets, and a member that is embedded in another program.
+        # No command is suggested if it would contain a secret, or if the member is embedded in an
+        # application.
         ({"arguments": [*COMMAND_LINE, "--discovery-password", "x"]}, ""),
         ({"environ": {"ETCD_DISCOVERY_PASSWORD": "x"}}, ""),
         ({"arguments": ["/opt/app.py"]}, ""),

@@ -1,4 +1,4 @@
-"""Who may see which field: each has an audience, and planted secrets stay hidden."""
+"""Every Insight response field has an access level, and secrets do not leak to other users."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ SECRET_ERROR = "hidden-host refused"
 SECRET_USER = "hidden-user"
 SECRET_KEY = "hidden-key"
 ROOT_ONLY_SECRETS = (SECRET_ARCHIVE, "hidden-folder", "hidden-name", "hidden-host", SECRET_USER)
-"""What only root may see, wherever it is asked for."""
+"""Strings that no method may reveal to a user other than root."""
 
 
 def _iter_response_descriptors() -> Iterator[Any]:
-    """The descriptors of all messages that are in an answer."""
+    """Yield the descriptor of every message type that can appear in an Insight response."""
     pending = [
         rpc.response.DESCRIPTOR for rpc in METHODS.values() if rpc.service == INSIGHT_SERVICE
     ]
@@ -57,7 +57,7 @@ def _iter_response_descriptors() -> Iterator[Any]:
 
 
 def test_every_field_has_exactly_one_access_level() -> None:
-    """If this fails, decide who may see the new field, and say so in `audience.FIELD_VISIBILITY`."""
+    """If this fails, decide who may see the new field and add it to `FIELD_VISIBILITY`."""
     listed = {
         name: sorted(" ".join(visibility).split()) for name, visibility in FIELD_VISIBILITY.items()
     }
@@ -68,7 +68,7 @@ def test_every_field_has_exactly_one_access_level() -> None:
 
 
 class _FailingBackupService:
-    """Backups that fail, to an archive that nobody else may know."""
+    """A fake backup service that reports errors and has a secret archive URL."""
 
     def build_report(self, status: object) -> pb.BackupReport:
         return pb.BackupReport(
@@ -116,7 +116,8 @@ async def _inject_secrets(server: AuthEnabledMember) -> None:
 
 
 async def _collect_response_text(client: MemberClient, rpc: Any) -> str:
-    """All that a client hears when it calls a method in several ways."""
+    """Call a method with several different requests, and return all responses and errors as
+    text."""
     text = ""
     for fields in (
         {},
@@ -134,7 +135,7 @@ async def _collect_response_text(client: MemberClient, rpc: Any) -> str:
                     RpcMethod(rpc.path, rpc.request, rpc.response),
                     **{field.name: value for field, value in request.ListFields()},
                 )
-            except Exception as error:  # a refusal, which may tell something, too
+            except Exception as error:  # error messages can leak secrets too
                 text += str(error)
             else:
                 text += str(response)
@@ -146,7 +147,7 @@ def _get_field_names(request: type[Message]) -> set[str]:
 
 
 def _get_extra_request_fields(rpc: Any) -> dict[str, Any]:
-    """What a method has to be asked to tell more."""
+    """Return the request fields that make a method respond in more detail."""
     return {"Writers": {"revisions": range(1, 20)}, "Backups": {"contents": True}}.get(rpc.name, {})
 
 
@@ -161,11 +162,11 @@ async def test_grpc_responses_do_not_leak_secrets(tmp_path: Path) -> None:
         }
         root_text = "".join(responses["root"].values())
         for secret in (*ROOT_ONLY_SECRETS, SECRET_KEY):
-            assert secret in root_text, f"{secret} was not planted"
+            assert secret in root_text, f"{secret} is missing even from root's responses"
         for name in clients:
             for method, text in responses[name].items():
                 leaked = [secret for secret in ROOT_ONLY_SECRETS if secret in text]
-                assert not leaked, f"{method} tells {name} {leaked}: {text}"
+                assert not leaked, f"{method} leaks to {name} {leaked}: {text}"
         assert SECRET_KEY not in "".join(responses["roleless"].values())
         methods_with_key = {
             method for method, text in responses["reader"].items() if SECRET_KEY in text
@@ -201,7 +202,7 @@ def _post_json(port: int, path: str, body: object, token: str) -> str:
 
 
 def _make_cluster_state_with_secrets() -> Any:
-    """A cluster in which everything goes wrong that a finding tells with names."""
+    """Return a cluster state that triggers every finding that can mention a secret."""
     certificate = pb.Certificate(
         use="server", file=SECRET_CERT_PATH, name="hidden-name", ends=NOW_MS + 1
     )
@@ -236,7 +237,7 @@ def test_findings_hide_secrets_from_non_root_users() -> None:
     )
     assert {secret for secret in secrets if secret in str(unredacted)} == set(secrets)
     assert not [secret for secret in secrets if secret in str(public)]
-    # They still learn what is wrong.
+    # Non-root users can still see what is wrong.
     rules = {finding.rule for finding in unredacted.findings} - {"flood"}
     assert {finding.rule for finding in public.findings} == rules
     assert {"certificate", "backup-bad", "backup-late", "nearly-full"} <= rules

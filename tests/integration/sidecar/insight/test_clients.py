@@ -1,4 +1,4 @@
-"""However many questions clients ask, few are answered at a time, and nobody is asked in vain."""
+"""The Insight service limits concurrent requests and avoids redundant work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.integration.sidecar.insight.insight_kit import (
 
 
 class GatedHandler(InsightHandler):
-    """Answers when the test says so, and counts how many wait for it."""
+    """A handler that blocks until the test opens its gate, and counts the requests in progress."""
 
     active = 0
 
@@ -38,7 +38,7 @@ class GatedHandler(InsightHandler):
 
 
 async def block_handlers(member: Member, *rpcs: Any) -> asyncio.Event:
-    """Have these questions answered only after the event."""
+    """Make the handlers of ``rpcs`` block until the returned event is set."""
     handlers, gate = (await get_sidecar_insight(member))._handlers, asyncio.Event()
     for rpc in rpcs:
         handlers[rpc.name] = GatedHandler(handlers[rpc.name], rpc.response, gate)
@@ -89,9 +89,8 @@ async def test_users_without_roles_share_cached_response(tmp_path: Path) -> None
             return await original(request)
 
         handler.handle_local = counting_handle
-        service._public_responses["Events", False]._finished_at = float(
-            "inf"
-        )  # the clock stands still
+        # Never expire the cache.
+        service._public_responses["Events", False]._finished_at = float("inf")
         calls = (roleless.call(get_insight_rpc("Events"), since=number) for number in range(50))
         responses = await asyncio.gather(*calls)
         assert call_count == 0

@@ -1,4 +1,4 @@
-"""Since when there are findings, and how long those stay that have ended."""
+"""Start times of findings, and how long resolved findings remain visible."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults that are caused in real members, and what is said of them."""
+"""Inject faults into real members and check the diagnosis."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def fetch_diagnosis(member: Member) -> pb.DiagnoseResponse:
 def wait_for_finding(
     member: Member, rule: str, *, member_name: str = "", ended: bool = False
 ) -> pb.Finding:
-    """What a rule finds, as soon as it does. ``member_name`` is the member that has the fault."""
+    """Wait for a finding of ``rule`` and return it. ``member_name`` selects the faulty member."""
 
     def poll() -> pb.Finding | None:
         for finding in fetch_diagnosis(member).findings:
@@ -49,7 +49,7 @@ def test_member_failures_and_recovery_are_diagnosed(kvorum_cluster: Cluster) -> 
     killed.kill()
     unresponsive = wait_for_finding(survivor, "silent", member_name=killed.name)
     assert unresponsive.fault == f"{killed.name} is not responding."
-    # On a busy machine even a refusal can take longer than the question may.
+    # On a busy machine, the request can time out before the connection is refused.
     reasons = "Connection refused", "No response within 1 s"
     assert unresponsive.figures.startswith(
         tuple(f"{reason}. If another member fails, writes will stop." for reason in reasons)
@@ -58,7 +58,9 @@ def test_member_failures_and_recovery_are_diagnosed(kvorum_cluster: Cluster) -> 
     assert fetch_diagnosis(survivor).facts[pb.Fact.FAILURES].answer == "Cannot survive a failure"
 
     other.pause()
-    wait_for(lambda: fetch_diagnosis(survivor).facts[0].severity == pb.FAILING, "verdict")
+    wait_for(
+        lambda: fetch_diagnosis(survivor).facts[0].severity == pb.FAILING, "failing write status"
+    )
     no_majority = wait_for_finding(survivor, "no-majority")
     pairs = "m1 or m2", "m1 or m3", "m2 or m3"
     assert no_majority.figures.startswith(tuple(f"Start {pair} again." for pair in pairs))
@@ -91,7 +93,8 @@ def test_full_database_is_diagnosed(kvorum_factory: Factory) -> None:
         fill_database(Client(member.endpoint))
         assert wait_for_finding(member, "full").severity == pb.FAILING
 
-        # The size is known from the last commit, and there may have been room then.
+        # The reported size is from the last commit, when the database may still have had free
+        # space.
         def is_full() -> bool:
             return wait_for_finding(member, "full").command.startswith("kvorumctl compaction ")
 
@@ -101,7 +104,7 @@ def test_full_database_is_diagnosed(kvorum_factory: Factory) -> None:
 @pytest.mark.slow
 @async_test
 async def test_request_flood_is_diagnosed(tmp_path: Path) -> None:
-    """Somebody who has asked once a second for an hour does so as fast as he can."""
+    """A client that sent one request per second for an hour starts sending as fast as it can."""
     async with run_embedded_member(tmp_path) as (member, client):
         insight = await get_sidecar_insight(member)
         now = int(insight.context.unix_time())

@@ -1,4 +1,4 @@
-"""What is read from disks: when certificates end, and how much room there is."""
+"""Reading certificate expiry dates and free disk space."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_every_certificate_in_use_is_reported_with_expiry(tmp_path: Path) 
         )
     )
     await status.refresh()
-    # The authority's own certificate lasts 30 days, and all are 20 days old.
+    # The CA certificate is valid for 30 days, and all certificates were issued 20 days ago.
     assert get_days_until_expiry(status) == {"server": 30, "peer": 100, "peer CA": 10}
     assert [cert.name for cert in status.certificates] == ["n1", "peer", "ca"]
 
@@ -81,5 +81,5 @@ async def test_stalled_disk_does_not_block_refresh(
     await status.refresh()
     await status.refresh()
     assert status.space == cached
-    assert len(calls) == 1  # no thread for each question
+    assert len(calls) == 1  # the second refresh did not start another thread
     released.set()

@@ -1,4 +1,4 @@
-"""What is noted of changes, and that it is told once."""
+"""The event log records cluster changes and reports each change once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_only_bulk_writes_and_deletes_are_logged(tmp_path: Path) -> None:
         initial_count = len(await get_event_texts(member))
         await client.call(TXN, success=make_put_ops([f"/app/{n}/a" for n in range(12)]))
         await client.call(DELETE_RANGE, key=b"/app/", range_end=b"/app0")
-        # Few keys, one after the other, are nothing.
+        # Writes of only a few keys at a time do not create an event.
         for number in range(20):
             await client.call(PUT, key=b"/b/%d" % number)
         await client.call(TXN, success=make_put_ops([f"/b/{n}" for n in range(5)]))
@@ -59,7 +59,7 @@ async def test_only_bulk_writes_and_deletes_are_logged(tmp_path: Path) -> None:
 
 
 @async_test
-@pytest.mark.interpreted_only  # with a clock of its own
+@pytest.mark.interpreted_only  # patches the clock
 async def test_repeated_bulk_writes_are_merged_into_one_event(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (member, client):
         initial_count = len(await get_event_texts(member))
@@ -68,7 +68,7 @@ async def test_repeated_bulk_writes_are_merged_into_one_event(tmp_path: Path) ->
         for _ in range(70):
             now += 50
             await client.call(TXN, success=make_put_ops([f"/app/{n}" for n in range(100)]))
-        # Once an hour it is told anew.
+        # A new event starts only after an hour.
         assert (await get_event_texts(member))[initial_count:] == [
             "7,000 keys under /app/ were written"
         ]
@@ -140,11 +140,12 @@ def test_event_seen_by_several_members_is_reported_once(kvorum_cluster: Cluster)
     old_leader.restart()
 
     def fetch_from_all_members() -> pb.EventsResponse | None:
-        """A sidecar that has just started may need more than a second for its first response."""
+        """Return None if a member did not respond. A new sidecar can take over a second to
+        respond."""
         response = fetch_events(other)
         return None if response.silent else response
 
-    combined = wait_for(fetch_from_all_members, "events of all members")
+    combined = wait_for(fetch_from_all_members, "events from all members")
     started = [
         event.text for event in combined.events if event.text == f"{old_leader.name} started"
     ]

@@ -1,4 +1,4 @@
-"""The answers at the top of the overview."""
+"""The health summary at the top of the overview."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_summary_shows_write_availability() -> None:
         pb.FAILING,
     )
     assert summarize_writes(N1, make_report("n2", alarms=["CORRUPT"]), N3)[2] == pb.FAILING
-    # Two quick disks are enough.
+    # Two fast disks are enough for a quorum.
     slow = make_report("n2", sync_p99=0.3)
     assert summarize_writes(N1, slow, N3)[0] == "Writes work"
     assert summarize_writes(N1, slow, make_report("n3", sync_p99=0.2)) == (

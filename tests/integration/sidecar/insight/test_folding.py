@@ -1,4 +1,4 @@
-"""Sums by name in bounded memory, beside a naive model that keeps everything."""
+"""Compare per-prefix totals in bounded memory with a naive model that keeps every key."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ def test_parent_is_next_shorter_prefix(name: bytes, expected: bytes | None) -> N
 
 
 def _make_random_key(rng: random.Random) -> bytes:
-    """Few prefixes with much in them, among very many with little."""
+    """Return a random key. Most keys are under a few large prefixes, the rest under many small
+    ones."""
     heavy = (b"/app/sessions/%d", b"/registry/events/ns%d/x", b"t\x00\x00\x07%d", b"jobs:%d")
     if rng.random() < 0.7:
         return rng.choice(heavy) % rng.randrange(100_000)
@@ -62,7 +63,7 @@ def test_merged_keys_still_count_toward_their_prefix() -> None:
     for prefix in (b"/app/sessions/", b"/registry/events/", b"/noise/", b"jobs:"):
         expected = sum(size for key, size in naive.items() if key.startswith(prefix))
         actual = sum(amount.size for name, amount in totals.items() if name.startswith(prefix))
-        # Only what had hardly begun when it was folded is counted for a shorter prefix.
+        # A prefix loses bytes to its parent only if it was merged while its total was still tiny.
         assert expected * 0.98 <= actual <= expected, f"{prefix!r}, seed {seed}"
 
 

@@ -1,4 +1,4 @@
-"""Whoever answers on a member's port must not choose the command that the operator runs."""
+"""An attacker listening on a member's port must not control the command that the operator runs."""
 
 from __future__ import annotations
 

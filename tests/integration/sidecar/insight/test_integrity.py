@@ -1,4 +1,4 @@
-"""What doctor says about members whose data is damaged, or differs."""
+"""Doctor's findings for members whose data is corrupt or has diverged."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_summary_shows_whether_members_have_same_data(
 
 @pytest.mark.parametrize(("outlier", "has_command"), [(N3, False), (ETCD_MEMBER, True)])
 def test_diverged_member_is_named(outlier: pb.MemberReport, has_command: bool) -> None:
-    """Only an etcd member needs an operator."""
+    """A command is suggested only for an etcd member, because Kvorum members repair themselves."""
     members = (make_integrity_report("n1", outliers=[3]), N2, outlier)
     [finding] = get_findings("diverged", *members)
     assert (finding.member, bool(finding.command)) == ("n3", has_command)

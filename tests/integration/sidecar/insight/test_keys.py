@@ -1,4 +1,4 @@
-"""Versions, writers, leases, locks and rights, as a client asks for them."""
+"""Insight queries for key history, revision authors, leases, locks and permissions."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ async def test_writers_merges_records_from_all_members() -> None:
             assert [writer.HasField("time") for writer in writers] == [True, True, True, False]
             local = (await call_insight(client, "Writers", revisions=revisions, local=True)).writers
             assert sum(writer.HasField("address") for writer in local) == 1
-        # One that comes back has to ask the others: it has got those entries late.
+        # A restarted member applies missed entries late, so only its peers know when they were
+        # written.
         restarted = cluster.members[2]
         await clients[2].close()
         await restarted.stop()
@@ -133,7 +134,7 @@ async def test_key_queries_require_read_permission(tmp_path: Path) -> None:
         assert await server.anonymous.expect_error(get_insight_rpc("Tree")) == to_grpc_status(
             errors.UserEmpty
         )
-        # Who may read everything need not be root.
+        # Read permission for all keys is enough. The user does not have to be root.
         await server.add_user("auditor", FULL_ACCESS)
         auditor = await server.login("auditor")
         assert (await call_insight(auditor, "Tree")).keys == 2
@@ -142,7 +143,7 @@ async def test_key_queries_require_read_permission(tmp_path: Path) -> None:
 
 @async_test
 async def test_peer_port_does_not_expose_keys(tmp_path: Path) -> None:
-    """Nobody looks at the permissions of who asks on the port for members."""
+    """The peer port does not check the caller's permissions."""
     async with run_embedded_member(tmp_path) as (member, client):
         await client.put(b"k", b"secret")
         (handler,) = member.server.insight.get_peer_routes().values()
@@ -188,7 +189,7 @@ async def test_every_member_lists_locks_and_leases() -> None:
             assert lock.holder.lease == 0xB
             assert lock.holder.writer.address == "127.0.0.1"
             assert [waiter.lease for waiter in lock.waiting] == [0xA, 0xC]
-            # Whoever only wants to know what ends next has nobody look at any key.
+            # A request for only the next leases to expire does not scan keys, so it finds no locks.
             expiring = await call_insight(member_client, "Held", ending=True, limit=1)
             assert [item.id for item in expiring.leases] == [0xB]
             assert not expiring.locks

@@ -1,4 +1,4 @@
-"""What members know of each other, asked of real ones."""
+"""The status reports that real members return for themselves and their peers."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_survivor_without_quorum_reports_why_peers_are_unresponsive(
     assert not by_name[survivor.name].silence
     wait_for(
         lambda: fetch_member_reports(survivor)[survivor.name].state == MemberState.CANDIDATE,
-        "lost leader",
+        "loss of the leader",
     )
 
 
@@ -94,7 +94,7 @@ def test_stalled_disk_is_reported_before_sync_finishes(kvorum_factory: Factory) 
             [report] = fetch_member_reports(member).values()
             return report if report.sync_p99 > 1 else None
 
-        assert wait_for(poll_stalled_report, "hanging disk").sync_p50 > 1
+        assert wait_for(poll_stalled_report, "stalled disk").sync_p50 > 1
 
 
 def test_alarms_appear_in_member_report(kvorum_factory: Factory) -> None:

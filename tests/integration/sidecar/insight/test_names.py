@@ -1,4 +1,4 @@
-"""Whatever names clients choose, what is kept of them is short and has few parts."""
+"""Keys and user names are truncated in length and depth before the sidecar stores them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ HOSTILE_KEYS = {
     "digits": b"7" * 10_000,
 }
 MAX_LEVELS = MAX_KEY_PARTS + MAX_PREFIX_BYTES.bit_length() + 1
-"""A name may have text in front, and end in binary data, which is halved."""
+"""A key can start with text segments and end in binary data, which is halved at each level."""
 
 
 def _iter_prefixes(name: Prefix) -> Iterator[Prefix]:
@@ -86,7 +86,7 @@ def test_merging_full_table_of_deep_keys_takes_few_steps() -> None:
     assert steps <= 512 * (MAX_KEY_PARTS + 1)
 
 
-@pytest.mark.interpreted_only  # compiled objects do not show what they contain
+@pytest.mark.interpreted_only  # compiled objects do not expose their attributes
 @async_test
 async def test_sidecar_retains_no_long_keys(tmp_path: Path) -> None:
     size = 300_000
@@ -100,9 +100,9 @@ async def test_sidecar_retains_no_long_keys(tmp_path: Path) -> None:
         ]
         short_puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"few/%d" % n)) for n in range(12)]
         await client.call(TXN, success=[*long_puts, *short_puts])
-        # Refused requests are looked at, too.
+        # Rejected requests are sampled too.
         await client.expect_error(PUT, key=keys[0], lease=77)
-        # Somebody looks, and everything is counted.
+        # Query the sidecar so that it computes all of its statistics.
         for method in ("Space", "Traffic", "Tree", "Events", "Held", "Diagnose"):
             await call_insight(client, method)
         last = await client.call(DELETE_RANGE, key=b"\0", range_end=b"\0")
@@ -118,7 +118,10 @@ async def test_sidecar_retains_no_long_keys(tmp_path: Path) -> None:
 
 
 def _get_max_string_length(roots: list[object]) -> int:
-    """The length of the longest text that these things lead to, without leaving this package."""
+    """Return the length of the longest string reachable from ``roots``.
+
+    Only built-in containers and objects from the insight package are followed.
+    """
     seen: set[int] = set()
     longest = 0
     pending = list(roots)

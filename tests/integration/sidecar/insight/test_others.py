@@ -1,4 +1,4 @@
-"""Why a member does not answer, and how its clock differs, by connections that fail for real."""
+"""Peer error messages and clock offsets, tested with real failing connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.harness.ports import free_port
 
 
 async def get_peer_error(url: str, policy: TlsConfig | None = None) -> str:
-    """The reason that is told of a member at this address."""
+    """Query a peer at ``url`` and return the reported error."""
     http = HttpClient(Dialer(TlsCredentials(policy) if policy else None))
     server: Any = Mock(http=http)
     server.components.state.cluster.id = 1
@@ -118,7 +118,7 @@ async def test_time_spent_on_failed_url_does_not_count_as_clock_offset() -> None
 
 @async_test
 async def test_expiring_certificate_is_diagnosed(tmp_path: Path) -> None:
-    key_pair = CertificateAuthority(tmp_path / "ca").issue("n1", days=32)  # it is 20 days old
+    key_pair = CertificateAuthority(tmp_path / "ca").issue("n1", days=32)  # issued 20 days ago
     urls = parse_urls("https://127.0.0.1:0")
     config = make_member_config(
         tmp_path,

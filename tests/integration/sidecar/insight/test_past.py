@@ -1,4 +1,4 @@
-"""What was sent in the last hours, in bounded memory."""
+"""The traffic history covers the last few hours in bounded memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each rule, with a cluster in which it finds something, and one in which it must not."""
+"""Test each diagnostic rule with cluster states that must and must not trigger it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_healthy_cluster_has_no_findings() -> None:
     assert response.checks == len(RULES) == len(RESOLVED_TEXTS)
 
 
-# --- who is missing ------------------------------------------------------------------------------
+# --- quorum ------- ------------------------------------------------------------------------------
 
 
 def test_lost_majority_finding_names_members_to_start() -> None:
@@ -48,7 +48,7 @@ def test_lost_majority_finding_names_members_to_start() -> None:
     )
     assert start.severity == pb.FAILING
     assert (start.command, start.on) == ("systemctl start kvorum", "n2")
-    # n3 went first, and could be spared.
+    # n3 failed first, but the majority was not lost until n2 failed.
     assert start.since == NOW_MS - 120_000
     assert format_finding(rebuild).startswith(
         "Only if n2 and n3 are permanently lost, rebuild the cluster from n1."
@@ -77,7 +77,7 @@ def test_one_unresponsive_member_is_only_warning() -> None:
         " If its machine is permanently lost, run `kvorumctl member replace n3`."
     )
     assert (finding.severity, finding.member, finding.column) == (pb.WARNING, "n3", "state")
-    # Something listens there, so starting it would do nothing.
+    # The port accepts connections, so the service is running and `start` would do nothing.
     assert finding.command == "systemctl restart kvorum"
 
 
@@ -123,7 +123,7 @@ def test_unpromoted_learner_is_reported() -> None:
     assert not get_findings("learner", N1, N2, N3, lagging)
 
 
-# --- who differs ---------------------------------------------------------------------------------
+# --- outliers -- ---------------------------------------------------------------------------------
 
 
 def test_single_slow_disk_is_reported() -> None:
@@ -154,7 +154,7 @@ def test_slow_disks_on_all_members_are_one_finding() -> None:
         "All disks are slow. Log sync p99 is 200 ms; less than 20 ms is normal."
     )
     assert not finding.command
-    # The median is what writes wait for.
+    # Only a warning, because the median sync time, which typical writes see, is still low.
     assert finding.severity == pb.WARNING
 
 
@@ -175,7 +175,7 @@ def test_lagging_member_is_reported() -> None:
     [finding] = get_findings("behind", N1, make_report("n2", behind=3900), N3)
     assert finding.fault == "n2 is 3,900 log entries behind."
     assert not get_findings("behind", N1, make_report("n2", behind=900), N3)
-    # At 30,000 writes a second, that is 50 ms.
+    # At 30,000 writes per second, 1,500 entries are only 50 ms of lag.
     assert not get_findings(
         "behind", make_report("n1", calls=30_000.0), make_report("n2", behind=1500), N3
     )
@@ -222,7 +222,7 @@ def test_member_at_cpu_limit_is_reported() -> None:
     )
 
 
-# --- room ----------------------------------------------------------------------------------------
+# --- space ---------------------------------------------------------------------------------------
 
 
 def make_full_report(**fields: int) -> pb.MemberReport:
@@ -286,7 +286,7 @@ def test_low_disk_space_is_reported() -> None:
     )
     [urgent] = get_findings("low-disk", make_report("n1", disk_free=GIB // 2), N2, N3)
     assert urgent.severity == pb.FAILING
-    # A tenth of a large disk is much.
+    # On a large disk, less than 10% is still plenty of free space.
     assert not get_findings(
         "low-disk", make_report("n1", disk_free=400 * GIB, disk_size=5000 * GIB)
     )
@@ -404,7 +404,7 @@ def test_late_or_corrupt_backups_are_reported() -> None:
         "There are no backups. No member has reported an error.",
         pb.FAILING,
     )
-    # Who has just started does not know yet.
+    # A member that has just started does not know yet whether there are backups.
     assert not get_findings(
         "backup-late", make_report("n1", backup=pb.BackupReport(), started=NOW_MS - 9000)
     )

@@ -1,4 +1,4 @@
-"""Some calls stand for all: against a model that counts each."""
+"""Compare estimates from sampled calls with exact counts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.harness.seeds import get_session_seed, make_rng
 
 
 class SamplingSimulator:
-    """Calls of one method, by the second."""
+    """Simulates sampling the calls to one method, one second at a time."""
 
     def __init__(self, seed: int) -> None:
         self.counters = CallCounter(0)
@@ -38,7 +38,8 @@ class SamplingSimulator:
         self.counters.started += 1
 
     def simulate_second(self, callers: list[str]) -> int:
-        """Returns how many calls were looked at."""
+        """Make one call per entry of ``callers``, and return the number of calls that were
+        sampled."""
         before = self.sampled
         for caller in callers:
             self.simulate_call(caller)
@@ -56,7 +57,7 @@ def test_every_call_is_sampled_at_low_rates() -> None:
 def test_few_samples_estimate_caller_shares_at_high_rates() -> None:
     seed = get_session_seed()
     sampler = SamplingSimulator(seed)
-    # A sudden flood, whose callers come in a fixed rhythm.
+    # A sudden flood in which the callers follow a repeating pattern.
     callers = ["a", "b", "a", "c"] * 5000
     assert sampler.simulate_second(callers) < 8 * SAMPLES_PER_SECOND
     for _ in range(20):

@@ -1,4 +1,4 @@
-"""What fills the database: a count that others write into, beside one of every record."""
+"""Compare the space usage tracked during concurrent writes with an exact count of all records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from tests.harness.seeds import get_session_seed
 
 
 class SpaceTrackerHarness:
-    """A store whose batches are reported. The clock runs on by half a piece with each look."""
+    """A store that reports its writes to a tracker.
+
+    Each read of the tracker's clock advances it by half a time slice.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.backend = Backend(directory / "db")
@@ -49,7 +52,7 @@ class SpaceTrackerHarness:
         self.tracker.process_new_writes(self.store)
 
     def get_actual_usage(self, prefix: bytes = b"") -> tuple[int, int, int]:
-        """Keys, live bytes and history, by a look at every record."""
+        """Return the key count, live bytes and history bytes by reading every record."""
         keys = live = history = 0
         for revision, record in self.backend.scan(Bucket.KEY):
             key = decode_key(record)
@@ -62,7 +65,7 @@ class SpaceTrackerHarness:
         return keys, live, history
 
     def get_tracked_usage(self, prefix: bytes = b"") -> tuple[int, int, int]:
-        """The same, as it was counted."""
+        """Return the key count, live bytes and history bytes according to the tracker."""
         matching = [size for name, size in self.tracker.sizes.items() if name.startswith(prefix)]
         return (
             round(sum(size.keys for size in matching)),
@@ -71,7 +74,7 @@ class SpaceTrackerHarness:
         )
 
     def run_scan_step(self) -> bool:
-        """Do a step of the first count. Whether it has ended."""
+        """Run one step of the initial scan, and return whether the scan has finished."""
         self.tracker._next_scan_at = 0.0
         self.tracker.process_new_writes(self.store)
         self.tracker.advance_scan(0.001)
@@ -96,7 +99,7 @@ def test_writes_during_and_after_scan_are_counted_once(tmp_path: Path) -> None:
 
     for _ in range(800):
         write_random_key()
-    for _ in range(60):  # a long history, which is counted bit by bit
+    for _ in range(60):  # a history long enough to take several scan steps
         harness.put(b"/app/2/counter", 5)
     while not harness.run_scan_step():
         write_random_key()
@@ -170,7 +173,7 @@ def test_growth_rate_uses_trend_that_fills_database_first() -> None:
     assert estimate_growth_rate(quiet, DbSizeSample(0, 24_000, 1), 10**9) == pytest.approx(
         24_000 / SECONDS_PER_DAY
     )
-    # Compactions take back what was written since the last one.
+    # Each compaction frees everything written since the previous one, so there is no net growth.
     sawtooth = make_size_samples(
         (SECONDS_PER_DAY, 50_000), (SECONDS_PER_HOUR, 50_000), (600, 90_000), (60, 99_000)
     )
@@ -179,7 +182,7 @@ def test_growth_rate_uses_trend_that_fills_database_first() -> None:
     assert estimate_growth_rate(flood, DbSizeSample(0, 6_000_000, 1), 50_000_000) == pytest.approx(
         100_000
     )
-    # What has begun a moment ago is not spread over a minute.
+    # A burst that has just started is not averaged over a whole minute.
     flood += make_size_samples((6, 0))
     assert estimate_growth_rate(flood, DbSizeSample(0, 6_000_000, 1), 50_000_000) == pytest.approx(
         1_000_000

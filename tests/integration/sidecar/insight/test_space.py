@@ -1,4 +1,4 @@
-"""What fills the database, as a member tells it."""
+"""Space usage as reported by a running member."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_prefixes_report_live_and_history_bytes(tmp_path: Path) -> None:
         tree = await client.call(TREE_RPC, prefix=b"/app/", order=insightpb.TreeRequest.SIZE)
         assert [node.name for node in tree.nodes] == [b"/app/sessions/", b"/app/leader"]
         assert tree.nodes[0].size.live == sessions.live
-        # What comes after the count is added to it.
+        # Changes made after the scan are added to its totals.
         await client.call(DELETE_RANGE, key=b"/app/sessions/", range_end=b"/app/sessions0")
         rows = {row.prefix: row for row in (await fetch_space_usage(client)).prefixes}
         assert rows[b"/app/sessions/"].keys == 0
@@ -62,7 +62,7 @@ async def test_growth_comes_from_member_with_longest_history(tmp_path: Path) -> 
         client = MemberClient(cluster.members[0].config)
         try:
             await client.put(b"/a/b", b"x" * 100)
-            # As if it ran for two days.
+            # Pretend that this member has been running for two days.
             tracker = (await get_sidecar_insight(cluster.members[2])).sizes
             tracker.minute_samples.appendleft(
                 DbSizeSample(tracker.unix_time() - 2 * SECONDS_PER_DAY, 0, 1)
@@ -77,12 +77,12 @@ async def test_growth_comes_from_member_with_longest_history(tmp_path: Path) -> 
 
 @async_test
 async def test_burst_does_not_affect_growth_without_quota(tmp_path: Path) -> None:
-    """There is nothing that it could fill."""
+    """A burst matters only if it could soon exhaust the quota."""
     async with run_embedded_member(tmp_path, quota_backend_bytes=-1) as (member, client):
         tracker = (await get_sidecar_insight(member)).sizes
         now = tracker.unix_time()
         used = tracker.sample_db_size(now).used
-        # So much that some pages do not matter, which the member still writes after its start.
+        # Use sizes so large that the few pages the member writes after startup do not matter.
         tracker.minute_samples.extend(
             [
                 DbSizeSample(now - SECONDS_PER_DAY, used - 24_000_000, 1),

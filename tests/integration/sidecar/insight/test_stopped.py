@@ -1,4 +1,4 @@
-"""Which last words count, and what doctor makes of them."""
+"""How doctor selects and explains the exit reports of stopped members."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def make_exit_report(time: int = NOW_MS, **fields: Any) -> pb.LastWords:
 def get_assigned_report_time(
     first: pb.LastWords, second: pb.LastWords, third: pb.MemberReport
 ) -> int:
-    """Return the time of the words that count for the third member, or 0."""
+    """Return the time of the exit report that is assigned to the third member, or 0."""
     peers = [make_report("n1", heard_words=[first]), make_report("n2", heard_words=[second])]
     attach_exit_reports([*peers, third])
     return third.last_words.time

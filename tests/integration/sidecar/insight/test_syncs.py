@@ -1,4 +1,4 @@
-"""The lengths of syncs: what is said of them, and for how long."""
+"""Quantiles of fsync latency, and how long samples are retained."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_slowdown_of_busy_disk_shows_after_few_syncs() -> None:
         latency.observe(0.001)
     latency.rotate_histogram()
     latency.observe(0.3)
-    assert get_quantile(latency, 0.99) == pytest.approx(0.001, rel=0.1)  # one alone means nothing
+    assert get_quantile(latency, 0.99) == pytest.approx(0.001, rel=0.1)  # one outlier is ignored
     latency.observe(0.3)
     assert get_quantile(latency, 0.99) == pytest.approx(0.3, rel=0.1)
     for _ in range(8):
@@ -68,6 +68,6 @@ def test_extreme_durations_are_counted() -> None:
     latency.observe(0.0)
     assert get_quantile(latency, 0.5) <= 0.0001
     latency.observe(1e6)
-    assert get_quantile(latency, 0.99) <= 0.0001  # one slow sync alone means nothing
+    assert get_quantile(latency, 0.99) <= 0.0001  # one outlier is ignored
     latency.observe(1e6)
     assert get_quantile(latency, 0.99) > 60

@@ -1,4 +1,4 @@
-"""Who sends how much, as a member tells it."""
+"""Traffic statistics as reported by running members."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ LOCK, UNLOCK, CAMPAIGN, RESIGN = (
 
 
 async def reset_traffic_stats(*members: Member) -> None:
-    """Count from here on, in one interval however long the test takes."""
+    """Clear the statistics and freeze the clock, so that the whole test falls into one interval."""
     now = time.time() // INTERVAL_SECONDS * INTERVAL_SECONDS
     for member in members:
         await get_sidecar_insight(member)
@@ -59,19 +59,19 @@ async def reset_traffic_stats(*members: Member) -> None:
 
 
 async def advance_clock(member: Member, seconds: float) -> None:
-    """Let the clock of the counts go on."""
+    """Advance the clock that the traffic statistics use."""
     now = member.server.reporter._unix_time() + seconds
     member.server.reporter._unix_time = lambda: now
 
 
 async def end_traffic_interval(*members: Member) -> None:
-    """What was counted since can be asked for."""
+    """End the current interval, so that its counts are added to the history."""
     for member in members:
         (await get_sidecar_insight(member)).traffic.end_interval()
 
 
 def count_calls_by(loads: Any, field: str) -> dict[Any, float]:
-    """The calls of an interval, by a column of a table."""
+    """Return the number of calls in one interval, keyed by ``field``."""
     return {getattr(load, field): round(load.calls * 5) for load in loads}
 
 
@@ -83,7 +83,8 @@ async def fetch_traffic(client: MemberClient, **fields: Any) -> insightpb.Traffi
 
 @async_test
 async def test_request_without_end_time_is_not_modified(tmp_path: Path) -> None:
-    """Doctor and the dashboard keep theirs, and must not stay at the time of its first use."""
+    """Doctor and the dashboard reuse their request, so the handler must not fill in its end
+    time."""
     async with run_embedded_member(tmp_path) as (member, _):
         request = insightpb.TrafficRequest()
         await (await get_sidecar_insight(member)).query("Traffic", request)
@@ -122,7 +123,7 @@ async def test_new_traffic_is_visible_before_interval_ends(tmp_path: Path) -> No
         for _ in range(30):
             await client.call(RANGE, key=b"/app/leader")
         await advance_clock(member, 2)
-        for _ in range(2):  # to look changes nothing
+        for _ in range(2):  # a query must not change the counts
             [load] = (await fetch_traffic(client, method="Range")).prefixes
             assert (load.prefix, load.calls) == (b"/app/leader", 15)
         await advance_clock(member, 3)  # this ends the interval
@@ -132,7 +133,7 @@ async def test_new_traffic_is_visible_before_interval_ends(tmp_path: Path) -> No
 
 @async_test
 async def test_intentionally_blocking_calls_do_not_count_as_slow(tmp_path: Path) -> None:
-    """Those who watch, and those who want a lock or an office that others have."""
+    """Watch, Lock and Campaign calls are expected to wait."""
     async with run_embedded_member(tmp_path) as (member, client):
         await reset_traffic_stats(member)
         for lease in (1, 2):
@@ -147,9 +148,8 @@ async def test_intentionally_blocking_calls_do_not_count_as_slow(tmp_path: Path)
             asyncio.ensure_future(client.call(CAMPAIGN, name=b"/leader", lease=2)),
         ]
         for _ in range(2):
-            await read_stream_message(
-                watch, pb.WatchResponse
-            )  # it exists, and the second one waits for the lock
+            # The watch is created, then sees the lock waiter.
+            await read_stream_message(watch, pb.WatchResponse)
         for _ in range(5):
             await client.put(b"/app/a")
         await client.call(UNLOCK, key=lock.key)

@@ -1,4 +1,4 @@
-"""The tree of keys, level by level, and what it costs."""
+"""Listing the key tree one level at a time, and the cost of doing so."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NO_LEASE = LeaseID(0)
 
 
 def list_level(index: LayeredIndex, prefix: bytes = b"", after: bytes = b"") -> dict[bytes, int]:
-    """The names of a level with their numbers of keys; 0 for a key."""
+    """Map each name in one level to the number of keys below it, or to 0 if it is itself a key."""
     names = iter_prefix_children(index, prefix, detect_key_separator(index, prefix), after)
     return {n.name: 0 if n.revision else n.key_count for n in names if n is not None}
 
@@ -74,7 +74,7 @@ def test_deleted_keys_are_skipped(tmp_path: Path) -> None:
 
 
 def test_pages_add_up_to_full_listing(tmp_path: Path) -> None:
-    """Against the plain way: go through all keys."""
+    """Also compare the key counts with a brute-force scan of all keys."""
     rng = random.Random(7)
     keys = {bytes(rng.choices(b"ab/", k=rng.randrange(1, 7))) for _ in range(400)}
     with open_store_fixture(tmp_path) as state:
@@ -91,7 +91,7 @@ def test_pages_add_up_to_full_listing(tmp_path: Path) -> None:
 
 
 class CountingIndex:
-    """Counts what is asked of the index."""
+    """Wraps an index and counts attribute accesses."""
 
     def __init__(self, index: LayeredIndex) -> None:
         self._index = index

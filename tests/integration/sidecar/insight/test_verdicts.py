@@ -1,4 +1,4 @@
-"""The verdict on writes, and who is blamed, when members do not all reach each other."""
+"""Diagnosis of write availability and of the member at fault during network partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of who wrote what: bounded, and unknown rather than wrong."""
+"""The table of revision authors has a bounded size, and reports "unknown" instead of guessing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ UNKNOWN_AUTHOR = RevisionAuthorInfo(None, None, None)
 
 
 class FakeCall:
-    """A call with an address."""
+    """A fake RPC call with a user and a client address."""
 
     reply = fail = staticmethod(noop)
 
@@ -30,8 +30,10 @@ class FakeCall:
 
 
 class AuthorTrackingHarness:
-    """A member that has applied 100 entries and is at revision 50, at 1000 s. What is reported of
-    it is in ``authors``."""
+    """A fake member that starts at applied index 100, revision 50 and time 1000 s.
+
+    Its writes are reported to ``authors``.
+    """
 
     def __init__(self) -> None:
         self.state = SimpleNamespace(index=Index(100), rev=Revision(50))
@@ -54,7 +56,7 @@ class AuthorTrackingHarness:
         self.authors.observe(report)
 
     def apply_writes(self, *callers: Any, kind: str = "put", at: float = 0.0) -> int:
-        """A batch with a write of each caller. Returns the newest revision."""
+        """Apply a batch with one write per caller, and return the latest revision."""
         self.now = at or self.now
         batch, state = AppliedBatch(), self.state
         for caller in callers:
@@ -105,12 +107,13 @@ def test_read_only_request_is_not_recorded_as_author() -> None:
 
 def test_entries_applied_during_catch_up_have_author_but_no_time() -> None:
     harness = AuthorTrackingHarness()
-    harness.catch_up_index = 102  # what the leader had committed while this member was down
+    harness.catch_up_index = 102  # committed while this member was down
     old = harness.apply_writes(APP_CALL, APP_CALL, at=5000.0)
     new = harness.apply_writes(APP_CALL, at=5000.1)
     assert harness.authors.get(old) == RevisionAuthorInfo(None, "app", "10.0.0.1")
     assert harness.authors.get(new).time == 5000100
-    assert harness.authors.find_revision_at_time(4_000_000) is None  # before or after those two?
+    # The two old writes have no time.
+    assert harness.authors.find_revision_at_time(4_000_000) is None
     assert harness.authors.find_revision_at_time(5_000_050) == old
 
 
@@ -157,7 +160,7 @@ def test_times_from_wrong_clock_become_unknown() -> None:
     assert harness.authors.find_revision_at_time(1_020_000) == corrected
 
 
-@pytest.mark.interpreted_only  # with bounds of its own
+@pytest.mark.interpreted_only  # patches the size limits
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writers, "MAX_TIMESTAMPS", 64)
     monkeypatch.setattr(writers, "MAX_COMPRESSED_BYTES", 2_000)

@@ -1,4 +1,4 @@
-"""A user's tests that end in the worst way, with a member that cannot notice it."""
+"""Sample user test that kills pytest with SIGKILL while a member is paused and cannot notice."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.testing import Cluster
 
 def test_pytest_is_killed_while_member_is_paused(kvorum_cluster: Cluster) -> None:
     first = kvorum_cluster.members[0]
-    if not (child_pid := os.fork()):  # what a test forked goes on, with copies of all our sockets
+    if not (child_pid := os.fork()):  # the child outlives pytest and keeps its sockets open
         signal.pause()
     first.pause()
     member_pids = [member._require_process().pid for member in kvorum_cluster.members]

@@ -1,4 +1,4 @@
-"""A user's tests: members serve whichever loop a test runs on, and those that run on none."""
+"""Sample user tests: the fixtures work with any event loop scope, and in synchronous tests."""
 
 from __future__ import annotations
 

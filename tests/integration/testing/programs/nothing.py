@@ -1,4 +1,4 @@
-"""A user's tests that want no etcd: the plugin has hardly anything imported for them."""
+"""Sample user test: the plugin imports almost nothing unless one of its fixtures is used."""
 
 from __future__ import annotations
 

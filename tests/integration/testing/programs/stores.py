@@ -1,4 +1,4 @@
-"""A user's tests: whatever a test leaves behind, the next one has an empty store."""
+"""Sample user tests: each test gets an empty store, whatever the previous test left behind."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""What type checkers see of the fixtures' classes. `make check` reads this file: an "ignore" that
-is not needed, since a mistake passes, is an error there."""
+"""Check the type annotations of the fixture classes.
+
+`make check` type-checks this file and rejects unused "ignore" comments, so it fails if the type
+checker misses one of the deliberate mistakes.
+"""
 
 from __future__ import annotations
 

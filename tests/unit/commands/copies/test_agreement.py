@@ -1,4 +1,4 @@
-"""The decisions behind ``embed.join``: who creates a cluster, and who is a member."""
+"""Test how ``embed.join`` decides which nodes bootstrap a cluster and which become members."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kvorum.commands.up.errors import SetupError
 
 
 class BootstrapSimulation:
-    """Copies that greet each other one message at a time, so that what they know is out of date."""
+    """Nodes that exchange status messages one at a time, and so act on stale information."""
 
     def __init__(self, seed: int, addresses: str) -> None:
         self.random = random.Random(seed)
@@ -68,7 +68,7 @@ def test_changing_views_and_crashes_end_in_exactly_one_cluster() -> None:
     for seed in range(300):
         simulation = BootstrapSimulation(seed, "abcde")
         rng = simulation.random
-        # Copies that share a view can agree, and these views overlap in a single copy.
+        # Nodes with the same view can agree. Some of these views overlap in only one node.
         views = [tuple("abc"), tuple("cde"), tuple("bcd"), tuple("ab"), simulation.addresses]
         for _ in range(400):
             if rng.random() < 0.04:
@@ -84,7 +84,9 @@ def test_changing_views_and_crashes_end_in_exactly_one_cluster() -> None:
         assert (stages.count(NodeStage.BOOTSTRAPPING), stages.count(NodeStage.STANDBY)) == (3, 2), (
             seed
         )
-    assert 30 < created_during_faults < 300, "the faults must neither prevent nor miss the creation"
+    assert 30 < created_during_faults < 300, (
+        "some runs, but not all, must bootstrap during the faults"
+    )
 
 
 @pytest.mark.parametrize("survivor", "abcde")
@@ -100,7 +102,7 @@ def test_one_surviving_data_dir_prevents_second_cluster(survivor: str) -> None:
 
 
 def test_accepted_proposal_is_kept_if_coordinator_loses_its_data() -> None:
-    """It may have committed, and run the cluster together with the third copy."""
+    """The coordinator may already have committed and started the cluster with the third node."""
     simulation = BootstrapSimulation(0, "abc")
     while simulation.nodes["b"].state.stage is NodeStage.EMPTY:
         for address in "ab":
@@ -188,8 +190,11 @@ def test_policy_picks_next_membership_change(
     ],
 )
 def test_resizing_converges_to_expected_voters(voters: str, running: str, expected: str) -> None:
-    """``a3-`` is the copy a with ``members=3``, which is leaving. Each lists as many copies as it
-    asks for. The first one leads, and voters that are not running have been away for 5 seconds."""
+    """``a3-`` is node a with ``members=3``, and the dash means that it is leaving.
+
+    Each node lists ``members`` addresses. The first node is the leader. Voters that are not running
+    have been down for 5 seconds.
+    """
     requests = [
         NodePreferences(spec[0], int(spec[1]), "abcde"[: int(spec[1])], "-" in spec)
         for spec in running.split()

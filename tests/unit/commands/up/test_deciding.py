@@ -1,4 +1,4 @@
-"""What is decided, and what a token says: nothing here touches a disk or a network."""
+"""Test the defaults and join tokens of ``kvorum up``, without disk or network access."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_member_name_is_unique_and_defaults_to_hostname() -> None:
     assert choose_member_name("", "db-1.example.com", ()) == "db-1"
     assert choose_member_name("", "db", {"db", "db-2"}) == "db-3"
     assert choose_member_name("", "my box", ()) == "my-box"
-    assert choose_member_name("", "db", {"", "other"}) == "db"  # one was added, and has not started
+    assert choose_member_name("", "db", {"", "other"}) == "db"  # an unstarted member has no name
     assert choose_member_name("mine", "db", {"db"}) == "mine"
     with pytest.raises(SetupError, match="--name"):
         choose_member_name("db", "x", {"db"})
@@ -67,7 +67,7 @@ def test_member_name_is_unique_and_defaults_to_hostname() -> None:
 @pytest.mark.parametrize("flag", ["--name", "--replace"])
 @pytest.mark.parametrize("name", ["", "a,b", "a=b"])
 def test_invalid_member_names_are_rejected(flag: str, name: str) -> None:
-    with pytest.raises(SystemExit):  # before anything is done
+    with pytest.raises(SystemExit):  # rejected during argument parsing
         build_parser().parse_args([flag, name])
 
 
@@ -117,7 +117,7 @@ def test_token_round_trips() -> None:
 
 
 def test_corrupt_token_is_rejected() -> None:
-    # Not a random one, because the checksum has one byte, and misses 1 in 256 changes.
+    # Use a fixed token, because the one-byte checksum misses 1 in 256 changes.
     text = str(
         generate_join_token("10.0.0.1:2379", CA_HASH, "")._replace(id=bytes(12), secret=bytes(16))
     )
@@ -129,7 +129,8 @@ def test_corrupt_token_is_rejected() -> None:
 
 
 def test_token_from_earlier_version_is_rejected() -> None:
-    """Its cluster would send the secrets of all members in a form that the token can read later."""
+    """An older cluster would send its secrets in a form that any token holder could decrypt
+    later."""
     text = "kv1.10.0.0.1:2379.AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8j"
     with pytest.raises(SetupError, match="earlier version"):
         parse_join_token(text)

@@ -1,4 +1,4 @@
-"""Only a machine with the token can ask to join, and only that machine can read the answer."""
+"""Only a machine with the token can request to join, and only it can decrypt the response."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_forged_or_malformed_requests_are_rejected(value: bytes) -> None:
 
 
 def test_all_zero_public_key_is_rejected() -> None:
-    """Whatever the other side draws, the shared secret would be zero (RFC 7748, section 6.1)."""
+    """The shared secret would be zero for any private key (RFC 7748, section 6.1)."""
     with pytest.raises(ValueError, match=r"."):
         encrypt_join_response("papers", REQUEST._replace(public_key=bytes(32)), SECRET)
 

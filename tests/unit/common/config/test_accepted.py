@@ -1,4 +1,4 @@
-"""What a setting may look like: etcd 3.7 and Kvorum accept and refuse the same texts."""
+"""etcd 3.7 and Kvorum accept and reject the same syntax for settings."""
 
 from __future__ import annotations
 
@@ -50,7 +50,8 @@ FLAG_VALUES: Final = {
         "",
     ],
 }
-"""Texts for one flag of each type. What Kvorum refuses on purpose is in `test_invalid_urls_are_rejected`."""
+"""Values for one flag of each type. For values that Kvorum rejects deliberately, see
+`test_invalid_urls_are_rejected`."""
 
 YAML_PREFIXES: Final = (
     "snapshot-count: ",
@@ -112,7 +113,8 @@ CONFIG_FILES: Final = [
     ),
 ]
 UNBINDABLE_URL_SETTING: Final = "listen-peer-urls: http://203.0.113.1:1\n"
-"""No machine has this address (RFC 5737). So an etcd that accepts a file ends when it listens."""
+"""No machine has this address (RFC 5737), so if etcd accepts the file, it exits with a bind
+error."""
 
 
 def is_accepted_by_kvorum(*args: str) -> bool:
@@ -140,7 +142,7 @@ def test_kvorum_accepts_the_same_flag_values_as_etcd(flag: str, etcd37_binary: P
 def test_kvorum_accepts_every_config_file_that_etcd_accepts(
     etcd37_binary: Path, tmp_path: Path
 ) -> None:
-    """Kvorum may accept more: it takes a number where etcd insists on quotes, for one."""
+    """Kvorum may be more lenient. For example, it accepts a number where etcd requires quotes."""
 
     def is_accepted_by_etcd(path: Path) -> bool:
         command = [etcd37_binary, f"--config-file={path}"]
@@ -152,7 +154,7 @@ def test_kvorum_accepts_every_config_file_that_etcd_accepts(
         path.write_text(UNBINDABLE_URL_SETTING + text)
     with ThreadPoolExecutor(2) as pool:
         expected = list(pool.map(is_accepted_by_etcd, paths))
-    assert sum(expected) > len(CONFIG_FILES) / 3, "etcd has ended for another reason"
+    assert sum(expected) > len(CONFIG_FILES) / 3, "etcd exited for an unexpected reason"
     rejected = [
         text
         for text, path, is_valid in zip(CONFIG_FILES, paths, expected, strict=True)

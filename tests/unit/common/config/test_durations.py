@@ -1,4 +1,4 @@
-"""Go's notation for spans of time."""
+"""Test parsing and formatting Go durations."""
 
 from __future__ import annotations
 

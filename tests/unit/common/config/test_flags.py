@@ -1,4 +1,4 @@
-"""Every flag of etcd: known here, with its default, its variable, its key; and wrong once."""
+"""Check the default, environment variable, YAML key and value parsing of every etcd flag."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def is_setting(row: dict[str, Any]) -> bool:
 
 
 DEFAULT_OVERRIDES = {"cors": ""}
-"""Ours, where etcd's would let any page that somebody visits read and change keys."""
+"""Kvorum's default differs because etcd's lets any web page read and modify keys."""
 
 SETTING_FLAGS = [row for row in ETCD_FLAGS if is_setting(row)]
 
@@ -61,7 +61,7 @@ SETTING_FLAGS = [row for row in ETCD_FLAGS if is_setting(row)]
 @pytest.mark.parametrize("row", SETTING_FLAGS, ids=lambda row: row["name"])
 def test_flag_declaration_matches_etcd(row: dict[str, Any]) -> None:
     setting = get_settings_by_flag()[row["name"]]
-    # Where etcd's default is 0, which stands for another value, ours is that value.
+    # Where etcd uses 0 as a placeholder for the real default, Kvorum declares the real default.
     is_placeholder = setting.zero_is_default and row["default"] in ("", "0", "0s")
     default = DEFAULT_OVERRIDES.get(row["name"], row["default"])
     assert is_placeholder or setting.kind.to_text(setting.default) == default
@@ -82,7 +82,7 @@ KVORUM_ONLY_FLAGS = {
     "self-check-interval",
     "ui",
 }
-"""Flags at which etcd ends."""
+"""Flags that etcd does not have."""
 
 
 def test_no_unexpected_settings_are_declared() -> None:

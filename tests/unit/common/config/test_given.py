@@ -1,4 +1,4 @@
-"""Settings as a program gives them, and what follows from those that it leaves out."""
+"""Test settings passed as keyword arguments, and the defaults derived for omitted ones."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from kvorum.common.config.ports import with_bound_ports
 from kvorum.common.config.server import all_settings
 from tests.harness.project import ROOT
 
-TYPED_KWARGS_PATH = ROOT / "src" / "kvorum" / "common" / "config" / "given.py"
+TYPED_KWARGS_PATH = ROOT / "src" / "kvorum" / "common" / "config" / "typed_kwargs.py"
 
 
 def test_generated_typed_kwargs_are_up_to_date() -> None:
     generator = ROOT / "tools" / "settings.py"
     assert runpy.run_path(str(generator))["stub"]() == TYPED_KWARGS_PATH.read_text(), (
-        "make settings"
+        "run make settings"
     )
 
 
 def test_every_default_is_a_valid_argument() -> None:
-    """Each in the setting's own type, and taken as it is."""
+    """Each default has its setting's type and is accepted unchanged."""
     for setting in all_settings():
-        if setting.default != "":  # which may stand for a word that is not among the choices
+        if setting.default != "":  # an empty default may not be one of the valid choices
             assert setting.kind.from_python(setting.default) == setting.default, setting.name
 
 
@@ -79,7 +79,7 @@ def test_errors_name_the_setting(name: str, value: Any, error: str) -> None:
 
 
 def format_addresses(config: ServerConfig) -> tuple[str, ...]:
-    """What it listens at and advertises, for clients and for peers, and its cluster."""
+    """Return the listen and advertise URLs for clients and peers, and the initial cluster."""
     urls = (
         config.listen_client_urls,
         config.advertise_client_urls,

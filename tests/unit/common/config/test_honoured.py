@@ -1,5 +1,4 @@
-"""No setting is taken and then forgotten: the program reads it, or it is on this list with its
-reason."""
+"""Every setting is either used by the code or listed here with the reason why it is ignored."""
 
 from __future__ import annotations
 
@@ -11,18 +10,21 @@ from kvorum.common.config.server import all_settings
 
 INTENTIONALLY_UNUSED = {
     "backend-bbolt-freelist-type": "a detail of bbolt, which is not our storage engine",
-    "discovery-max-request-bytes": "what we send to a discovery service is tiny",
+    "discovery-max-request-bytes": "discovery requests are tiny",
     "socket-reuse-address": "listeners always set it",
     "v2-deprecation": "etcd overrides it too",
 }
 
 
 def read_sources() -> str:
-    """All sources but those that only parse settings."""
+    """Return all source code, except for the modules that only parse settings."""
     root = Path(kvorum.__file__).parent
     files = [path for path in root.rglob("*.py") if "config" not in path.relative_to(root).parts]
-    files += [root / "common" / "config" / name for name in ("tls.py", "logs.py", "check.py")]
-    derived = (root / "common" / "config" / "server.py").read_text().split("def tick")[1]
+    files += [
+        root / "common" / "config" / name
+        for name in ("tls_policies.py", "logging_setup.py", "validation.py")
+    ]
+    derived = (root / "common" / "config" / "server_config.py").read_text().split("def tick")[1]
     return "\n".join(path.read_text() for path in files) + derived
 
 

@@ -1,4 +1,4 @@
-"""Where settings come from: flags, variables, file; which wins; what they come to."""
+"""Test loading settings from flags, variables and files: precedence, defaults and validation."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ class TestConfigFile:
         ],
     )
     def test_yaml_syntax_variants_are_accepted(self, tmp_path: Path, text: str) -> None:
-        if "\t" in text and not yaml.__with_libyaml__:  # as where PyYAML has no wheel yet
+        if "\t" in text and not yaml.__with_libyaml__:  # pure-Python PyYAML rejects tabs
             with pytest.raises(ConfigError, match="found character"):
                 load_from_file(tmp_path, text)
             return

@@ -1,4 +1,4 @@
-"""Secrets are not shown, whatever they are given as."""
+"""Secrets are redacted, whether they come from flags, environment variables or URLs."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_public_settings_are_not_redacted(name: str) -> None:
 
 
 def test_secret_variables_are_not_logged() -> None:
-    """Those that a container image reads, too."""
+    """This includes variables that only a container image reads."""
     loaded = load_config([], {"ETCD_ROOT_PASSWORD": "abc123", "ETCD_DISCOVERY_PASSWORD": "abc123"})
     assert isinstance(loaded, ResolvedConfig)
     assert len(loaded.notices) >= 2
@@ -63,7 +63,7 @@ def test_url_credentials_are_redacted_in_errors() -> None:
     assert "secret" not in str(ArchiveError("https://ann:secret@example.com/dav cannot be read"))
 
 
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="only Linux says where they are")
+@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="requires Linux's /proc")
 def test_secrets_are_hidden_from_process_list() -> None:
     script = """
 import sys

@@ -1,4 +1,4 @@
-"""The log: etcd's lines, its levels, and sinks that fail."""
+"""Tests for logging: etcd's line format, log levels, and failing sinks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMESTAMP_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{
 
 
 class MemorySink:
-    """A sink that keeps its lines."""
+    """A log sink that stores lines in memory."""
 
     def __init__(self) -> None:
         self.lines: list[bytes] = []
@@ -60,7 +60,7 @@ def logger(captured_log: log.LogCore) -> log.Logger:
 
 @pytest.fixture
 def default_log() -> Iterator[log.LogCore]:
-    """The process's log, put back afterwards."""
+    """Yield the process-wide log, and restore its settings afterwards."""
     shared = log.get_log_core()
     before = (shared.level, shared.format)
     yield shared

@@ -1,4 +1,4 @@
-"""Rotation, the journal, and slow readers."""
+"""Tests for log sinks: file rotation, the systemd journal, and pipes with slow readers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections to names that stand for several addresses."""
+"""Tests for connecting to host names that resolve to several addresses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class ClientProtocol(asyncio.Protocol):
 
 @contextmanager
 def blackhole_address() -> Iterator[tuple[str, int]]:
-    """An address that answers nothing: the kernel drops what would overflow a full backlog."""
+    """Yield an address that never responds, because the kernel drops SYNs when the backlog is
+    full."""
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(4):
@@ -41,7 +42,7 @@ def dial_addresses(
     addresses: list[Any],
     loop: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop,
 ) -> Any:
-    """Where a connection to a name with these addresses comes to, within 10 s."""
+    """Connect to a host name that resolves to `addresses`, and return the peer address."""
 
     async def fake_resolve(*_: Any) -> list[tuple[int, Any]]:
         return [(socket.AF_INET, address) for address in addresses]

@@ -1,4 +1,4 @@
-"""Counting the fields of a message without parsing it."""
+"""Tests for counting the fields of a protobuf message without parsing it."""
 
 from __future__ import annotations
 

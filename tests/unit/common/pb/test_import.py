@@ -1,4 +1,4 @@
-"""Importing the message classes."""
+"""Tests for interrupting the import of the protobuf message classes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The decoder for what a member of etcd's has logged and upb refuses."""
+"""Tests for the lenient protobuf decoder, which reads log entries that etcd accepts but upb
+rejects."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ BOUNDARY_VALUES: dict[int, list[Any]] = {
     7: [True, False],
     8: [0, 1, 7, -1],
 }
-"""By the kind of a field in Python."""
+"""Boundary values for each field `cpp_type`."""
 
 
 def make_random_message(rng: random.Random, message_type: Any, depth: int = 0) -> Any:
@@ -52,7 +53,7 @@ def make_random_message(rng: random.Random, message_type: Any, depth: int = 0) -
 
 @pytest.mark.parametrize("seed", range(40))
 def test_valid_messages_decode_like_upb(seed: int) -> None:
-    """All fields that an entry can have; any other kind of field would be a KeyError here."""
+    """Cover every field of a log entry. An unexpected field type would raise `KeyError` here."""
     message = make_random_message(random.Random(seed), ENTRY_TYPE)
     data = message.SerializeToString()
     assert lenient.decode_leniently(ENTRY_TYPE, data) == message == ENTRY_TYPE.FromString(data)
@@ -60,7 +61,7 @@ def test_valid_messages_decode_like_upb(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_corrupt_messages_accepted_by_upb_decode_identically(seed: int) -> None:
-    """Damaged messages, which may have any fields."""
+    """Corrupt one byte of each message, which can produce arbitrary fields."""
     rng = random.Random(seed)
     for _ in range(50):
         data = bytearray(make_random_message(rng, pb.TxnRequest).SerializeToString() or b"\n")

@@ -12,7 +12,7 @@ MEMBER_1, MEMBER_2 = MemberID(1), MemberID(2**64 - 1)
 
 
 class FakeBackend:
-    """The bucket ``alarm`` as a dict, and how often it was written."""
+    """A fake backend that stores the ``alarm`` bucket in a dict and counts writes."""
 
     def __init__(self) -> None:
         self.alarms: dict[bytes, bytes] = {}
@@ -83,7 +83,7 @@ def test_alarms_are_tracked_per_member(store: AlarmStore) -> None:
     ]
     deactivated = store.deactivate(MEMBER_1, pb.NOSPACE)
     assert deactivated == pb.AlarmMember(memberID=MEMBER_1, alarm=pb.NOSPACE)
-    assert store.is_active(pb.NOSPACE)  # the other one's
+    assert store.is_active(pb.NOSPACE)  # still active for the other member
     store.deactivate(MEMBER_2, pb.NOSPACE)
     assert not store.is_active(pb.NOSPACE)
     assert store.is_active(pb.CORRUPT)

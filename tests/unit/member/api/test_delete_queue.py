@@ -1,4 +1,4 @@
-"""Canceled calls in the queue of large deletes."""
+"""Tests for how the queue of large deletes handles canceled calls."""
 
 from __future__ import annotations
 

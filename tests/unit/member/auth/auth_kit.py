@@ -1,4 +1,4 @@
-"""A store of users and roles on buckets that are dicts."""
+"""Helpers that build an `AuthStore` with users and roles on an in-memory backend."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PASSWORD_HASH = "JDJhJDA0JA=="  # $2a$04$
 
 
 class FakeBackend:
-    """What the store uses of a backend."""
+    """An in-memory backend with only the methods that `AuthStore` uses."""
 
     def __init__(self) -> None:
         self.content: dict[tuple[str, bytes], bytes] = {}
@@ -41,7 +41,7 @@ def make_auth_store(backend: FakeBackend | None = None) -> AuthStore:
 
 
 def add_user(store: AuthStore, name: str, *roles: str, **fields: Any) -> Principal:
-    """A user with these roles, as it is recognized now."""
+    """Add a user with the given roles, and return its principal at the current auth revision."""
     store.add_user(pb.AuthUserAddRequest(name=name, **({"hashedPassword": PASSWORD_HASH} | fields)))
     for role in roles:
         store.grant_role(name, role)

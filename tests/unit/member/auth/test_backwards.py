@@ -1,4 +1,4 @@
-"""Ranges that go backwards, against what the interval tree of etcd 3.7.1 says of them."""
+"""Compare permission checks for inverted ranges (key > end) with etcd 3.7.1's interval tree."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ ETCD_VECTORS = [
         "hf- ie- jd- ki+ la- ml+ nl+ ob- pn+ qe- rb- sk+ tg- ur+ vt+ wk- xc-",
     ),
 ]
-"""Permissions in the order of their insertion, each as start and end, with 0 for none; and ranges
-as key and end, with + if they are allowed."""
+"""Pairs of (permissions, cases). Permissions are in insertion order, each written as start and end
+(0 means no end). Each case is a key, a range end, and + for allowed or - for denied."""
 
 
 @pytest.mark.parametrize(("permissions", "cases"), ETCD_VECTORS)

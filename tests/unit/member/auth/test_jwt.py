@@ -1,4 +1,4 @@
-"""JSON web tokens: etcd's options and claims, and every known way to forge one."""
+"""Tests for JSON Web Tokens: etcd's options and claims, and known forgery techniques."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_claims_are_validated() -> None:
 
     root = Principal("root", 7)
     valid: list[dict[str, Any]] = [
-        {"exp": None},  # valid for ever, as in etcd
+        {"exp": None},  # never expires, as in etcd
         {"iat": NOW + 9},
         {"nbf": NOW},
         {"revision": 7.0},
@@ -132,7 +132,7 @@ def test_forged_tokens_are_rejected() -> None:
     forged = [
         f"{unsigned}.",
         f"{unsigned}.{signature}",
-        f"{confused}.{base64.urlsafe_b64encode(mac).decode().rstrip('=')}",  # the public key as key
+        f"{confused}.{base64.urlsafe_b64encode(mac).decode().rstrip('=')}",  # HMAC with public key
         pyjwt.encode(CLAIMS, OTHER_RSA_KEYS[0], "RS256"),
         pyjwt.encode(CLAIMS, RSA_KEYS[0], "RS512"),
         pyjwt.encode(CLAIMS, RSA_KEYS[0], "PS256"),

@@ -1,4 +1,4 @@
-"""What requests touch, and who may make them."""
+"""Tests for which keys a request accesses and which users are allowed to send it."""
 
 from __future__ import annotations
 
@@ -91,7 +91,8 @@ def test_key_access_covers_all_kv_request_kinds() -> None:
 
 
 class PermissionHarness:
-    """Users, and the leases whose keys count. Ann may read a to m and write b to m."""
+    """A permission checker with two users and two leases. Ann can read [a, m) and write [b, m) and
+    x."""
 
     def __init__(self) -> None:
         self.auth: AuthStore = make_enabled_store()
@@ -153,7 +154,7 @@ def test_invalid_principal_gets_specific_error(harness: PermissionHarness, kind:
 
 
 def test_auth_management_requires_root_except_for_own_account(harness: PermissionHarness) -> None:
-    """Everybody may look at himself and at his roles, and root at all."""
+    """Users can read their own account and roles. All other auth management requires root."""
     assert harness.is_allowed("auth_user_get", pb.AuthUserGetRequest(name="ann"))
     assert not harness.is_allowed("auth_user_get", pb.AuthUserGetRequest(name="bob"))
     assert harness.is_allowed("auth_role_get", pb.AuthRoleGetRequest(role="r"))
@@ -176,7 +177,7 @@ def test_lease_use_requires_write_access_to_all_attached_keys(harness: Permissio
     )
     assert harness.is_allowed("lease_revoke", revoke_own)
     assert not harness.is_allowed("lease_revoke", revoke_other)
-    assert harness.is_allowed("lease_revoke", pb.LeaseRevokeRequest(ID=99))  # there is none
+    assert harness.is_allowed("lease_revoke", pb.LeaseRevokeRequest(ID=99))  # nonexistent lease
     assert harness.is_allowed("put", pb.PutRequest(key=b"c", lease=OWN_LEASE))
     assert not harness.is_allowed("put", pb.PutRequest(key=b"c", lease=OTHER_LEASE))
 
@@ -200,7 +201,7 @@ def test_lease_permission_is_cached_until_keys_or_roles_change(
     assert not harness.is_allowed("put", attach)
     harness.lessor.detach(b"z")
     assert harness.is_allowed("put", attach)
-    # Her role changes.
+    # Ann's role loses access to the attached key.
     harness.auth.revoke_permission("r", b"b", b"m")
     harness.auth.grant_permission("r", make_permission(READWRITE, b"c"))
     assert not harness.is_allowed("put", attach)
@@ -209,6 +210,6 @@ def test_lease_permission_is_cached_until_keys_or_roles_change(
 def test_cache_reset_detects_keys_attached_without_check(harness: PermissionHarness) -> None:
     attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
     assert harness.is_allowed("put", attach)
-    harness.lessor.attach(OWN_LEASE, b"z")  # while users were not checked, say
+    harness.lessor.attach(OWN_LEASE, b"z")  # for example, while auth was disabled
     harness.permissions.clear_cache()
     assert not harness.is_allowed("put", attach)

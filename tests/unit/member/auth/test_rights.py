@@ -1,4 +1,4 @@
-"""Ranges of keys, and what merged permissions allow, against going through all keys."""
+"""Check key range sets and merged permissions against a brute-force model."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ ALPHABET = b"\x00ab\xff"
 KEYS = [bytes(k) for k in [(), *((x,) for x in ALPHABET)]]
 KEYS += [a + bytes((b,)) for a in KEYS[1:] for b in ALPHABET]
 KEYS = sorted(filter(None, KEYS))
-"""All keys of up to two of these letters. Between two that follow each other there are others, so
-that an end tells more than the keys below it."""
+"""All keys of one or two bytes from `ALPHABET`. Longer keys exist between any two adjacent entries,
+so checking only these keys does not prove that a range is covered."""
 
 keys = st.sampled_from(KEYS)
 ends = keys | st.none()
@@ -64,11 +64,11 @@ def test_permissions_allow_only_granted_ranges() -> None:
     perms.grant(make_permission(READWRITE, b"p", b"q"))
     perms.grant(make_permission(READ, b"q", b"r"))
     perms.grant(make_permission(WRITE, b"x", b"\0"))
-    perms.grant(make_permission(READWRITE, b"", b"\0"))  # of an old etcd, where it gives nothing
-    perms.grant(make_permission(7, b"a", b"\0"))  # of a type that is none
+    perms.grant(make_permission(READWRITE, b"", b"\0"))  # from an old etcd; grants nothing
+    perms.grant(make_permission(7, b"a", b"\0"))  # invalid permission type
     allowed = [
         (b"k", b"", False),
-        (b"p", b"r", False),  # by two permissions that touch each other
+        (b"p", b"r", False),  # covered by two adjacent permissions
         (b"p", b"q", True),
         (b"x", b"", True),
         (b"y", b"z", True),

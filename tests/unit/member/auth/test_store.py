@@ -1,4 +1,4 @@
-"""Users and roles: the checks in etcd's order, etcd's records, and the auth revision."""
+"""Tests that the auth store matches etcd in validation order, record format, and auth revision."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def make_password_request(
 
 @pytest.fixture
 def store() -> AuthStore:
-    """Users are checked; ann may read a to c, and bob has no role."""
+    """Return a store with auth enabled, where ann can read [a, c) and bob has no role."""
     store = make_enabled_store()
     add_role(store, "reader", (READ, b"a", b"c"))
     add_user(store, "ann", "reader")
@@ -53,7 +53,7 @@ def store() -> AuthStore:
 
 
 def test_record_format_matches_etcd() -> None:
-    """The samples of a real database, and the first revision of a new one."""
+    """Compare records with samples from an etcd database, and check the initial auth revision."""
     backend = FakeBackend()
     store = make_auth_store(backend)
     assert backend.content == {("auth", b"authRevision"): (1).to_bytes(8, "big")}
@@ -85,7 +85,7 @@ def test_restore_loads_users_and_roles(store: AuthStore) -> None:
     assert backend.content.keys() == before.keys()
 
 
-# Refusals change nothing
+# Rejected changes
 
 REJECTED_CHANGES: list[tuple[StoreChange, type[EtcdError]]] = [
     (lambda s: add_user(s, ""), errors.UserEmpty),
@@ -167,7 +167,7 @@ def test_enable_and_noop_changes_keep_revision() -> None:
     assert store.revision == revision
 
 
-# Particular changes
+# Individual operations
 
 
 def test_enabling_auth_requires_root_user_with_root_role() -> None:
@@ -177,7 +177,7 @@ def test_enabling_auth_requires_root_user_with_root_role() -> None:
     add_user(store, ROOT)
     with pytest.raises(errors.RootRoleNotExist):
         store.enable()
-    store.grant_role(ROOT, ROOT)  # there is no such role, and need not be
+    store.grant_role(ROOT, ROOT)  # the root role does not have to exist
     store.enable()
     assert store.enabled
     assert store.get_internal_principal() == Principal(ROOT, store.revision)
@@ -207,7 +207,7 @@ def test_root_role_has_full_access_regardless_of_grants(store: AuthStore) -> Non
     store.check_root(bob)
 
 
-# Who asks
+# Caller identity
 
 
 def test_permission_lookup_rejects_invalid_principals() -> None:
@@ -238,7 +238,7 @@ def test_root_check_rejects_non_root_principals(store: AuthStore) -> None:
         with pytest.raises(error):
             store.check_root(principal)
         assert not store.is_root(principal)
-    store.check_root(Principal(ROOT, 1))  # at any revision, as in etcd
+    store.check_root(Principal(ROOT, 1))  # the auth revision is ignored, as in etcd
     assert store.is_root(Principal(ROOT, 1))
 
 

@@ -1,4 +1,4 @@
-"""Keys of any length in the backend's buckets, in order, whatever LMDB can hold."""
+"""Tests that buckets store keys of any length in order, despite LMDB's key size limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A database written at once."""
+"""Tests for bulk-loading a new database file."""
 
 from __future__ import annotations
 

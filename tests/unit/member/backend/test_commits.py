@@ -1,4 +1,4 @@
-"""Layers, commits, and what happens when a commit is impossible."""
+"""Tests for the backend's write buffers, commits, and commit failures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.harness.databases import COMMIT_FAILPOINTS, read_meta_bucket, run_wit
 
 
 class CommitGate:
-    """Holds the commit thread until opened."""
+    """Blocks each write of the commit thread until the test releases it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered = threading.Semaphore(0)
@@ -85,7 +85,7 @@ def check_reads(backend: Backend, expected: dict[bytes, bytes]) -> None:
 def test_commit_waits_for_all_earlier_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that is asked for during another is answered by the next, not by that one."""
+    """A commit requested while another is in progress completes only with the next commit."""
 
     async def scenario(backend: Backend) -> None:
         gate = CommitGate(monkeypatch)
@@ -111,7 +111,7 @@ def test_commit_waits_for_all_earlier_writes(
 
 
 def test_uncommitted_bytes_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until the commit that has it is on disk."""
+    """Writes count as uncommitted until their commit reaches the disk."""
 
     async def scenario(backend: Backend) -> None:
         gate = CommitGate(monkeypatch)
@@ -414,9 +414,10 @@ with foreign_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
 """
 
 
-@pytest.mark.parametrize("exit_mode", ["asked", "killed"])
+@pytest.mark.parametrize("exit_mode", ["clean", "killed"])
 def test_other_process_can_read_concurrently(tmp_path: Path, exit_mode: str) -> None:
-    """It sees one moment; when it is gone, however it went, its pages are free."""
+    """The reader sees a consistent snapshot. Its pages are released whether it exits or is
+    killed."""
 
     async def scenario(backend: Backend) -> None:
         for i in range(3):

@@ -1,4 +1,4 @@
-"""Defragmentation while everything goes on, and everything that can stop it."""
+"""Tests for defragmentation with concurrent reads and writes, and for its failure modes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VALUE = bytes(3000)
 
 
 async def fragment_database(backend: Backend, count: int = 300) -> dict[bytes, bytes]:
-    """Leave every tenth key of `count`, so that most of the file is free."""
+    """Write `count` keys and delete nine in ten, so that most of the file is free space."""
     for i in range(count):
         backend.put("meta", b"%d" % i, VALUE)
     await backend.commit()
@@ -35,7 +35,7 @@ async def fragment_database(backend: Backend, count: int = 300) -> dict[bytes, b
 
 
 class DefragBreakpoint:
-    """Stops a thread at a method of `DefragJob` until released."""
+    """Blocks a thread on entry to a `DefragJob` method until the test resumes it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
         self.reached = threading.Event()
@@ -119,7 +119,7 @@ def test_open_view_survives_defrag(tmp_path: Path) -> None:
             assert old.view_count == 1
             assert not old.closed.is_set()
         assert old.view_count == 0
-        assert old.closed.wait(20), "closed with its last view"
+        assert old.closed.wait(20), "the old file must close with its last view"
 
     run_with_backend(tmp_path, scenario)
 
@@ -154,7 +154,7 @@ def test_defrag_aborts_cleanly_when_backlog_exceeds_limit(
 def test_defrag_catches_up_with_continuous_writes_in_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As long as more comes than may be written with commits held back, there is another round."""
+    """Catch-up repeats while the backlog is too large to write with commits paused."""
 
     async def scenario(backend: Backend) -> None:
         await fragment_database(backend)
@@ -217,7 +217,7 @@ def test_defrag_hits_all_its_failpoints(tmp_path: Path) -> None:
 def test_close_right_after_rename_commits_to_new_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop has not heard yet that the copy is in place, and must not write to the old file."""
+    """The event loop must not write to the old file, even before it is notified of the rename."""
 
     async def scenario(backend: Backend) -> None:
         await fragment_database(backend)
@@ -368,7 +368,7 @@ def test_background_fsync_error_is_propagated(
 
 
 class TestReplaceDatabase:
-    """A received snapshot in the place of the database."""
+    """Tests for replacing the database with a received snapshot."""
 
     def test_replace_discards_all_old_content(self, tmp_path: Path) -> None:
         batches = [
@@ -396,7 +396,7 @@ class TestReplaceDatabase:
         assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
     def test_replace_invalidates_record_cache(self, tmp_path: Path) -> None:
-        """The leader's records may be others under the same revisions."""
+        """The leader's database may have different records at the same revisions."""
         revs = [b"%017d" % i for i in range(100)]
         received = tmp_path / "received"
 

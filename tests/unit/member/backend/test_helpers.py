@@ -1,4 +1,4 @@
-"""Who is given up on, and who only takes long."""
+"""Tests that hung worker processes are killed and slow ones are not."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_member_shutdown_kills_worker() -> None:
 
 
 def test_worker_that_stops_reading_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is sent to it is longer than the pipe."""
+    """The data is larger than the pipe buffer, so the write blocks."""
     monkeypatch.setattr(helpers, "STALL_TIMEOUT_SECONDS", 0.5)
     worker = WorkerProcess(*TIMEIT_ARGS, "import time; time.sleep(1000)")
     with pytest.raises(WorkerStalledError):
@@ -62,7 +62,8 @@ def test_output_reaches_eof_when_worker_exits() -> None:
 
 
 def test_timeout_excludes_time_spent_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Looks count, and not the clock, which goes on while both processes are stopped."""
+    """The timeout counts polls, because the clock keeps running while both processes are
+    suspended."""
     polls: list[Any] = []
 
     def fake_progress(pid: int) -> object:

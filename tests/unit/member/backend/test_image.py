@@ -1,4 +1,4 @@
-"""A database file that is read as it is, while it is written to."""
+"""Tests for copying the raw database file during concurrent writes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_copy_excludes_later_writes(tmp_path: Path) -> None:
         await populate_backend(backend)
         image = await backend.open_raw_copy()
         first = image.read(1)
-        for round_ in range(5):  # both metas, and every page that was free, are written anew
+        for round_ in range(5):  # overwrite both meta pages and every free page
             for rev in RECORDS:
                 backend.put_revision(rev, b"%d" % round_ * 500)
             backend.put("meta", b"name", b"later")
@@ -74,14 +74,15 @@ def test_copy_excludes_later_writes(tmp_path: Path) -> None:
 
 
 def test_copy_is_writable_database(tmp_path: Path) -> None:
-    """Twice, so that each of the two metas was replaced; and its free pages are known."""
+    """Commit to the copy until both meta pages are replaced, and check that free pages are
+    reused."""
     copy = tmp_path / "copy"
 
     async def make_copy(backend: Backend) -> None:
         await populate_backend(backend)
         backend.delete_revisions(list(RECORDS)[:2000])
         await backend.commit()
-        backend.put("meta", b"name", b"second")  # one more, so that the other meta is the newest
+        backend.put("meta", b"name", b"second")  # another commit switches to the other meta page
         image = await backend.open_raw_copy()
         copy.write_bytes(read_remaining(image))
         image.close()

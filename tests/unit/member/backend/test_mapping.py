@@ -1,4 +1,4 @@
-"""Memory that is locked, seen by the system."""
+"""Tests for memory locking (mlock), checked against the kernel's accounting."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def run_script(script: str, *args: object) -> subprocess.CompletedProcess[str]:
 def test_current_and_future_mappings_are_locked(tmp_path: Path) -> None:
     result = run_script(MLOCK_SCRIPT, tmp_path / "db")
     if "cannot lock memory" in result.stderr:
-        pytest.skip("the tests may not lock memory")
+        pytest.skip("no permission to lock memory")
     locked, locked_after_open = map(int, result.stdout.split())
     assert locked > 1 << 20
     assert locked_after_open >= locked + INITIAL_MAP_BYTES

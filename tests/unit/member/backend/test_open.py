@@ -1,4 +1,4 @@
-"""Opening a file: what is refused, and why."""
+"""Tests for opening the database file: locking, corruption, permissions, and resource limits."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_file_in_use_by_other_process_is_rejected(tmp_path: Path) -> None:
 def test_file_replaced_before_locking_is_reopened(
     db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its owner has just put a defragmented one in its place."""
+    """Simulate the previous owner replacing the file with a defragmented copy."""
     replacement = db_path.with_name("other")
     replacement.write_bytes(db_path.read_bytes())
     inode = replacement.stat().st_ino
@@ -111,7 +111,7 @@ def test_unsupported_format_version_is_rejected(db_path: Path) -> None:
 def test_rejected_file_is_closed_under_environment_lock(
     db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LMDB's binding must not open another file meanwhile."""
+    """The LMDB binding must not open one environment while it closes another."""
     lock_held = []
 
     class CorruptEnvironment:
@@ -128,7 +128,7 @@ def test_rejected_file_is_closed_under_environment_lock(
 
 
 def test_truncated_file_raises_instead_of_crashing(db_path: Path) -> None:
-    """Reading the missing pages must not end the process: hence a process of its own."""
+    """Use a subprocess, because reading the missing pages could crash the interpreter."""
     os.truncate(db_path, db_path.stat().st_size // 2)
     script = """
 import sys
@@ -149,7 +149,7 @@ except (OpenError, lmdb.Error) as error:
 
 
 def test_file_with_truncated_free_list_is_rejected(tmp_path: Path) -> None:
-    """All that it holds can be read, but the next commit would find it damaged."""
+    """All records are still readable, but the next commit would run into the corruption."""
     path = tmp_path / "kvorum.mdb"
     backend = Backend(path)
     revisions = [encode_rev_key(number) for number in range(2000)]
@@ -217,7 +217,7 @@ backend.close()
 
 
 def test_commit_fails_cleanly_on_full_disk(tmp_path: Path) -> None:
-    """The commit fails with a clear message, and what was committed before is still there."""
+    """The commit fails with a clear message, and earlier commits are preserved."""
     script = """
 import resource, signal, sys
 from pathlib import Path

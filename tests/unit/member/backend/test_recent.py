@@ -9,7 +9,7 @@ from kvorum.member.backend.recent import RecordCache
 
 
 class FakeRecordLoader:
-    """Records by revision, and what was asked for."""
+    """A fake record loader that tracks which revisions were requested."""
 
     def __init__(self) -> None:
         self.requests: list[list[bytes]] = []
@@ -38,7 +38,7 @@ def test_cache_is_cleared_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None
     size = len(b"record of 0001") + recent.ENTRY_OVERHEAD_BYTES
     monkeypatch.setattr(recent, "MAX_CACHE_BYTES", 2 * size)
     cache.get_many(make_revs(1, 2), loader.load)
-    cache.get_many(make_revs(3), loader.load)  # one too many
+    cache.get_many(make_revs(3), loader.load)  # exceeds the limit
     loader.requests.clear()
     cache.get_many(make_revs(1, 2), loader.load)
     cache.get_many(make_revs(1, 2), loader.load)

@@ -1,4 +1,5 @@
-"""Revisions come out in order, from memory and from a file, for one reader after the other."""
+"""Tests that `SortedRevisions` can be read repeatedly in order, from memory or from a spill
+file."""
 
 from __future__ import annotations
 

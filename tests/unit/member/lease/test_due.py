@@ -1,4 +1,4 @@
-"""The queue of times, against a plain dict."""
+"""Check the lease deadline queue against a dict-based model."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def pop_all_due(queue: DeadlineQueue, now: float) -> list[LeaseID]:
     return ids
 
 
-@pytest.mark.parametrize("operation", ["put off", "discard"])
+@pytest.mark.parametrize("operation", ["postpone", "discard"])
 def test_stale_heap_entries_are_bounded(operation: str) -> None:
     queue = DeadlineQueue()
     for n in range(5000):
-        queue.set(LeaseID(n % 10 if operation == "put off" else n), 1e9 + n)
+        queue.set(LeaseID(n % 10 if operation == "postpone" else n), 1e9 + n)
         if operation == "discard" and n >= 10:
             queue.discard(LeaseID(n - 10))
         assert len(queue._heap) <= 2 * len(queue) + STALE_ENTRY_ALLOWANCE

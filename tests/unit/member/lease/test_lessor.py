@@ -1,4 +1,4 @@
-"""Leases from grant to revocation, on the primary and elsewhere."""
+"""Tests for the lease lifecycle, from grant to revocation, on primary and non-primary lessors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ UNKNOWN_LEASE = LeaseID(99)
 
 
 class FakeLeaseBucket(dict[bytes, bytes]):
-    """The bucket ``lease``, for a lessor to write to."""
+    """An in-memory ``lease`` bucket for a lessor to write to."""
 
     def make_lessor(self, *, promoted_at: float | None = None, **options: object) -> Lessor:
         lessor = Lessor(self.__setitem__, self.__delitem__, **options)  # type: ignore[arg-type]
@@ -51,7 +51,7 @@ def primary(bucket: FakeLeaseBucket) -> Lessor:
 
 
 def grant_leases(lessor: Lessor, *ttls: int, now: float = 0.0) -> list[LeaseID]:
-    """Leases 1, 2, ... with these times."""
+    """Grant leases 1, 2, ... with the given TTLs, and return their IDs."""
     ids = [LeaseID(i + 1) for i in range(len(ttls))]
     for id, ttl in zip(ids, ttls, strict=True):
         apply_lease_grant(lessor, id, ttl, now)
@@ -93,10 +93,7 @@ def test_grant_validates_id_then_ttl_then_uniqueness(
     assert flatten_chunks(lessor.iter_id_batches(2)) == [A]
 
 
-# Keys and revocation
-
-
-# Time
+# Time to live
 
 
 @pytest.mark.parametrize(("now", "ttl"), [(0.0, 10), (0.1, 9), (9.99, 0), (10.5, 0), (12.5, -2)])
@@ -114,7 +111,7 @@ def test_leases_are_listed_by_remaining_ttl(primary: Lessor) -> None:
     assert flatten_chunks(primary.iter_id_batches(2)) == [1, 2, 3, 4]
 
 
-# Renewals that can't be answered at once
+# Renewals of expired leases
 
 
 def test_late_renewal_fails_when_lease_is_revoked(primary: Lessor) -> None:
@@ -128,7 +125,7 @@ def test_late_renewal_fails_when_lease_is_revoked(primary: Lessor) -> None:
     apply_lease_revoke(primary, A)
     assert [type(e) for e in outcomes] == [errors.LeaseNotFound] * 2
     primary.call_when_revoked(A, outcomes.append)
-    assert type(outcomes[2]) is errors.LeaseNotFound, "at once"
+    assert type(outcomes[2]) is errors.LeaseNotFound, "the callback must run immediately"
 
 
 def test_late_renewal_fails_when_leader_changes(primary: Lessor) -> None:
@@ -141,7 +138,7 @@ def test_late_renewal_fails_when_leader_changes(primary: Lessor) -> None:
     assert [type(e) for e in outcomes] == [NotPrimaryError] * 2
     primary.promote(20.0, 0.0)
     primary.revoke(A)
-    assert len(outcomes) == 2, "each is told once"
+    assert len(outcomes) == 2, "each waiter must be notified only once"
 
 
 def test_waiters_per_lease_are_limited(bucket: FakeLeaseBucket) -> None:
@@ -156,7 +153,7 @@ def test_waiters_per_lease_are_limited(bucket: FakeLeaseBucket) -> None:
     assert len(outcomes) == 2
 
 
-# Changes of leader
+# Leader changes
 
 
 def test_demotion_and_promotion_reset_expiry_times(lessor: Lessor) -> None:
@@ -188,7 +185,8 @@ def test_promotion_spreads_out_simultaneous_expiries(lessor: Lessor) -> None:
 
 
 def test_spread_expiries_match_hand_computed_values(bucket: FakeLeaseBucket) -> None:
-    """Eight a second are kept to six: the rest is put off in proportion to its place."""
+    """A revoke rate of 8 allows 6 expiries per second. Later leases are delayed in proportion to
+    their position."""
     lessor = bucket.make_lessor(limits=LessorLimits(revoke_rate=8))
     grant_leases(lessor, *[10] * 8, 11, 12, 40)
     lessor.promote(0.0, 0.0)
@@ -200,7 +198,7 @@ def test_spread_expiries_match_hand_computed_values(bucket: FakeLeaseBucket) -> 
     assert [expiries[LeaseID(i)] for i in range(1, 7)] == [10.0] * 6
     assert expiries[LeaseID(7)] == pytest.approx(10 + 7 / 6)
     assert expiries[LeaseID(8)] == pytest.approx(10 + 8 / 6)
-    assert expiries[LeaseID(9)] == pytest.approx(11 + 9 / 6 - 1), "a second later, so put off less"
+    assert expiries[LeaseID(9)] == pytest.approx(11 + 9 / 6 - 1), "later expiry, shorter delay"
     assert expiries[LeaseID(10)] == 12.0, "beyond the window, which ends at 11.5"
     assert expiries[LeaseID(11)] == 40.0
 
@@ -218,16 +216,16 @@ def test_long_leases_are_checkpointed_every_interval(checkpoint_lessor: Lessor) 
     apply_lease_grant(checkpoint_lessor, B, 300, 0.0)  # not longer than the interval
     assert checkpoint_lessor.take_due_checkpoints(299.0) == []
     assert checkpoint_lessor.take_due_checkpoints(300.5) == [(A, 700)]
-    assert checkpoint_lessor.take_due_checkpoints(900.0) == [], "until it is applied"
+    assert checkpoint_lessor.take_due_checkpoints(900.0) == [], (
+        "the last checkpoint is still pending"
+    )
     apply_lease_checkpoint(checkpoint_lessor, A, 700, 301.0)
     assert checkpoint_lessor.take_due_checkpoints(600.0) == []
     assert checkpoint_lessor.take_due_checkpoints(601.5) == [(A, 399)]
     apply_lease_checkpoint(checkpoint_lessor, A, 399, 601.5)
     assert checkpoint_lessor.take_due_checkpoints(901.5) == [(A, 99)]
     apply_lease_checkpoint(checkpoint_lessor, A, 99, 901.5)
-    assert checkpoint_lessor.take_due_checkpoints(5000.0) == [], (
-        "the rest is shorter than an interval"
-    )
+    assert checkpoint_lessor.take_due_checkpoints(5000.0) == [], "less than one interval remains"
 
 
 def test_checkpoint_of_just_renewed_lease_is_postponed(checkpoint_lessor: Lessor) -> None:
@@ -327,7 +325,7 @@ def test_restore_raises_short_ttls_to_minimum(bucket: FakeLeaseBucket) -> None:
     assert lessor.time_to_live(A, 0.0) == (8, 8)
 
 
-# Counts and bounds
+# Metrics and memory use
 
 
 def test_metrics_count_grants_renewals_and_revocations(primary: Lessor) -> None:

@@ -1,4 +1,4 @@
-"""The lessor under random calls, against a model that looks at every lease every time."""
+"""Apply random operations to the lessor and compare it with a brute-force model."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEYS = [b"k%d" % n for n in range(30)]
 
 @dataclass(slots=True)
 class ModelLease:
-    """A lease as the model knows it; ``reported_at`` is when it was last named as expired."""
+    """A lease in the model. `reported_at` is when the lease was last reported as expired."""
 
     ttl: int
     expiry: float = math.inf
@@ -39,7 +39,7 @@ class ModelLease:
 
 
 class LessorModelChecker:
-    """A lessor and a plain model that get the same calls."""
+    """Applies the same operations to a lessor and to the model."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng

@@ -1,4 +1,4 @@
-"""Lease records, as etcd stores them."""
+"""Tests that lease records are encoded in etcd's storage format."""
 
 from __future__ import annotations
 

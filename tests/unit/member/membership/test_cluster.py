@@ -72,7 +72,8 @@ def test_add_rejects_duplicate_or_removed_member(
 
 
 def test_last_voter_cannot_be_removed(cluster: RaftCluster) -> None:
-    """Nothing could be decided without it, its removal from every start on included."""
+    """A cluster without voters cannot commit anything, and every restart would replay the
+    removal."""
     for member in (make_member(1), make_member(2), make_member(3, is_learner=True)):
         cluster.add(member)
     cluster.check_remove(MemberID(2))
@@ -98,7 +99,7 @@ def test_malformed_member_record_is_rejected(data: bytes) -> None:
 
 
 def test_restore_replaces_previous_state(cluster: RaftCluster, buckets: InMemoryBackend) -> None:
-    """As it does when the leader has sent its database."""
+    """A member restores its membership like this after it receives the leader's database."""
     cluster.add(make_member(1))
     cluster.add(make_member(2))
     cluster.remove(MemberID(2))

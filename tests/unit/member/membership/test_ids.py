@@ -1,4 +1,4 @@
-"""Ids as real etcd computed them."""
+"""Compare member and cluster IDs with values computed by etcd."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_bootstrap_ids_match_etcd() -> None:
 
 
 def test_ids_match_etcd_for_non_utf8_token() -> None:
-    """As `sys.argv` has the bytes 74 ff fe."""
+    """The token is the bytes 74 ff fe, surrogate-escaped as in `sys.argv`."""
     actual = compute_member_id(["http://127.0.0.1:42380"], "t\udcff\udcfe")
     assert actual == 8715654964901497783
     assert compute_cluster_id([actual]) == 18039976360653496310

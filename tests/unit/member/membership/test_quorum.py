@@ -1,4 +1,4 @@
-"""What --strict-reconfig-check lets through, case by case."""
+"""Tests for which membership changes --strict-reconfig-check allows."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from kvorum.member.membership import ClusterMember, quorum
 
 
 def make_members(kinds: str) -> list[ClusterMember]:
-    """One member for each letter: S started, n not started, L a started learner, l one that is
-    not."""
+    """Build one member per letter.
+
+    S is a started voter, n an unstarted voter, L a started learner, and l an unstarted learner.
+    """
     return [
         ClusterMember(MemberID(number), (), "m" if kind in "SL" else "", is_learner=kind in "Ll")
         for number, kind in enumerate(kinds, 1)

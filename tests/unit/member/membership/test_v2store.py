@@ -1,4 +1,4 @@
-"""The v2 store: the form that etcd reads, and that all is in it."""
+"""Tests that the v2 store is in etcd's format and contains the complete membership."""
 
 from __future__ import annotations
 

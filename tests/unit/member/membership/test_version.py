@@ -1,4 +1,4 @@
-"""Which version a cluster takes, given what its members are."""
+"""Tests for deriving the cluster version from the members' versions."""
 
 from __future__ import annotations
 

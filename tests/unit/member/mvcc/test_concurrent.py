@@ -1,4 +1,4 @@
-"""Compactions, hashes and writes at the same time, in slices of a few keys."""
+"""Run compactions, hashes, and writes concurrently, in batches of only a few keys."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def small_batches(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 
 
 class RecordHistory:
-    """Every record ever written, from which any hash follows."""
+    """Stores every record ever written, so that the expected hash of any revision can be
+    computed."""
 
     def __init__(self) -> None:
         self.records: list[tuple[bytes, bytes, bytes]] = []
@@ -41,12 +42,12 @@ class RecordHistory:
         store.changes.clear()
 
     def get_latest_revisions(self, at_rev: int) -> dict[bytes, bytes]:
-        """Each key's last revision at or before `at_rev`."""
+        """Return each key's latest revision at or before `at_rev`."""
         return {key: rev for rev, key, _ in self.records if rev < rev_lower_bound(at_rev + 1)}
 
     def compute_hash(self, compact_rev: int, rev: int) -> int:
         retained = {r for r in self.get_latest_revisions(rev).values() if not is_tombstone(r)}
-        assert retained, "an empty keep set has rules of its own"
+        assert retained, "the model does not handle an empty keep set"
         crc = google_crc32c.value(b"key")
         for r, _, record in self.records:
             is_compacted = main_revision(r) <= compact_rev
@@ -56,7 +57,7 @@ class RecordHistory:
 
 
 class ConcurrentWorkload:
-    """A store with a writer, a compactor and several who ask for hashes."""
+    """A store with concurrent tasks that write, compact, and request hashes."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.rng = rng
@@ -82,7 +83,8 @@ class ConcurrentWorkload:
         self.history.collect_changes(store)
 
     async def run_writer(self) -> None:
-        """In the middle of whatever the others do, which they do forty times and more."""
+        """Interleave writes with the other tasks until they have completed at least 40
+        operations."""
         for _ in range(40):
             for _ in range(5):
                 self.write_random_batch()
@@ -92,7 +94,7 @@ class ConcurrentWorkload:
         self.writing = False
 
     async def run_compactor(self) -> None:
-        """Schedule up to three at a time, and run them in order."""
+        """Schedule up to three compactions at a time, and run them in order."""
         store, rng = self.store, self.rng
         while self.writing:
             jobs = []
@@ -146,7 +148,8 @@ async def test_hashes_are_correct_during_writes_and_compactions(tmp_path: Path, 
 
 
 def check_retained_records(workload: ConcurrentWorkload) -> None:
-    """The file has what must be kept and what is newer, and nothing else; the index likewise."""
+    """Check that the database and the index hold exactly the records that compaction must
+    retain."""
     store, history = workload.store, workload.history
     compact_rev = store.compact_rev
     newest = set(history.get_latest_revisions(compact_rev).values())
@@ -190,7 +193,7 @@ def test_compaction_of_hot_key_keeps_later_revisions(hot_key_store: Store) -> No
 async def test_hash_reflects_compaction_started_during_its_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next compaction begins while the hash waits for its commit."""
+    """The next compaction starts while the hash request is waiting for a commit."""
     store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
     history = RecordHistory()
     for value in (b"old", b"new", b"newer"):

@@ -1,5 +1,7 @@
-"""The index against a list of all that was written, with tiny pages, fences and pieces, so that
-every border is met; whatever part of it is in the file, and after starts and compactions."""
+"""Check the key index against a list of all writes, across flushes, restarts, and compactions.
+
+Page, fence, and chunk sizes are tiny, so that every boundary is exercised.
+"""
 
 from __future__ import annotations
 
@@ -59,13 +61,13 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class ChangeHistory:
-    """Every change there ever was, from which every answer follows."""
+    """Stores every change, so that the expected result of any query can be computed."""
 
     def __init__(self) -> None:
         self.changes: list[KeyChange] = []
 
     def get_revisions(self, key: bytes, end: bytes, at_rev: int) -> list[bytes]:
-        """The revisions of a range at revision `at_rev`, by key."""
+        """Return the revisions of the keys in a range as of `at_rev`, sorted by key."""
         newest: dict[bytes, bytes] = {}
         for rev, changed_key, _, _ in self.changes:
             inside = (
@@ -79,7 +81,7 @@ class ChangeHistory:
 
 
 class IndexModelChecker:
-    """A store that is changed, written, started and compacted at random."""
+    """Applies random writes, index flushes, restarts, and compactions to a store."""
 
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path / "kvorum.mdb"
@@ -133,7 +135,7 @@ class IndexModelChecker:
             store.backend.commit_now()
             run_compaction_sync(job)
             store.backend.commit_now()
-            if store.index.disk and self.rng.random() < 0.7:  # else the member ended before
+            if store.index.disk and self.rng.random() < 0.7:  # otherwise simulate a crash
                 prune_index_sync(store, rev)
 
     def check_queries(self) -> None:

@@ -1,5 +1,7 @@
-"""Whatever became of the index's file, a start ends with the same index: as if there had been no
-file, and all records had been read."""
+"""Tests for recovery from a missing, corrupt, or stale index file.
+
+Startup must always produce the same index as a full rebuild from the records.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +64,7 @@ def flush_index(store: Store) -> None:
 
 
 def dump_index(store: Store) -> list[object]:
-    """All that the index tells, at all revisions that can be read."""
+    """Return the contents of the index at every readable revision."""
     index = store.index
     assert isinstance(store.leases, FakeLessor)
     revs = range(max(store.compact_rev, 1), store.rev + 1)
@@ -76,7 +78,8 @@ def dump_index(store: Store) -> list[object]:
 
 
 def check_recovery(data_dir: Path) -> None:
-    """Start with the file as it is, and compare with a start that has none; then go on."""
+    """Check that startup gives the same index as a rebuild, and that later writes survive a
+    restart."""
     rebuild_dir = data_dir / "bare"
     rebuild_dir.mkdir()
     shutil.copy(data_dir / "kvorum.mdb", rebuild_dir)
@@ -98,7 +101,7 @@ def check_recovery(data_dir: Path) -> None:
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:
-    """What a member has left: an index that lags behind the records."""
+    """Return the data directory of a stopped member whose index lags behind its records."""
     data_dir = tmp_path / "member"
     data_dir.mkdir()
     populate_data_dir(data_dir, 7)
@@ -136,12 +139,12 @@ CORRUPTIONS: Final[dict[str, Callable[[Path], None]]] = {
     "none": lambda path: None,
     "missing": Path.unlink,
     "empty": make_truncator(0),
-    "cut off in the first page": lambda path: os.truncate(path, 100),
-    "cut off in the middle": make_truncator(0.5),
+    "truncated in the first page": lambda path: os.truncate(path, 100),
+    "truncated in the middle": make_truncator(0.5),
     "without its last page": lambda path: os.truncate(path, path.stat().st_size - 4096),
-    "no database": lambda path: path.write_text("none") and None,  # type: ignore[func-returns-value]
-    "flipped at its beginning": make_overwriter(16, b"\xff\xff"),
-    "without both metas": make_overwriter(0, bytes(8192)),
+    "not LMDB": lambda path: path.write_text("none") and None,  # type: ignore[func-returns-value]
+    "corrupt header": make_overwriter(16, b"\xff\xff"),
+    "both meta pages zeroed": make_overwriter(0, bytes(8192)),
 }
 
 
@@ -153,7 +156,7 @@ def test_startup_recovers_from_corrupt_index_file(data_dir: Path, corruption: st
 
 
 def probe_keys(store: Store) -> list[object]:
-    """What single keys have, and what puts would make of them."""
+    """Return the results of a lookup, a count, and a put for every key."""
     index, last = store.index, (1 << 40).to_bytes(8, "big")
     order = random.Random(5).sample(KEYS, len(KEYS))
     revs = [RevKey(last + b"_" + sub.to_bytes(8, "big")) for sub in range(len(order))]
@@ -166,8 +169,8 @@ def probe_keys(store: Store) -> list[object]:
 
 @pytest.mark.slow
 def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
-    """Wherever it is, no answer is wrong: it does not matter, or it is noticed, and the next start
-    makes the file anew."""
+    """A flipped bit is either harmless or detected. If detected, the next startup rebuilds the
+    file."""
     store = open_store(data_dir)
     flush_index(store)
     store.backend.close()
@@ -180,7 +183,7 @@ def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
         corrupted = bytearray(original)
         corrupted[rng.randrange(8192, len(original))] ^= 1 << rng.randrange(8)
         (data_dir / "index.mdb").write_bytes(corrupted)
-        store = open_store(data_dir)  # what it notices already is made anew at once
+        store = open_store(data_dir)  # corruption found here triggers an immediate rebuild
         try:
             assert [dump_index(store), probe_keys(store)] == expected
         except CorruptIndexFileError as error:
@@ -194,7 +197,7 @@ def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
 
 
 def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
-    """The checksums of such rows are looked at many at a time."""
+    """Checksums of equal-length rows are verified in blocks."""
     rows = [
         (b"%05d" % number, b"value %05d" % number)
         for number in range(3 * derived.CHECKSUM_BLOCK_ROWS)
@@ -208,7 +211,7 @@ def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
         return list(zip(*columns, strict=True))
 
     assert read_rows() == rows
-    with file.path.open("r+b") as raw_file:  # the first damage removes its name
+    with file.path.open("r+b") as raw_file:  # detecting corruption unlinks the file
         original = raw_file.read()
         offsets = [original.index(b"value %05d" % number) for number in (0, 150, 299)]
         for offset in offsets:
@@ -231,7 +234,8 @@ def test_startup_recovers_from_other_members_index_file(data_dir: Path, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 def test_index_file_from_leader_is_used_only_if_intact(data_dir: Path, corruption: str) -> None:
-    """It takes the place of one that does not fit."""
+    """An intact index from the leader replaces the local one, which no longer matches the
+    database."""
     (data_dir / "index.mdb").rename(data_dir / "received-index.mdb")
     CORRUPTIONS[corruption](data_dir / "received-index.mdb")
     (data_dir / "index.mdb").write_text("that of the former database")
@@ -252,7 +256,7 @@ def test_startup_recovers_from_unrelated_database_as_index_file(data_dir: Path) 
 def test_startup_recovers_from_stale_index_file(
     data_dir: Path, tmp_path: Path, compacted: bool
 ) -> None:
-    """With a compaction since, records are gone that it has."""
+    """After a later compaction, the stale index refers to records that no longer exist."""
     shutil.copy(data_dir / "index.mdb", tmp_path / "old")
     store, rng = open_store(data_dir), random.Random(3)
     apply_random_writes(store, rng, 200)
@@ -276,7 +280,8 @@ def test_startup_recovers_from_index_newer_than_database(data_dir: Path, tmp_pat
 
 @pytest.mark.interpreted_only
 def test_interrupted_rebuild_resumes(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And a start that was interrupted goes on where it was."""
+    """A large database is indexed in batches, so an interrupted rebuild resumes where it
+    stopped."""
     store = open_store(data_dir)
     expected = dump_index(store)
     store.backend.close()
@@ -306,7 +311,7 @@ def test_interrupted_rebuild_resumes(data_dir: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> None:
-    """The index may be right, so the database counts as damaged."""
+    """The index may be correct, so the corruption is attributed to the database."""
     store = open_store(data_dir)
     flush_index(store)
     store.backend.delete_revisions([store.index.range(*FULL_RANGE)[0]])
@@ -318,7 +323,7 @@ def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> No
 @pytest.mark.interpreted_only
 @parametrize_seeds(12)
 def test_index_recovers_from_crash_at_any_point(tmp_path: Path, seed: int) -> None:
-    """In the middle of writes to either file, and between them."""
+    """Crash during and between writes to the database and the index file."""
     rng = random.Random(seed)
     pid = os.fork()
     if pid == 0:
@@ -333,7 +338,7 @@ def test_index_recovers_from_crash_at_any_point(tmp_path: Path, seed: int) -> No
 
 
 async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
-    """Write, compact and have the index written, and die at the n-th step of any of it."""
+    """Write, compact, and flush the index in a loop, and exit at a random step."""
     steps_left = rng.randrange(5, 200)
     stored.KEYS_PER_TXN = 7  # type: ignore[misc]
 
@@ -376,12 +381,14 @@ def compare_with_rebuilt_index(store: Store) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["nothing", "the request", "the answer", "all progress"])
+@pytest.mark.parametrize("lost", ["nothing", "the request", "the response", "all progress"])
 def test_flush_survives_subprocess_failure(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
-    """If it ends or hangs between two parts, the member goes on with the next, and no part is
-    written twice: keys would be counted twice."""
+    """If the subprocess exits or hangs between two batches, the member writes the remaining ones.
+
+    No batch may be written twice, because its keys would be counted twice.
+    """
     real_call, call_count = IndexSubprocess.send_request, 0
     monkeypatch.setattr(helpers, "STALL_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(helpers, "POLL_INTERVAL_SECONDS", 0.1)
@@ -395,7 +402,7 @@ def test_flush_survives_subprocess_failure(
             assert self._process is not None
             os.kill(self._process.pid, signal.SIGSTOP)
         response = real_call(self, *request)
-        if call_count == 3 and lost == "the answer":
+        if call_count == 3 and lost == "the response":
             self.close()
             raise BrokenPipeError(lost)
         return response
@@ -419,7 +426,7 @@ def test_subprocess_does_not_write_to_replaced_file(data_dir: Path) -> None:
 
 
 async def _replace_database(data_dir: Path) -> None:
-    """Write many keys to two databases, of which the second takes the place of the first."""
+    """Write and flush many keys, both before and after replacing the database."""
     other = data_dir.with_name("other")
     shutil.copytree(data_dir, other)
     backend = Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop())
@@ -468,7 +475,7 @@ async def _compact_in_subprocess(data_dir: Path) -> None:
 
 
 async def _flush_in_subprocess(data_dir: Path) -> None:
-    """Have another process write more keys than there are in two parts."""
+    """Flush more than two batches of keys in the subprocess."""
     store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()), FakeLessor(5))
     store.restore()
     store.index_manager.enable_subprocess()
@@ -481,7 +488,7 @@ async def _flush_in_subprocess(data_dir: Path) -> None:
 
 
 def test_startup_recovers_from_index_that_missed_compaction(tmp_path: Path) -> None:
-    """A release without such an index has written to the database meanwhile."""
+    """The database was modified and compacted without the index file being updated."""
     store = open_store(tmp_path)
     for _ in range(3):
         store.put(b"a", b"", NO_LEASE)

@@ -1,4 +1,4 @@
-"""The checks that find outdated pages, whose rows all have valid checksums."""
+"""Tests for detecting stale database pages, in which every row still has a valid checksum."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    """A store whose index is on disk."""
+    """Yield a store whose index has been flushed to disk."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
         store = Store(backend, FakeLessor(5))
         store.restore()

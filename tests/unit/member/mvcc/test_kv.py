@@ -1,4 +1,4 @@
-"""Records against protobuf's own encoding."""
+"""Compare the hand-written `KeyValue` codec with the protobuf library."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_record_encoding_matches_protobuf(
         truncated = mvccpb.KeyValue.FromString(kv.truncate_record(memoryview(record), limit))
         assert truncated.value.startswith(value[:limit])
         assert len(truncated.value) <= max(limit, len(record) if len(record) <= 1024 else 0)
-        expected.key, expected.value = truncated.key, truncated.value  # all else is there
+        expected.key, expected.value = truncated.key, truncated.value  # other fields must be intact
         assert truncated == expected
     expected.key, expected.value = key, value
     expected.ClearField("value")

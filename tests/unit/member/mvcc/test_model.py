@@ -1,7 +1,7 @@
-"""The store against a naive one, over random histories with compactions and restarts.
+"""Compare the store with a naive model, over random histories with compactions and restarts.
 
-The naive store keeps generations and records in lists, compacts by etcd's description (keep set
-over the index, then every record up to the revision is looked at), and does all of it at once.
+The model keeps generations and records in simple containers. It compacts in a single step with
+etcd's algorithm: compute the keep set from the index, then scan every record up to the revision.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ RANGES = [
 
 @dataclass
 class ModelKeyValue:
-    """What a record says; a tombstone has the key alone."""
+    """The fields of a record. A tombstone has only the key."""
 
     key: bytes
     create: int = 0
@@ -107,7 +107,8 @@ class NaiveStore:
         self.leased.pop(key, None)
 
     def find_compaction_point(self, key: bytes, at_rev: int) -> tuple[int, int]:
-        """The generation that a compaction looks at, and the place of the revision that stays."""
+        """Return the generation that a compaction examines and the position of the revision it
+        retains."""
         generations = self.index[key]
         generation = 0
         while generation < len(generations) - 1 and generations[generation][-1][0] < at_rev:
@@ -123,7 +124,8 @@ class NaiveStore:
         return retained
 
     def compact(self, at_rev: int) -> tuple[int, int, int]:
-        """Do it, and return the hash that is remembered."""
+        """Compact, and return the (hash, previous compact revision, revision) that the store should
+        save."""
         available = set()
         for key in list(self.index):
             generation, position = self.find_compaction_point(key, at_rev)
@@ -154,7 +156,7 @@ class NaiveStore:
 
 
 class StoreModelChecker:
-    """Both stores, kept in step and compared."""
+    """Applies the same operations to the store and to the model, and compares them."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path / "kvorum.mdb"
@@ -170,10 +172,11 @@ class StoreModelChecker:
         self.store = Store(backend, self.leases)
         self.store.restore()
 
-    # Steps
+    # Operations
 
     def apply_random_txn(self) -> None:
-        """Up to three changes of different keys, each seen by the next."""
+        """Run a transaction with up to three changes to different keys, each visible to the
+        next."""
         naive, rng = self.naive, self.rng
         txn = self.store.begin_write()
         changed: set[bytes] = set()
@@ -225,7 +228,7 @@ class StoreModelChecker:
             self.pending_compactions.append((job, result if finished else (0, 0, 0)))
 
     async def finish_compactions(self, *, stop_early: bool = False) -> None:
-        """Run what is scheduled, possibly not to the end."""
+        """Run the scheduled compactions, or interrupt the first one if `stop_early` is set."""
         while self.pending_compactions:
             job, result = self.pending_compactions[0]
             limit = self.rng.choice([1, 3, 1000])
@@ -243,7 +246,7 @@ class StoreModelChecker:
                 )
 
     async def interrupt_compaction(self, job: Compaction, limit: int) -> None:
-        """As a crash would, somewhere in between."""
+        """Run a random part of a compaction, to simulate a crash."""
         steps = self.rng.randint(0, 4)
         await job.find_superseded()
         await self.store.backend.commit()
@@ -257,17 +260,17 @@ class StoreModelChecker:
         done = {job.rev for job, _ in self.pending_compactions if job.done}
         self.store.backend.close()
         self.open_store()
-        self.store.hashes = hashes  # in memory only: a restart forgets them
+        self.store.hashes = hashes  # not persisted, so carry them across the restart
         last = self.pending_compactions[-1][0].rev if self.pending_compactions else 0
         self.pending_compactions = [(job, (0, 0, 0)) for job in self.store.compactions]
         assert [job.rev for job, _ in self.pending_compactions] == [last] * (
             bool(last) and last not in done
         )
 
-    # Comparing
+    # Comparisons
 
     def compare_ranges(self, at_rev: int, current: int) -> None:
-        """Every range at one revision: in full, limited, counted."""
+        """Compare full, limited, and count-only reads of every range at one revision."""
         assert self.store.rev == current
         rev = at_rev if at_rev < current else self.rng.choice([0, -1, at_rev])
         for key, end in RANGES:
@@ -301,7 +304,7 @@ class StoreModelChecker:
             at_rev = rev or naive.rev
             keep = naive.compute_keep_set(at_rev)
             if not keep and self.pending_compactions:
-                continue  # then it does depend on what is deleted already, in etcd too
+                continue  # as in etcd, this hash depends on compaction progress
             value, current = await self.store.hash_kv(rev)
             expected = naive.compute_hash(naive.compact_rev, at_rev, keep)
             assert value == (expected, naive.compact_rev, at_rev)
@@ -309,7 +312,8 @@ class StoreModelChecker:
         self.store.hashes = saved_hashes
 
     def compare_backend_records(self) -> None:
-        """After all compactions exactly the naive store's records are left."""
+        """Check that the backend holds exactly the model's records once all compactions have
+        finished."""
         if not self.pending_compactions:
             stored = list(self.store.backend.scan("key"))
             assert [v for _, v in stored] == [
@@ -318,7 +322,7 @@ class StoreModelChecker:
 
 
 def check_changes(checker: StoreModelChecker, before: dict[bytes, ModelKeyValue]) -> None:
-    """What the watchers are told adds up to what changed."""
+    """Check that the changes reported to watchers match the model."""
     naive = checker.naive
     for rev_key, key, record, previous in checker.store.changes:
         rev = (int.from_bytes(rev_key[:8], "big"), int.from_bytes(rev_key[9:17], "big"))

@@ -1,4 +1,5 @@
-"""An index is believed only beside its own database, however alike two databases are."""
+"""Tests that an index file is trusted only with its own database, however similar another one
+is."""
 
 from __future__ import annotations
 
@@ -35,13 +36,14 @@ def put_keys(store: Store, *keys: bytes) -> None:
 
 
 def flush_index(store: Store) -> None:
-    """Have the index written."""
+    """Commit the backend and flush the index to disk."""
     store.backend.commit_now()
     store.index_manager.flush_blocking()
 
 
 def is_index_trusted(data_dir: Path) -> bool:
-    """Whether a start takes the index as it is. In any case its keys must be right."""
+    """Return whether startup reuses the index file, and check that the index is correct either
+    way."""
     store = open_store(data_dir)
     trusted = store.index.disk is not None
     assert sorted(store.index.range(b"\0", b"\0")) == [
@@ -68,7 +70,8 @@ def test_index_of_database_with_same_last_record_is_rejected(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("restarted", ["both", "the copy"])
 def test_index_of_diverged_database_is_rejected(tmp_path: Path, restarted: str) -> None:
-    """They had the same id when they were copied, perhaps while a member was running."""
+    """Both directories start with the same ID. The copy may be taken while the member is
+    running."""
     first, copy = tmp_path / "first", tmp_path / "copy"
     store = open_store(first)
     put_keys(store, b"shared")
@@ -95,7 +98,7 @@ def test_index_of_diverged_database_is_rejected(tmp_path: Path, restarted: str) 
 
 
 def copy_crash_state(data_dir: Path, name: str) -> Path:
-    """What a start would find if the member died now."""
+    """Copy the data directory to capture the state that a crash would leave now."""
     return Path(shutil.copytree(data_dir, data_dir.with_name(name)))
 
 
@@ -119,22 +122,22 @@ async def check_each_crash_point(data_dir: Path) -> None:
     await store.backend.commit()
     states.append(copy_crash_state(data_dir, "the database has its new id"))
     await store.index_manager.commit_database_id()
-    states.append(copy_crash_state(data_dir, "the index has it, too"))
+    states.append(copy_crash_state(data_dir, "the index has the new id"))
     store.put(b"more", b"", NO_LEASE)
     await store.index_manager.flush()
     states.append(copy_crash_state(data_dir, "the index was written"))
     store.backend.close()
-    # A leader sends its index first, and goes on meanwhile.
+    # A leader sends its index before its database, and keeps writing in between.
     sent = copy_crash_state(states[-1], "received from a leader")
     copy_index(states[-2], sent)
     states.append(sent)
     for state in states:
         assert is_index_trusted(state), state.name
-        assert is_index_trusted(state), f"{state.name}, at the next start"
+        assert is_index_trusted(state), f"{state.name}, after a second restart"
 
 
 def remove_database_ids(data_dir: Path) -> None:
-    """Make both files look as a release without ids has left them."""
+    """Remove the ID from both files, as if a release without IDs had written them."""
     store = open_store(data_dir)
     store.backend.delete(Bucket.META, INDEX_OWNER_KEY)
     file = store.backend.index_file
@@ -143,7 +146,8 @@ def remove_database_ids(data_dir: Path) -> None:
 
 
 def test_index_without_id_is_rejected_once_database_has_id(tmp_path: Path) -> None:
-    """By the database that has none either, after an upgrade."""
+    """An index without an ID is trusted only right after an upgrade, while the database also has
+    none."""
     for name in ("x", "z"):
         store = open_store(tmp_path / name)
         put_keys(store, name.encode(), b"last")

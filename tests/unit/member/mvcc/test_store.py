@@ -1,4 +1,4 @@
-"""What the store does in the cases that random histories do not reach, or do not show."""
+"""Tests for edge cases of the MVCC store that the randomized model tests do not cover."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_revision_missing_from_backend_raises_error(store: Store) -> None:
 
 
 class TestRestore:
-    """Marks and records as crashes and tools leave them."""
+    """Tests for restoring from compaction markers and records left by crashes or external tools."""
 
     def restore_store(self, backend: Backend) -> Store:
         store = Store(backend)
@@ -151,7 +151,7 @@ class TestRestore:
 
 
 class TestHashes:
-    """Which hashes are remembered, and what is refused."""
+    """Tests for which hashes are saved and which hash requests are rejected."""
 
     @async_test
     async def test_future_and_compacted_revisions_are_rejected(self, tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ class TestHashes:
 
     @async_test
     async def test_only_latest_compaction_hashes_are_saved(self, tmp_path: Path) -> None:
-        """The others ask for the newest ones, to compare them."""
+        """Other members request the most recent hashes for comparison."""
         store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
         compacted = range(2, 2 + MAX_HASHES + 3)
         for rev in compacted:
@@ -211,7 +211,7 @@ class TestHashes:
     async def test_hash_is_retried_when_view_is_invalidated(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The file has to grow while a hash is computed."""
+        """Simulate the map growing during a hash computation, which invalidates the read view."""
         lost_views: list[ReadView] = []
         real_hash_records = hash.hash_records
 

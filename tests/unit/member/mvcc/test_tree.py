@@ -1,4 +1,4 @@
-"""Sets made at once are as good as grown ones."""
+"""Tests that bulk-built sorted sets behave like sets built by single insertions."""
 
 from __future__ import annotations
 

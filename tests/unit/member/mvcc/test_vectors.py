@@ -1,4 +1,4 @@
-"""The reference history, whose hashes were taken from etcd 3.5.1 and 3.7.1."""
+"""Replay a fixed history, and compare its hashes and records with those of etcd 3.5.1 and 3.7.1."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_hash_kv_at_compact_revision_returns_compaction_hash(tmp_path: Pat
 
 @async_test
 async def test_compaction_hash_matches_etcd_when_all_keys_were_deleted(tmp_path: Path) -> None:
-    """Its tombstones stay, and so something is kept: etcd 3.7.1 has this hash."""
+    """The tombstones are retained, so the keep set is not empty. The hash comes from etcd 3.7.1."""
     store = await open_store(tmp_path)
     store.put(b"m", b"b", NO_LEASE)
     store.put(b"n", b"b", NO_LEASE)
@@ -163,8 +163,10 @@ async def test_finished_compaction_marker_matches_etcd(tmp_path: Path) -> None:
 async def test_key_recreated_in_one_txn_is_excluded_from_keep_set(
     tmp_path: Path,
 ) -> None:
-    """A transaction may delete a key and put it again if the delete has no end. The hash is that of
-    an etcd 3.7.1 with the same requests."""
+    """A transaction can delete a key and put it again if the delete range is open-ended.
+
+    The expected hash comes from sending the same requests to etcd 3.7.1.
+    """
     store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
     for value in (b"1", b"2", b"3"):
         store.put(b"k", value, NO_LEASE)

@@ -1,4 +1,7 @@
-"""Watchers that are behind: history, full sinks, compaction, replaced stores; bounded steps."""
+"""Tests for how unsynced watchers catch up in bounded steps.
+
+Covers history replay, backpressure, broken connections, compaction, and snapshot restores.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def read_revisions(client: FakeWatchClient) -> list[int]:
 
 
 def test_watch_created_between_write_and_notify_skips_that_write(harness: WatchHarness) -> None:
-    """It starts behind the store's revision, which its created reply tells."""
+    """The watch starts after the store's revision, which the create response reports."""
     client = harness.new_client()
     changes = harness.store.write((b"a", b"1")) + harness.store.write((b"a", b"2"))
     assert client.open_watch(b"a").header.revision == 3
@@ -77,7 +80,7 @@ def test_prev_kv_before_compact_revision_is_omitted(harness: WatchHarness) -> No
     assert format_all_events(client.read()) == ["put a=2@4", "put a=3@5 (2@4)"]
 
 
-# Slices
+# Catch-up steps
 
 
 def test_sync_step_is_bounded_but_never_splits_revision(make_harness: HarnessFactory) -> None:
@@ -89,8 +92,8 @@ def test_sync_step_is_bounded_but_never_splits_revision(make_harness: HarnessFac
     client.open_watch(b"k", b"l", start_revision=2)
     assert harness.hub.sync_step()
     (first,) = client.read()
-    assert [e.kv.mod_revision for e in first.events] == [2, 2, 2, 3, 3, 3], "to the revision's end"
-    assert first.header.revision == harness.hub.rev, "the present one, as in etcd"
+    assert [e.kv.mod_revision for e in first.events] == [2, 2, 2, 3, 3, 3], "split revision"
+    assert first.header.revision == harness.hub.rev, "etcd reports the current revision"
     assert harness.hub.sync_step()
     assert read_revisions(client) == [4, 4, 4, 5]
     assert not harness.hub.sync_step()
@@ -126,7 +129,7 @@ def test_one_history_scan_serves_all_watchers() -> None:
     put_many(harness, 40)
     clients = [harness.new_client() for _ in range(20)]
     for i, client in enumerate(clients):
-        client.open_watch(b"a", start_revision=2 + i)  # each at another place of the first half
+        client.open_watch(b"a", start_revision=2 + i)  # staggered over the first half
     steps = harness.sync_until_idle()
     assert steps == cast(FakeWatchStore, harness.store).reads == 10
     for i, client in enumerate(clients):
@@ -158,7 +161,7 @@ def test_wake_callback_fires_once_per_catch_up(harness: WatchHarness) -> None:
     assert harness.wake_count == 2
 
 
-# Full sinks
+# Backpressure
 
 
 def test_blocked_watcher_is_idle_until_sink_drains(harness: WatchHarness) -> None:
@@ -182,7 +185,7 @@ def test_blocked_and_resuming_watchers_can_be_canceled(harness: WatchHarness) ->
     assert harness.hub.slow_watcher_total == 3
     client.cancel(0)
     assert harness.hub.slow_watcher_total == 2
-    client.read()  # the sink is writable: the others are about to resume
+    client.read()  # the sink is writable again, so the other watchers are about to resume
     client.cancel(1)
     harness.sync_until_idle()
     assert [(r.watch_id, r.canceled) for r in client.read()] == [(1, True), (2, False)]
@@ -204,14 +207,16 @@ def test_many_streams_resume_in_bounded_steps(make_harness: HarnessFactory) -> N
     assert all(read_revisions(client) == [2] for client in clients)
 
 
-# Connections that break while they are sent to
+# Connections that break during a send
 
 
 def make_breaking_clients(
     harness: WatchHarness, *, break_after: int, capacity: int | None = None
 ) -> list[FakeWatchClient]:
-    """Three calls on one connection that breaks when the second has been sent ``break_after`` messages,
-    and a fourth on another."""
+    """Create four clients, the first three of which share a connection.
+
+    That connection breaks once the second client has been sent `break_after` messages.
+    """
     clients = [harness.new_client() for _ in range(4)]
     clients[1].sink.break_after = break_after
     clients[1].sink.capacity = capacity
@@ -297,7 +302,7 @@ def test_watch_from_compacted_revision_is_created_then_canceled(harness: WatchHa
     expected.header.revision = 0
     expected.canceled = True
     expected.compact_revision = 5
-    assert canceled == expected, "no reason, and no revision in the header"
+    assert canceled == expected, "expected no cancel reason and no header revision"
     assert harness.hub.watcher_total == 0
 
 
@@ -340,7 +345,7 @@ def test_compaction_cancel_is_deferred_while_sink_is_full(harness: WatchHarness)
     harness.store.compact(6)
     client.read()
     client.watch(b"z")
-    client.watch(b"z")  # full again
+    client.watch(b"z")  # the sink is full again
     harness.sync_until_idle()
     assert [r.created for r in client.read()] == [True, True]
     harness.sync_until_idle()
@@ -348,18 +353,19 @@ def test_compaction_cancel_is_deferred_while_sink_is_full(harness: WatchHarness)
     assert (canceled.watch_id, canceled.compact_revision) == (0, 6)
 
 
-# A store whose content was replaced
+# Restoring from a snapshot
 
 
 def simulate_snapshot_install() -> tuple[WatchHarness, FakeWatchStore, FakeWatchClient]:
-    """A hub at revision 4 with watchers of every state, over a store that jumps to revision 9."""
+    """Build a hub at revision 4 with watchers in various states, then advance only its store to
+    9."""
     harness = WatchHarness(FakeWatchStore())
     put_many(harness, 3)
     client = harness.new_client()
     client.watch(b"a")  # synced
-    client.watch(b"a", start_revision=8)  # ahead, then in the past
-    client.watch(b"a", start_revision=12)  # still ahead
-    client.watch(b"a", start_revision=2)  # behind
+    client.watch(b"a", start_revision=8)  # a future revision until the restore
+    client.watch(b"a", start_revision=12)  # still a future revision after the restore
+    client.watch(b"a", start_revision=2)  # unsynced
     store = cast(FakeWatchStore, harness.store)
     for i in range(5):
         store.write((b"a", b"new%d" % i))
@@ -393,7 +399,7 @@ def test_compacted_snapshot_cancels_watchers_that_missed_events() -> None:
 
 
 def test_older_snapshot_does_not_repeat_revisions() -> None:
-    """It does not happen in a sound cluster; after a disaster, old revisions are not sent twice."""
+    """The revision goes back only in disaster recovery. Even then, no revision is sent twice."""
     harness = WatchHarness(FakeWatchStore())
     put_many(harness, 3)
     client = harness.new_client()

@@ -1,4 +1,4 @@
-"""What synced watchers are sent for a batch of changes, on the fake store and on the real one."""
+"""Tests for the events that synced watchers receive, with both the fake and the real store."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_duplicate_notify_is_rejected(harness: WatchHarness) -> None:
 
 @pytest.mark.parametrize("unsynced", [False, True])
 def test_prev_kv_is_value_before_transaction(harness: WatchHarness, unsynced: bool) -> None:
-    """What is created again within it has none."""
+    """A key that is deleted and recreated in one transaction has no `prev_kv` on the put."""
     client = harness.new_client()
     if not unsynced:
         client.open_watch(b"a", prev_kv=True)
@@ -88,15 +88,15 @@ def test_watchers_with_same_range_and_id_share_encoded_response() -> None:
     harness.put(b"a")
     first, second, third = (client.sink.sent[-1] for client in clients[::-1])
     assert first is second
-    assert third != first, "another watch_id"
+    assert third != first, "the watch IDs differ"
     assert clients[0].sink.sent[-2] is first
 
 
-# Sizes
+# Response size limits
 
 
 def put_sized_values(harness: WatchHarness, sizes: list[int]) -> None:
-    """One revision per size, with a value of that many bytes each, as one batch."""
+    """Put one value of each size, each in its own revision, and notify the hub once."""
     harness.write_batch(*([(b"k%d" % i, b"x" * size)] for i, size in enumerate(sizes)))
 
 
@@ -112,7 +112,7 @@ def test_large_batch_is_split_between_revisions(make_harness: HarnessFactory) ->
         [6],
         [7, 8],
     ]
-    assert [r.header.revision for r in responses] == [4, 5, 6, 8], "resuming from a header is safe"
+    assert [r.header.revision for r in responses] == [4, 5, 6, 8], "must be safe resume points"
     assert not any(r.fragment for r in responses)
 
 
@@ -148,7 +148,7 @@ def test_filtered_events_do_not_count_toward_size_limit(make_harness: HarnessFac
     assert [format_events(r) for r in client.read()] == [["del k0@4", "del k1@6"]]
 
 
-# A sink that fills up
+# Backpressure
 
 
 def test_fragmented_responses_survive_backpressure(make_harness: HarnessFactory) -> None:

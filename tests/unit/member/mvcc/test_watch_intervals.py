@@ -1,4 +1,4 @@
-"""The interval map against a list that is searched from end to end."""
+"""Check the watch interval tree against a linear search."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def test_lookup_matches_linear_search(seed: int) -> None:
 def test_lookup_among_disjoint_ranges_needs_few_comparisons() -> None:
     count = 4096
     spans = [(b"%05d/" % i, b"%05d0" % i) for i in range(count)]
-    intervals = build_interval_map(*spans)  # in order: the worst case of a tree without balance
+    intervals = build_interval_map(*spans)  # worst case for an unbalanced tree
 
     comparisons = 0
 
     class CountingKey(bytes):
-        """A key that counts what it is compared with."""
+        """A key that counts how often it is compared."""
 
         def __lt__(self, other: bytes) -> bool:
             nonlocal comparisons

@@ -1,8 +1,8 @@
-"""Random clients, sinks and compactions against a model that knows the whole history.
+"""Check watches against a model of the full history, with random backpressure and compactions.
 
-Every client must be told exactly the events of the history that its watch asked for, from its
-first revision on: in order, once, each revision in one response (or one row of fragments). A watch
-that is broken off is resumed behind its last revision without a gap.
+Each watch must receive exactly the matching events from its start revision on: in order, once, and
+with each revision in a single response (or a single sequence of fragments). After a disconnect, a
+watch must resume after its last revision without a gap.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ SMALL_LIMITS = WatchLimits(
 )
 
 ModelEvent = tuple[int, bytes, bytes | None]
-"""Revision, key, value (None: deleted)."""
+"""A (revision, key, value) tuple. The value is None for a delete."""
 
 
 @dataclass(slots=True)
 class ModelWatch:
-    """What one watch asked for, and what it was told so far."""
+    """The options of one watch and the events it has received so far."""
 
     span: tuple[bytes, bytes]
     start: int
@@ -56,7 +56,7 @@ class ModelWatch:
     last_rev: int = 0
     progress_rev: int = 0
     open_fragment: bool = False
-    active: bool = False  # created, as far as the client has read, and not compacted
+    active: bool = False  # creation was acknowledged, and no compaction has canceled it
 
     def matches_event(self, event: ModelEvent) -> bool:
         rev, key, value = event
@@ -66,7 +66,7 @@ class ModelWatch:
 
 
 class WatchModelChecker:
-    """The history, one client with some watches, and the checks on what it is told."""
+    """Drives several watch clients and checks their responses against the write history."""
 
     def __init__(self, harness: WatchHarness, rng: random.Random) -> None:
         self.harness = harness
@@ -81,7 +81,7 @@ class WatchModelChecker:
     def _make_client(self) -> tuple[FakeWatchClient, dict[int, ModelWatch]]:
         return self.harness.new_client(capacity=self.rng.choice([None, 2, 3, 8])), {}
 
-    # Steps
+    # Operations
 
     def write_random_txn(self) -> None:
         ops: dict[bytes, bytes | None] = {}
@@ -144,7 +144,7 @@ class WatchModelChecker:
             client.cancel(self.rng.choice(sorted(watches)))
 
     def disconnect_and_resume(self) -> None:
-        """A call breaks off; the client resumes its watches behind what it has read of each."""
+        """Close a stream, and resume each of its watches after the last revision received."""
         i = self.rng.randrange(len(self.clients))
         client, watches = self.clients[i]
         client.stream.close()
@@ -152,7 +152,7 @@ class WatchModelChecker:
         for old in watches.values():
             if not old.active:
                 continue
-            if old.open_fragment:  # the revision was not complete: it is asked for again
+            if old.open_fragment:  # request the incomplete revision again
                 old.received = [e for e in old.received if e[0] != old.last_rev]
                 old.last_rev -= 1
             start = max(old.start, old.last_rev + 1, old.progress_rev + 1)
@@ -212,15 +212,16 @@ class WatchModelChecker:
         if watch.open_fragment:
             assert first >= watch.last_rev
         else:
-            assert first > watch.last_rev, "a revision in two responses"
-        assert first > watch.progress_rev, "an event from before a progress notice"
+            assert first > watch.last_rev, "a revision was split across responses"
+        assert first > watch.progress_rev, "event is older than a progress notification"
         assert last <= response.header.revision
         for event in response.events:
             self._record_event(watch, event)
         watch.last_rev = last
         watch.open_fragment = response.fragment
         if not response.fragment:
-            # The header has a newer revision while the watch reads history: it promises nothing.
+            # During catch-up the header revision is ahead of the events, so check only up to the
+            # last event.
             self.assert_complete_up_to(watch, last)
 
     def _record_event(self, watch: ModelWatch, event: mvccpb.Event) -> None:
@@ -234,11 +235,11 @@ class WatchModelChecker:
             assert kv.mod_revision - 1 <= self.harness.store.source.compact_rev
 
     def assert_complete_up_to(self, watch: ModelWatch, rev: int) -> None:
-        """The watch was told everything it asked for, up to ``rev``."""
+        """Assert that the watch has received exactly the matching events up to `rev`."""
         assert watch.received == [e for e in self.history if e[0] <= rev and watch.matches_event(e)]
 
     def drain_and_check(self) -> None:
-        """Everybody reads on, and gets everything."""
+        """Drain all clients, and check that every active watch has received all its events."""
         if self.unnotified:
             self.notify_hub()
         for _ in range(500):
@@ -249,7 +250,7 @@ class WatchModelChecker:
             if not self.harness.hub.slow_watcher_total:
                 break
         else:
-            raise AssertionError("somebody never caught up")
+            raise AssertionError("a watcher never caught up")
         for _client, watches in self.clients:
             for watch in watches.values():
                 if watch.active:

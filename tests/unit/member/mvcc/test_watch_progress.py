@@ -1,4 +1,4 @@
-"""Progress notices of quiet watches. Time is what the test says it is."""
+"""Tests for periodic progress notifications on idle watches, using a simulated clock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def harness() -> WatchHarness:
 
 
 def read_progress(client: FakeWatchClient) -> list[tuple[int, int]]:
-    """(watch id, revision) of responses without anything else in them."""
+    """Read the client's responses, and return (watch ID, revision) for each progress
+    notification."""
     responses = client.read()
     assert not any(r.created or r.canceled for r in responses)
     return [(r.watch_id, r.header.revision) for r in responses if not r.events]
@@ -90,7 +91,7 @@ def test_progress_interval_has_ten_percent_jitter(harness: WatchHarness) -> None
         harness.hub.send_due_progress(INTERVAL_SECONDS + step * INTERVAL_SECONDS / 100)
         counts.append(len(read_progress(client)))
     assert sum(counts) == 320
-    assert max(counts) < 100, f"spread over the tenth: {counts}"
+    assert max(counts) < 100, f"notifications are not spread out: {counts}"
 
 
 def test_progress_notifications_per_tick_are_limited() -> None:
@@ -101,9 +102,11 @@ def test_progress_notifications_per_tick_are_limited() -> None:
     client.read()
     seen: list[int] = []
     for _ in range(10):
-        assert harness.hub.send_due_progress(MAX_INTERVAL_SECONDS) == 0, "the rest at once"
+        assert harness.hub.send_due_progress(MAX_INTERVAL_SECONDS) == 0, (
+            "the next tick must be due immediately"
+        )
         notifications = read_progress(client)
         assert len(notifications) == 10
         seen += [id for id, _ in notifications]
-    assert sorted(seen) == list(range(100)), "each once"
+    assert sorted(seen) == list(range(100)), "each watch must be notified once"
     assert harness.hub.send_due_progress(MAX_INTERVAL_SECONDS) == 1.0

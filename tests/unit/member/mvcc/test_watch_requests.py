@@ -1,4 +1,4 @@
-"""Requests of a Watch call and the replies to them, etcd's to the letter."""
+"""Tests that requests on a Watch stream get exactly the same responses as in etcd."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_auto_assigned_ids_skip_client_chosen_ids(harness: WatchHarness) -> None
     client.cancel(0)
     client.watch(b"a")
     ids = [r.watch_id for r in client.read() if r.created]
-    assert ids == [0, 2, 7, 1, 3, 4, 5], "a freed id is not taken again by itself"
+    assert ids == [0, 2, 7, 1, 3, 4, 5], "freed IDs must not be reassigned"
 
 
 RejectionCase = tuple[dict[str, Any], str]
@@ -78,7 +78,7 @@ def test_invalid_create_request_is_canceled_with_reason(harness: WatchHarness, c
     assert client.read() == [expected]
     harness.put(b"b")
     harness.put(b"secret")
-    assert client.read() == [], "nothing was created"
+    assert client.read() == [], "the rejected watch must get no events"
     assert harness.hub.watcher_total == 1
 
 
@@ -102,7 +102,7 @@ def test_unknown_filters_are_ignored(harness: WatchHarness) -> None:
     assert format_all_events(client.read()) == ["put a=v@2"]
 
 
-# Progress on request
+# Progress requests
 
 
 def test_progress_response_has_current_revision_and_no_watch_id(harness: WatchHarness) -> None:
@@ -187,7 +187,7 @@ def test_compacted_watch_does_not_block_progress(harness: WatchHarness) -> None:
     harness.sync_until_idle()
     client.read()
     client.request_progress()
-    assert client.read() == [], "it has not everything either"
+    assert client.read() == [], "a compacted watch does not count as synced"
     client.open_watch(b"b")
     client.request_progress()
     assert client.read() == [make_response(6, watch_id=-1)]
@@ -203,13 +203,13 @@ def test_progress_requests_on_full_sink_are_coalesced(harness: WatchHarness) -> 
     client.watch(b"b")
     for _ in range(10):
         client.request_progress()
-    assert len(client.sink.sent) == 2, "nothing is piled up"
+    assert len(client.sink.sent) == 2, "progress responses must not pile up"
     client.read()
     assert client.read() == [make_response(1, watch_id=-1)]
     assert client.read() == []
 
 
-# Ends and bounds
+# Closing streams, and limits
 
 
 def test_many_watchers_are_removed_in_steps(harness: WatchHarness) -> None:
@@ -234,10 +234,10 @@ def test_many_watchers_are_removed_in_steps(harness: WatchHarness) -> None:
 def test_close_removes_watchers_and_ignores_later_requests(harness: WatchHarness) -> None:
     client = harness.new_client(capacity=3)
     client.watch(b"a")  # will be blocked
-    client.watch(b"b", start_revision=50)  # ahead
+    client.watch(b"b", start_revision=50)  # future revision
     client.watch(b"c")  # synced
     harness.put(b"a")
-    client.watch(b"d", start_revision=1)  # behind
+    client.watch(b"d", start_revision=1)  # unsynced
     assert harness.hub.slow_watcher_total == 2
     client.stream.close()
     client.stream.close()

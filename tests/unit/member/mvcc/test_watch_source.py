@@ -1,4 +1,4 @@
-"""History as the real store gives it to watches."""
+"""Tests for the history that the MVCC store provides to watches."""
 
 from __future__ import annotations
 

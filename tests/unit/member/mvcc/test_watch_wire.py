@@ -1,4 +1,4 @@
-"""The bytes of responses, against the message objects."""
+"""Compare hand-encoded watch responses with the output of the protobuf library."""
 
 from __future__ import annotations
 
@@ -79,9 +79,9 @@ def test_fragments_respect_limit_and_contain_all_events(limit: int) -> None:
     assert [e.kv.mod_revision for r in responses for e in r.events] == list(range(2, 12))
     for fragment, response in zip(fragments, responses, strict=True):
         assert len(fragment) < limit or len(response.events) == 1
-        assert response.SerializeToString() == fragment, "fields are in order"
+        assert response.SerializeToString() == fragment, "fields are out of order"
     for fragment, next_response in zip(fragments, responses[1:], strict=False):
         next_event = next_response.events[0]
         assert len(fragment) + len(serialize_response(next_event)) >= limit, (
-            "no room was left unused"
+            "the next event would have fit"
         )

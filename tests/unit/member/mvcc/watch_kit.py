@@ -1,4 +1,5 @@
-"""A hub with a store and clients, for tests: everything happens when the test says so."""
+"""A deterministic harness for the watch hub, with stores and clients that tests drive step by
+step."""
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ def encode_response_header(rev: int) -> bytes:
 
 
 class HarnessStore(Protocol):
-    """What the kit asks of a store besides history."""
+    """The store interface that the harness needs: a history source, writes, and compaction."""
 
     source: WatchStore
 
@@ -48,7 +49,7 @@ class HarnessStore(Protocol):
 
 
 class FakeWatchStore:
-    """History in a list. It is its own source."""
+    """An in-memory store that keeps its history in a list and implements `WatchStore` itself."""
 
     def __init__(self) -> None:
         self.source: WatchStore = self
@@ -78,7 +79,7 @@ class FakeWatchStore:
         return changes
 
     def compact(self, rev: int) -> None:
-        """Keep of each key what is newer, and the newest pair that is not."""
+        """Keep all changes after `rev`, and each key's latest record at or before it."""
         self.compact_rev = Revision(rev)
         newest = {c[1]: c for c in self.log if main_revision(c[0]) <= rev}
         self.log = [
@@ -108,7 +109,7 @@ class FakeWatchStore:
 
 
 class RealStoreAdapter:
-    """The store of the server, on a backend that commits nothing until asked."""
+    """Adapts the real MVCC store to the harness. Its backend commits only on request."""
 
     def __init__(self, directory: Path) -> None:
         self.backend = Backend(directory / "watch.mdb")
@@ -135,8 +136,11 @@ class RealStoreAdapter:
 
 
 class FakeWatchSink:
-    """Takes ``capacity`` messages and then is full, until `FakeWatchClient.read`. With ``break_after`` messages sent,
-    the connection breaks in the middle of the sending, and all that use it are closed."""
+    """A watch sink that is full after `capacity` messages, until the client reads them.
+
+    Once it holds `break_after` messages, `send` simulates a broken connection by closing all
+    `connection_streams`.
+    """
 
     def __init__(self, capacity: int | None = None) -> None:
         self.capacity = capacity
@@ -165,7 +169,7 @@ class FakeWatchSink:
 
 
 class FakeWatchClient:
-    """One Watch call, from the client's end."""
+    """The client side of one Watch stream."""
 
     def __init__(self, hub: WatchHub, capacity: int | None, check: WatchAuthorizer | None) -> None:
         self.sink = FakeWatchSink(capacity)
@@ -182,7 +186,7 @@ class FakeWatchClient:
         self.stream.handle(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
 
     def read(self) -> list[pb.WatchResponse]:
-        """Everything that was sent; the sink has room again."""
+        """Return all pending responses and empty the sink."""
         responses = [pb.WatchResponse.FromString(message) for message in self.sink.sent]
         full = not self.sink.writable()
         self.sink.sent.clear()
@@ -191,7 +195,7 @@ class FakeWatchClient:
         return responses
 
     def open_watch(self, *args: bytes, **fields: Any) -> pb.WatchResponse:
-        """Create a watch and read the reply."""
+        """Create a watch and return the create response."""
         self.watch(*args, **fields)
         return self.read()[-1]
 
@@ -217,24 +221,24 @@ class WatchHarness:
         self.write((key, None))
 
     def write(self, *ops: WriteOp) -> None:
-        """One transaction, notified by itself."""
+        """Apply one transaction and notify the hub."""
         self.hub.notify(self.store.write(*ops))
 
     def write_batch(self, *txns: tuple[WriteOp, ...] | list[WriteOp]) -> None:
-        """Several transactions, notified together."""
+        """Apply several transactions, then notify the hub once."""
         changes = [change for ops in txns for change in self.store.write(*ops)]
         self.hub.notify(changes)
 
     def sync_until_idle(self, max_steps: int = 1000) -> int:
-        """Catch up as far as possible now; the number of steps."""
+        """Run sync steps until no work remains, and return the number of steps."""
         for step in range(max_steps):
             if not self.hub.sync_step():
                 return step + 1
-        raise AssertionError(f"not settled after {max_steps} steps")
+        raise AssertionError(f"still syncing after {max_steps} steps")
 
 
 def format_events(response: pb.WatchResponse) -> list[str]:
-    """Events as text: ``put a=1@3`` or ``del a@4``, and what was before in brackets."""
+    """Format events as ``put a=1@3`` or ``del a@4``, followed by any `prev_kv` in parentheses."""
     lines = []
     for event in response.events:
         kv = event.kv
@@ -249,9 +253,9 @@ def format_events(response: pb.WatchResponse) -> list[str]:
 
 
 def format_all_events(responses: list[pb.WatchResponse]) -> list[str]:
-    """All events of all responses."""
+    """Format the events of all responses as one list."""
     return [line for response in responses for line in format_events(response)]
 
 
 HarnessFactory = Callable[..., WatchHarness]
-"""Makes a kit with given limits; all of one test share the store."""
+"""Creates a harness with the given limits. All harnesses in a test share one store."""

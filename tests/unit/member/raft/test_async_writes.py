@@ -1,4 +1,4 @@
-"""Writes and batches in progress: what is handed out when, and what each completion releases."""
+"""Tests asynchronous storage: when work is handed out, and what happens when it completes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BASE_LOG_POSITION = {"log_term": Term(1), "index": BASE_INDEX}
 
 
 class AsyncStorageDriver(RaftNodeDriver):
-    """Work for the storage piles up until the test says that it is done."""
+    """Queues storage work until the test explicitly completes it."""
 
     def __init__(self, member_id: int, storage: MemoryStorage, **config: object) -> None:
         super().__init__(member_id, storage, **config)
@@ -105,7 +105,7 @@ def test_candidate_counts_own_vote_once_durable():
 
 
 def test_leader_ignores_own_ack_from_older_term():
-    """Entry 3 of term 1 is being written when term 3 puts another entry at index 3."""
+    """Entries from term 1 are still being written when later terms overwrite them."""
     member = make_async_leader(1, 2, 3)
     member.propose(b"a", b"b").run_until_idle()
     member.receive(
@@ -134,7 +134,7 @@ def test_sole_voter_writes_commits_and_applies_batch():
     leader.complete_write()
     [batch] = leader.pending_batches
     assert all(applied is written for applied, written in zip(batch, write.entries, strict=True))
-    # The new commit index goes to disk with whatever is written next; nobody waits for it.
+    # The new commit index is persisted with the next write, and no message waits for it.
     [commit] = leader.pending_writes
     assert (commit.hard_state.commit, commit.deferred_messages) == (4, [])
     assert leader.node.raft.log.applied == 2
@@ -159,7 +159,7 @@ def test_leader_sends_appends_before_own_write_completes():
     leader.propose(b"a").run_until_idle()
     assert [m.type for m in leader.take_sent()] == [MsgType.APP]
     leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last_index).run_until_idle()
-    # A quorum of two needs the own disk too.
+    # With two voters, the quorum includes the leader's own write.
     assert leader.committed == 2
     leader.complete_write()
     assert leader.committed == 3
@@ -200,10 +200,10 @@ def test_response_to_duplicate_append_waits_for_earlier_writes():
 
 
 def test_rewritten_entry_stays_unstable_until_last_write_completes():
-    """Place 2 of the log is written as term 1, as term 2, and as term 1's again.
+    """Index 2 is written with term 1, then with term 2, then with the original entry again.
 
-    When the first write is done, the second one is still to come, and would be read back from
-    the storage if the unstable entry were let go of now.
+    If the unstable entry were released after the first write, the second write would expose the
+    wrong entry in storage.
     """
     follower = make_async_node(2, (1, 2, 3, 4, 5))
     original = [Entry(Term(1), Index(2), data=b"a")]

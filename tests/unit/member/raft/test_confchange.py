@@ -1,4 +1,4 @@
-"""Configuration changes: what is refused, and that the detours lead to the same place."""
+"""Tests configuration changes: validation, and the equivalence of joint and simple changes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ initial_changes = st.lists(single_changes, max_size=6).map(
 
 
 def make_tracker(changes) -> ProgressTracker:
-    """An empty configuration after ``changes``, one by one, without those that are refused."""
+    """Apply ``changes`` one by one to an empty tracker, skipping any that are rejected."""
     tracker = ProgressTracker(10)
     for change in changes:
         try:
@@ -63,13 +63,13 @@ def test_joint_change_is_equivalent_to_simple_changes(setup, changes):
     try:
         joint.set_config(*cc.enter_joint(joint, LAST_INDEX, changes, auto_leave=False))
     except ConfChangeError:
-        # The only thing that can be wrong with a list of changes.
+        # A joint change can only be rejected for removing all voters.
         assert not _compute_voters_after(joint.config.voters, changes)
         return
     assert joint.config.outgoing == direct.config.voters
     joint.set_config(*cc.leave_joint(joint))
     for change in changes:
-        # The very last voter may go if another one follows, but not in single steps.
+        # A joint change may remove the last voter and then add another, but simple changes may not.
         try:
             direct.set_config(*cc.apply_simple_change(direct, LAST_INDEX, [change]))
         except ConfChangeError:
@@ -126,7 +126,7 @@ def test_invalid_change_is_rejected(setup, conf_change, error_text):
         cc.compute_new_config(make_tracker(setup), LAST_INDEX, conf_change)
 
 
-@pytest.mark.interpreted_only  # compiled, such a change cannot even be made
+@pytest.mark.interpreted_only  # compiled code cannot construct such a change
 def test_unknown_change_type_is_rejected():
     unknown = ConfChangeV2(changes=(ConfChangeSingle(9, 3),))  # type: ignore[arg-type]
     with pytest.raises(ConfChangeError, match="unexpected conf type 9"):

@@ -1,4 +1,4 @@
-"""Elections beyond the paper's: pre-vote, check-quorum, leases, transfer, forgetting a leader."""
+"""Tests election extensions: pre-vote, check-quorum, leases, leader transfer and ForgetLeader."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_winning_pre_vote_starts_election():
     member.node.campaign()
     member.run_until_idle().receive(MsgType.PRE_VOTE_RESP, 2, 1)
     assert (member.state, member.term) == (CANDIDATE, 1)
-    # The rest of the answers to the pre-vote are too late to count for the election.
+    # Late pre-vote responses must not count as real votes.
     member.run_until_idle().receive(MsgType.PRE_VOTE_RESP, 3, 1)
     assert member.state is CANDIDATE
 
@@ -95,7 +95,7 @@ def test_follower_with_active_leader_ignores_vote_requests(msg_type):
 @pytest.mark.parametrize("msg_type", [MsgType.VOTE, MsgType.PRE_VOTE])
 def test_leader_lease_does_not_block_vote_for_former_leader(msg_type):
     follower = make_node(1, (1, 2, 3), check_quorum=True)
-    follower.receive(MsgType.HEARTBEAT, 2, 1).take_sent()  # from before a cut, say
+    follower.receive(MsgType.HEARTBEAT, 2, 1).take_sent()  # for example, sent before a partition
     follower.receive(msg_type, 2, 2, **BASE_LOG_POSITION)
     assert [m.reject for m in follower.take_sent()] == [False]
 
@@ -119,7 +119,7 @@ def test_response_with_higher_term_makes_leader_step_down():
     assert (net[1].state, net[1].term) == (FOLLOWER, 9)
 
 
-# --- who may campaign
+# --- eligibility to campaign
 
 
 def test_learner_does_not_campaign():

@@ -1,4 +1,4 @@
-"""How much a leader sends: limits, windows, probes, snapshots, and what makes it try again."""
+"""Tests the leader's flow control: size limits, inflight windows, probes, snapshots and retries."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def make_leader(*terms: int, **config) -> RaftNodeDriver:
 
 
 def take_append_indexes(leader: RaftNodeDriver) -> list[list[int]]:
-    """The indexes in each append sent since."""
+    """Drain the sent messages, and return the entry indexes of each append."""
     return [[e.index for e in m.entries] for m in leader.take_sent(MsgType.APP)]
 
 
@@ -60,7 +60,7 @@ def test_append_size_is_limited(limit, batches):
         reject_hint=BASE_INDEX,
         log_term=Term(1),
     )
-    # One probe, and all the rest when that is answered.
+    # The leader sends one probe, and the remaining entries once the probe is acknowledged.
     assert take_append_indexes(leader) == batches[:1]
     leader.receive(MsgType.APP_RESP, 2, 2, index=Index(batches[0][-1]))
     assert [batch for batch in take_append_indexes(leader) if batch] == batches[1:]
@@ -93,7 +93,7 @@ def test_follower_with_full_window_is_probed_on_every_heartbeat():
     for _ in range(2):
         leader.receive(MsgType.HEARTBEAT_RESP, 2, 1)
         assert take_append_indexes(leader) == [[]]
-    # The answer to the probe: the first append was lost.
+    # The follower rejects the probe, because the first append was lost.
     leader.receive(
         MsgType.APP_RESP, 2, 1, reject=True, index=Index(3), reject_hint=Index(2), log_term=Term(1)
     )
@@ -198,7 +198,7 @@ def test_committed_entry_keeps_local_context():
 
 
 def make_leader_with_lagging_follower(**config) -> RaftNodeDriver:
-    """A leader that has compacted what member 2 needs, and knows that it does."""
+    """Return a leader that has just found that member 2 needs compacted entries."""
     leader = make_node(1, (1, 2, 3), 1, 1, 1, term=1, **config).win_election().receive_acks(3)
     leader.storage.create_snapshot(Index(5), data=b"state")
     leader.storage.compact(Index(5))
@@ -297,7 +297,7 @@ def test_follower_restores_snapshot():
             2,
         ),
     ],
-    ids=["empty", "old", "not for us"],
+    ids=["empty", "old", "excludes this member"],
 )
 def test_follower_responds_to_unusable_snapshot_with_commit_index(snapshot, index):
     follower = make_node(2, (1, 2), 1, term=1, commit=2)

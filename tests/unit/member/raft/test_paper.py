@@ -1,4 +1,4 @@
-"""One test for each claim of the Raft paper; figure 2 unless a section is named."""
+"""Tests the claims of the Raft paper. Each test name starts with the section number."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ def test_5_3_leader_repairs_follower_logs_from_figure_7(follower):
 def test_5_3_leader_probes_at_most_once_per_term():
     leader = make_node(1, (1, 2), 3, 3, 3, 5, 5, 5, 5, 5, term=5).win_election()
     leader.take_sent()
-    # The follower has 1 1 1 1 2 2 and hints at its last entry.
+    # The follower's log has terms 1 1 1 1 2 2, and its rejection hint is its last entry.
     leader.receive(
         MsgType.APP_RESP,
         2,

@@ -1,4 +1,4 @@
-"""What no member can have sent. That all they do send passes is checked by the simulation."""
+"""Tests that impossible messages are rejected. The simulator checks that real ones are accepted."""
 
 from __future__ import annotations
 
@@ -38,31 +38,31 @@ def make_snapshot(*voters: int, term: int = 1, index: int = 9, learners: Any = (
 FORGED_MESSAGES = {
     "a heartbeat without a term": make_message(MsgType.HEARTBEAT, 0),
     "a vote request without a term": make_message(MsgType.VOTE, 0),
-    "the last term": make_message(MsgType.APP_RESP, UINT64_LIMIT - 1),
+    "the maximum term": make_message(MsgType.APP_RESP, UINT64_LIMIT - 1),
     "a term that is too far ahead": make_message(
         MsgType.PRE_VOTE_RESP, CURRENT_TERM + MAX_TERM_JUMP + 1
     ),
     "a commit index beyond the log": make_message(MsgType.HEARTBEAT, commit=Index(4)),
-    "an entry committed in a term to come": make_message(MsgType.HEARTBEAT, 9, commit=Index(4)),
+    "an entry committed in a future term": make_message(MsgType.HEARTBEAT, 9, commit=Index(4)),
     "a candidate from the future": make_message(MsgType.VOTE, log_term=Term(4), index=Index(9)),
     "entries with a gap": make_message(
         MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(1, 1)[1:]
     ),
-    "entries of a term to come": make_message(
+    "entries from a future term": make_message(
         MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(9)
     ),
     "entries whose terms decrease": make_message(
         MsgType.APP, log_term=Term(1), index=BASE_INDEX, entries=make_entries(3, 2)
     ),
-    "a proposal of nothing": make_message(MsgType.PROP, 0),
+    "an empty proposal": make_message(MsgType.PROP, 0),
     "a proposal with a term": make_message(MsgType.PROP, 9, entries=[Entry()]),
     "a read with a term": make_message(MsgType.READ_INDEX, UINT64_LIMIT - 1, entries=[Entry()]),
-    "an answer from ourselves": make_message(MsgType.APP_RESP, from_=1, index=Index(2)),
-    "an answer from nobody": make_message(MsgType.HEARTBEAT_RESP, from_=0),
-    "the disk's answer": make_message(MsgType.STORAGE_APPEND_RESP, from_=MAX_MEMBER_ID + 2),
-    "a vote from our disk": make_message(MsgType.VOTE_RESP, from_=MAX_MEMBER_ID + 2),
+    "a response from the member itself": make_message(MsgType.APP_RESP, from_=1, index=Index(2)),
+    "a response without a sender": make_message(MsgType.HEARTBEAT_RESP, from_=0),
+    "a local storage response": make_message(MsgType.STORAGE_APPEND_RESP, from_=MAX_MEMBER_ID + 2),
+    "a vote from local storage": make_message(MsgType.VOTE_RESP, from_=MAX_MEMBER_ID + 2),
     "no snapshot": make_message(MsgType.SNAP),
-    "a snapshot of a term to come": make_message(
+    "a snapshot from a future term": make_message(
         MsgType.SNAP, snapshot=make_snapshot(1, 2, term=4)
     ),
     "a snapshot without voters": make_message(MsgType.SNAP, snapshot=make_snapshot(learners=(1,))),
@@ -91,9 +91,11 @@ def test_ack_beyond_leader_log_is_rejected() -> None:
     [
         make_message(MsgType.HEARTBEAT, commit=Index(2)),
         make_message(MsgType.HEARTBEAT, CURRENT_TERM + MAX_TERM_JUMP),
-        make_message(MsgType.HEARTBEAT, 1, commit=Index(99)),  # answered, and not believed
+        # Stale term: the commit index is ignored.
+        make_message(MsgType.HEARTBEAT, 1, commit=Index(99)),
         make_message(MsgType.APP, log_term=Term(2), index=Index(70), commit=Index(90)),
-        make_message(MsgType.PROP, 0, from_=1, entries=[Entry(data=b"x")]),  # passed on and back
+        # Forwarded back to its sender.
+        make_message(MsgType.PROP, 0, from_=1, entries=[Entry(data=b"x")]),
         make_message(MsgType.SNAP, snapshot=make_snapshot(1, 2, learners=(3,))),
     ],
 )

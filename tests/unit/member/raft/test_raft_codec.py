@@ -1,4 +1,4 @@
-"""Raft's own codec against the protobuf library's, and against bytes of real etcd releases."""
+"""Compares the Raft codec with the protobuf library, and with bytes from real etcd releases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvorum.member.raft.types import (
     SnapshotMetadata,
 )
 
-# Numbers of all lengths are likely, also just below and above the end of a varint's byte.
+# Cover all varint lengths, including values on either side of each length boundary.
 uints = st.one_of(
     st.integers(0, (1 << 64) - 1),
     st.integers(0, 63).flatmap(lambda bits: st.integers((1 << bits) - 1, (1 << bits) + 1)),
@@ -70,7 +70,7 @@ messages = st.builds(
 )
 
 
-# --- the same values as protobuf messages; ``full`` writes zero fields too
+# --- conversion to protobuf messages; ``with_zeros`` also sets fields whose value is zero
 
 
 def to_pb_entry(entry: Entry, with_zeros: bool) -> Any:
@@ -151,7 +151,7 @@ def to_pb_conf_change_v2(cc: ConfChangeV2, with_zeros: bool) -> Any:
     return pb
 
 
-# --- written as etcd 3.5 writes, read in either style
+# --- encoding writes zero fields like etcd 3.5; decoding works with or without them
 
 
 @given(entries)
@@ -235,7 +235,7 @@ def test_message_codec_matches_protobuf(m):
     assert codec.decode_message(to_pb_message(m, with_zeros=False).SerializeToString()) == m
 
 
-# --- bytes of real releases
+# --- bytes from real etcd releases
 
 
 @pytest.mark.parametrize("data", ["08 00 10 02 18 02", "10 02 18 02"])
@@ -279,7 +279,7 @@ def test_message_caches_are_bounded(pairs):
     assert len(codec._member_ids) <= codec._MAX_CACHED_MESSAGE_PARTS
 
 
-# --- the short path of entries that follow each other
+# --- fast path for consecutive entries
 
 
 def decode_or_error_text(decode, *args):
@@ -324,7 +324,7 @@ def test_fast_and_slow_paths_agree_on_corrupt_entry(entry, data):
     )
 
 
-# --- damaged bytes
+# --- corrupt input
 
 
 @given(messages, st.data())
@@ -363,6 +363,3 @@ def test_etcd_local_storage_fields_are_ignored():
     sent.responses.append(to_pb_message(m, with_zeros=False))
     sent.vote = 7
     assert codec.decode_message(sent.SerializeToString()) == m
-
-
-# --- the wire format

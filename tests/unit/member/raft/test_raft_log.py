@@ -1,4 +1,4 @@
-"""The stored log, the unstable tail, and the view over both."""
+"""Tests stable storage, unstable entries, and the `RaftLog` that combines them."""
 
 from __future__ import annotations
 
@@ -152,13 +152,13 @@ class TestUnstableEntries:
     @pytest.mark.parametrize(
         ("index", "term", "offset", "remaining"),
         [
-            (5, 1, 6, [1, 2]),  # all up to it
+            (5, 1, 6, [1, 2]),  # entries up to this index become stable
             (6, 1, 7, [2]),
             (7, 2, 8, []),
-            (6, 2, 5, [1, 1, 2]),  # replaced since by another term
-            (8, 2, 5, [1, 1, 2]),  # not here
-            (4, 1, 5, [1, 1, 2]),  # the snapshot's
-            (3, 1, 5, [1, 1, 2]),  # before it
+            (6, 2, 5, [1, 1, 2]),  # overwritten in a later term
+            (8, 2, 5, [1, 1, 2]),  # no entry with this index and term
+            (4, 1, 5, [1, 1, 2]),  # at the snapshot index
+            (3, 1, 5, [1, 1, 2]),  # before the snapshot
         ],
     )
     def test_stable_to_advances_only_to_matching_entry(self, index, term, offset, remaining):
@@ -173,8 +173,8 @@ class TestUnstableEntries:
         ("after", "terms", "offset", "expected_terms", "unwritten"),
         [
             (7, (2,), 5, [1, 1, 1, 2], [8]),  # at the end
-            (4, (2, 2), 5, [2, 2], [5, 6]),  # over everything
-            (3, (2, 2), 4, [2, 2], [4, 5]),  # over stored entries too
+            (4, (2, 2), 5, [2, 2], [5, 6]),  # replaces all unstable entries
+            (3, (2, 2), 4, [2, 2], [4, 5]),  # also replaces stable entries
             (5, (2,), 5, [1, 2], [6]),  # in the middle
         ],
     )
@@ -225,8 +225,8 @@ class TestRaftLog:
             (7, 4, (4, 6)),
             (7, 3, (2, 5)),
             (4, 1, (1, 4)),
-            (9, 5, (0, 9)),  # not there: may agree
-            (5, 0, (0, 2)),  # compacted: may agree
+            (9, 5, (0, 9)),  # beyond the log: a possible match
+            (5, 0, (0, 2)),  # compacted: a possible match
         ],
     )
     def test_find_conflict_by_term_returns_last_possible_match(self, index, term, expected):
@@ -236,13 +236,13 @@ class TestRaftLog:
     @pytest.mark.parametrize(
         ("prev", "terms", "committed", "last", "expected_commit", "expected_terms"),
         [
-            ((3, 2), (3,), 3, None, 1, [1, 2, 3]),  # another term there
-            ((3, 4), (4,), 4, None, 1, [1, 2, 3]),  # nothing there
+            ((3, 2), (3,), 3, None, 1, [1, 2, 3]),  # previous term does not match
+            ((3, 4), (4,), 4, None, 1, [1, 2, 3]),  # previous entry is missing
             ((3, 3), (), 3, 3, 3, [1, 2, 3]),
-            ((3, 3), (), 9, 3, 3, [1, 2, 3]),  # commits no more than it vouches for
+            ((3, 3), (), 9, 3, 3, [1, 2, 3]),  # commit is capped at the last matched index
             ((3, 3), (), 0, 3, 1, [1, 2, 3]),  # commit does not decrease
             ((3, 3), (4, 4), 4, 5, 4, [1, 2, 3, 4, 4]),
-            ((1, 1), (2,), 9, 2, 2, [1, 2, 3]),  # a late message does not cut the log
+            ((1, 1), (2,), 9, 2, 2, [1, 2, 3]),  # a delayed message does not truncate the log
             ((1, 1), (2, 4), 2, 3, 2, [1, 2, 4]),
             ((1, 1), (4,), 2, 2, 2, [1, 4]),
         ],

@@ -1,4 +1,4 @@
-"""The core knows no clock, socket, disk, thread or loop, and nothing above it."""
+"""Checks that the Raft core imports no clocks, I/O, threads, event loops or higher layers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import kvorum.member.raft
 
 RAFT_SOURCE_FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
 
-# ``random`` is there for the type of the generator that is passed in, and its default.
+# ``random`` is needed only for the type and default value of the injected generator.
 ALLOWED_IMPORTS = {
     "__future__",
     "collections",

@@ -1,4 +1,4 @@
-"""Majorities against a count that is slow and obvious."""
+"""Compares quorum calculations with a slow but obviously correct implementation."""
 
 from __future__ import annotations
 

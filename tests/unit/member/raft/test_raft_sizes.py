@@ -1,4 +1,4 @@
-"""Entry sizes against protobuf's own count, and the cutting of batches by size."""
+"""Compares entry sizes with protobuf's, and tests limiting batches by size."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType
 
 
 def compute_protobuf_size(entry: Entry) -> int:
-    """The size that etcd 3.7 counts: a plain entry has no type field, an empty one no data."""
+    """Return the size as etcd 3.7 computes it, omitting a normal entry's type and empty data."""
     pb = raftpb.Entry(Term=entry.term, Index=entry.index)
     if entry.type:
         pb.Type = entry.type
@@ -22,7 +22,7 @@ def compute_protobuf_size(entry: Entry) -> int:
 
 @st.composite
 def entry_batches(draw: st.DrawFn) -> list[Entry]:
-    """Consecutive entries, often all alike, with growing terms."""
+    """Generate consecutive entries with nondecreasing terms, often of uniform size and type."""
     first_index = draw(st.sampled_from([1, 120, 16380, 1 << 40]) | st.integers(1, 1 << 62))
     term = draw(st.sampled_from([1, 126, 16382]))
     uniform = draw(st.booleans())

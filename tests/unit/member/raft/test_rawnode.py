@@ -1,4 +1,4 @@
-"""The interface to the server: settings, writes, messages from peers, restarts."""
+"""Tests `RawNode`, the server's interface to Raft: settings, writes, peer messages and restarts."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_invalid_config_is_rejected(overrides, error_text):
         replace(valid_config, **overrides)
 
 
-# --- what must be written
+# --- persistence
 
 
 def test_new_term_requires_sync():
@@ -86,7 +86,7 @@ def test_commit_index_change_does_not_require_sync():
     assert (write.hard_state.commit, write.must_sync) == (2, False)
 
 
-# --- which messages may come from outside
+# --- incoming messages
 
 
 @pytest.mark.parametrize("msg_type", sorted(LOCAL_MSGS))
@@ -106,7 +106,7 @@ def test_responses_from_non_members_are_rejected(msg_type):
         make_node().receive(msg_type, 9, 1)
 
 
-# --- the core's own rules for sending
+# --- outgoing messages
 
 
 def test_send_validates_term_and_recipient():
@@ -119,7 +119,7 @@ def test_send_validates_term_and_recipient():
         raft.send(Message(MsgType.APP, MemberID(1)))
 
 
-# --- starting
+# --- startup
 
 
 def test_restart_restores_hard_state_and_applied_index():
@@ -147,7 +147,7 @@ def test_startup_rejects_inconsistent_conf_state():
         RaftNodeDriver(1, storage)
 
 
-# --- membership through the node
+# --- membership changes
 
 
 def test_invalid_conf_change_becomes_empty_entry_with_same_local_context():
@@ -181,7 +181,7 @@ def test_normal_entries_and_conf_change_can_be_proposed_together():
 
 
 def test_new_leader_rejects_conf_change_while_inherited_one_is_pending():
-    """Which a former leader has left there, and which may still be committed."""
+    """A change that the previous leader left in the log may still be committed."""
     inherited = membership.make_conf_change_entry(ConfChange(node_id=MemberID(4)))
     inherited.term, inherited.index = Term(1), Index(2)
     member = make_node(1, (1, 2, 3)).receive(
@@ -194,7 +194,7 @@ def test_new_leader_rejects_conf_change_while_inherited_one_is_pending():
 
 
 class RecordingLogger:
-    """A logger that keeps what it is told."""
+    """A logger that records all messages."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []

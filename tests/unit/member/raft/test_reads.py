@@ -1,4 +1,4 @@
-"""Linearizable reads: which index is answered, and when."""
+"""Tests linearizable reads (ReadIndex): which index is returned, and when."""
 
 from __future__ import annotations
 

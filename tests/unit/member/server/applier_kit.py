@@ -1,4 +1,4 @@
-"""An applier on a real state, without a loop: the log is a list in the test's hands."""
+"""A harness that runs the applier on a real store, without an event loop. Tests supply the log."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ REQUEST_KINDS = {
 
 
 class ApplierHarness:
-    """One member's state; ``now`` is its clock, which the state must not depend on."""
+    """One member's state machine and storage.
+
+    ``now`` sets the member's clock, which must not affect the replicated state.
+    """
 
     def __init__(self, directory: Path, *, quota: int = -1, now: float = 0.0) -> None:
         directory.mkdir(exist_ok=True)
@@ -125,10 +128,10 @@ class ApplierHarness:
     def _fail_test(self, context: str, error: BaseException) -> None:
         raise AssertionError(context) from error
 
-    # What tests do
+    # Test helpers
 
     def apply(self, entries: Iterable[Entry]) -> AppliedBatch:
-        """Apply a batch, and answer who waits for it."""
+        """Apply a batch of entries and respond to the waiting callers."""
         batch = self.applier.apply(list(entries), fake_apply_conf_change)
         self.state.lessor.on_batch_applied(self.clock)
         self.responder.on_applied(batch)
@@ -136,7 +139,7 @@ class ApplierHarness:
         return batch
 
     def take_entries(self) -> list[Entry]:
-        """The next batch, as consensus hands it out."""
+        """Take the proposed entries and assign each an index and a term, as Raft would."""
         entries = self.proposer.take_batch()
         for index, entry in enumerate(entries, self.applier.index + 1):
             entry.index, entry.term = Index(index), Term(2)
@@ -155,13 +158,13 @@ class ApplierHarness:
         return caller
 
     def run_pending_compactions(self) -> None:
-        """What the background would do sooner or later."""
+        """Run the pending compactions, which a real member does in the background."""
         store = self.state.store
         while store.compactions:
             run_compaction_sync(store.compactions.popleft())
 
     def dump_database(self) -> dict[str, list[tuple[bytes, bytes]]]:
-        """Everything the database holds, once all is in it."""
+        """Commit the backend and return the contents of every bucket."""
         backend = self.state.backend
         backend.commit_now()
         return {
@@ -172,7 +175,7 @@ class ApplierHarness:
         }
 
     def dump_memory_state(self) -> tuple[object, ...]:
-        """The state in memory."""
+        """Return the in-memory state in a form that can be compared."""
         state, lessor = self.state, self.state.lessor
         leases = [
             (lease, flatten_chunks(lessor.iter_key_batches(lease, 2)))
@@ -184,7 +187,7 @@ class ApplierHarness:
         return state.store.rev, state.store.compact_rev, pairs, leases, alarms, members
 
     def crash_and_restart(self, directory: Path) -> ApplierHarness:
-        """Another start, from what was on disk."""
+        """Simulate a crash: start a new harness from a copy of the files on disk."""
         shutil.copytree(self.directory, directory)
         return ApplierHarness(directory, now=self.clock + 1000.0)
 
@@ -204,12 +207,12 @@ def make_bootstrap_entry() -> Entry:
 
 
 def strip_local_proposals(entries: Iterable[Entry]) -> list[Entry]:
-    """The same entries, without what rides along on the member that proposed them."""
+    """Copy the entries without the proposals that the proposing member attaches to them."""
     return [Entry(e.term, e.index, e.type, e.data) for e in entries]
 
 
 def generate_random_log(seed: int, length: int) -> list[Entry]:
-    """A log by chance, with everything in it that a log of one member has."""
+    """Generate a random single-member log that mixes all request types in `REQUEST_KINDS`."""
     rng = random.Random(seed)
     harness = ApplierHarness.__new__(ApplierHarness)
     harness.proposer = Proposer(

@@ -1,4 +1,4 @@
-"""What the tests of corruption have in common."""
+"""A helper that reads captured log output, for the corruption tests."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ import pytest
 
 
 def read_log_messages(capfd: pytest.CaptureFixture[str]) -> list[str]:
-    """The messages that were logged since the last call."""
+    """Return the messages logged since the last call."""
     return [json.loads(line)["msg"] for line in capfd.readouterr().err.splitlines()]

@@ -1,4 +1,4 @@
-"""A log, a thread that writes and a kernel that syncs when the test says so."""
+"""A harness for the WAL writer: a real WAL, with a fake disk thread and fake kernel AIO."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ from kvorum.member.wal.log import WAL, open_log
 
 
 def fake_fast_write_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have each write take a microsecond, however busy the machine is: after one that took long,
-    the next goes another way."""
+    """Patch the clock so that each write appears to take a microsecond, even on a busy machine.
+
+    After a slow write, the writer would hand the next one to the disk thread.
+    """
     ticks = count()
     monkeypatch.setattr(time, "perf_counter", lambda: next(ticks) * 1e-6)
 
@@ -39,7 +41,7 @@ class FakeLoop:
 
 
 class FakeDiskThread:
-    """Does what it was given when it is told to, and reports at once."""
+    """A disk thread that runs each job, and its callback, only when the test calls for it."""
 
     def __init__(self) -> None:
         self.pending_jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -64,7 +66,7 @@ class FakeDiskThread:
 
 
 class FakeAioSyncer:
-    """One sync at a time, done when the test says so."""
+    """Kernel AIO that accepts one sync at a time and leaves it to the test to complete."""
 
     def __init__(self) -> None:
         self.fd = -1
@@ -78,7 +80,7 @@ class FakeAioSyncer:
         return self._done is not None
 
     def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
-        assert self._done is None, "two at a time"
+        assert self._done is None, "a sync is already in progress"
         assert not self.close_count
         if self.start_error is not None:
             raise self.start_error

@@ -1,4 +1,4 @@
-"""A member's parts around a raft, a transport and an HTTP client that do as a test says."""
+"""A harness for the membership components, with a fake Raft node, transport and HTTP client."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ P = ParamSpec("P")
 
 
 def run_in_new_loop(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
-    """Run an asynchronous test on a loop of its own."""
+    """Run an async test in a new event loop."""
 
     @functools.wraps(test)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -67,7 +67,8 @@ class RecordedRequest(NamedTuple):
 
 
 class FakeHttpClient:
-    """Gives what ``handler`` says; a request to a URL that it knows nothing of finds nobody."""
+    """An HTTP client that gets its responses from `handler`. By default, connections are
+    refused."""
 
     def __init__(self) -> None:
         self.requests: list[RecordedRequest] = []
@@ -134,7 +135,7 @@ class FakeRaft:
 
 
 class MembershipHarness:
-    """All of it, wired as the server does. ``timeout`` is that of a request."""
+    """The membership components, wired as in the server. ``timeout`` is the request timeout."""
 
     def __init__(
         self,
@@ -184,16 +185,16 @@ class MembershipHarness:
             loop=loop,
         )
 
-    # The transport
+    # Transport interface
 
     def active_since(self, member: MemberID) -> float | None:
         return self.connected_since.get(member)
 
     def mark_connected(self, *members: MemberID, seconds: float = 60.0) -> None:
-        """These have been connected for so long."""
+        """Mark the members as having been connected for ``seconds``."""
         self.connected_since.update(dict.fromkeys(members, self.loop.time() - seconds))
 
-    # Reads: answered at once, or never
+    # Linearizable reads are confirmed either immediately or never.
 
     def _request_read_index(self, context: bytes) -> None:
         if self.confirms_reads:
@@ -203,7 +204,7 @@ class MembershipHarness:
     def _send_reads(self) -> None:
         self.reads.maybe_send_read_index()
 
-    # Steps
+    # Test helpers
 
     def set_leader(self, leader: MemberID) -> None:
         self.raft.leader = leader
@@ -215,7 +216,7 @@ class MembershipHarness:
         self.feed.publish(AppliedBatch())
 
     async def wait_for_proposals(self) -> list[Proposal]:
-        """What was proposed, as soon as there is something."""
+        """Wait for the next batch of proposals and return it."""
         while True:
             entries = self.proposer.take_batch()
             if entries:
@@ -223,7 +224,7 @@ class MembershipHarness:
             await asyncio.sleep(0)
 
     async def wait_for_conf_change(self) -> tuple[ConfChange, Caller]:
-        """The next change of the members, as soon as it is proposed."""
+        """Wait until a configuration change is proposed, and return it with its caller."""
         await self.raft.conf_change_proposed.wait()
         self.raft.conf_change_proposed.clear()
         return self.raft.conf_changes.pop(0)

@@ -1,6 +1,6 @@
-"""A model of the store and of requests to it, so plain that it can be seen to be right.
+"""A reference model of the key-value store, simple enough to verify by reading.
 
-It keeps what was live at every revision as a dict, and reads each rule off by itself.
+The model keeps a dict of the live keys at every revision, and applies etcd's rules one at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KeyValueMap = dict[bytes, mvccpb.KeyValue]
 
 @dataclass
 class KVModel:
-    """``kvs_by_revision[rev]`` is what was live at a revision."""
+    """The store's history: ``kvs_by_revision[rev]`` holds the live keys at revision ``rev``."""
 
     kvs_by_revision: dict[int, KeyValueMap] = field(default_factory=lambda: {1: {}})
     compact_revision: int = 0
@@ -47,7 +47,7 @@ class KVModel:
 def evaluate_range(
     model: KVModel, request: pb.RangeRequest
 ) -> pb.RangeResponse | type[errors.EtcdError]:
-    """What the request gives, read off from the rules one by one."""
+    """Return the expected response to a range request, or the expected error class."""
     if request.revision > model.rev:
         return errors.FutureRev
     if 0 < request.revision < model.compact_revision:
@@ -70,7 +70,7 @@ def evaluate_range(
         request.max_create_revision,
     ]
     if request.limit > 0 and not ordered and not any(filters):
-        kvs = kvs[: request.limit + 1]  # the limit goes before an order that was not asked for
+        kvs = kvs[: request.limit + 1]  # with no sort order, the limit applies first
     kvs = sort_kvs([kv for kv in kvs if matches_revision_filters(kv, request)], request)
     more = 0 < request.limit < len(kvs)
     if more:
@@ -97,7 +97,7 @@ def matches_revision_filters(kv: mvccpb.KeyValue, request: pb.RangeRequest) -> b
 
 
 def sort_kvs(kvs: list[mvccpb.KeyValue], request: pb.RangeRequest) -> list[mvccpb.KeyValue]:
-    """By insertion, each behind what is not beyond it."""
+    """Sort the key-value pairs as requested, using a stable insertion sort."""
     name = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
     out: list[mvccpb.KeyValue] = []
     for kv in kvs:
@@ -117,7 +117,10 @@ def is_ordered_after(left: object, right: object, request: pb.RangeRequest) -> b
 
 
 def apply_keys_only(kv: mvccpb.KeyValue, request: pb.RangeRequest) -> mvccpb.KeyValue:
-    """Keys alone come from the index, which has no leases; unless values are to be sorted by."""
+    """Return a copy of ``kv`` without the fields that ``keys_only`` omits.
+
+    Keys-only reads are served from the index, which has no leases, unless they sort by value.
+    """
     copy = mvccpb.KeyValue()
     copy.CopyFrom(kv)
     if request.keys_only:
@@ -134,7 +137,10 @@ RANGE_LIMITS = [0, 0, 0, -1, 1, 2, 3, 4, 100, 2**63 - 1]
 
 
 def generate_range_request(rng: random.Random) -> pb.RangeRequest:
-    """Each setting is mostly left alone, so that every one is also met by itself."""
+    """Generate a random range request.
+
+    Most fields keep their defaults, so that each option is also tested in isolation.
+    """
 
     def pick_revision() -> int:
         return rng.choice([0, 0, 0, 0, 0, rng.randrange(-2, 260)])
@@ -159,14 +165,14 @@ def generate_range_request(rng: random.Random) -> pb.RangeRequest:
 
 
 class TxnRejectedError(Exception):
-    """The transaction as a whole is refused with the error of the first argument."""
+    """The whole transaction is rejected. The first argument is the error class."""
 
 
 HasLease = Callable[[int], bool]
 
 
 def run_txn(model: KVModel, request: pb.TxnRequest, has_lease: HasLease) -> pb.TxnResponse:
-    """Carry a transaction out on the model; raises Refused, and then nothing has changed."""
+    """Execute a transaction on the model, or raise `TxnRejectedError` and change nothing."""
     plan = plan_txn(model, request)
     validate_plan(model, plan, has_lease)
     return _TxnExecutor(model).run(plan)
@@ -174,7 +180,7 @@ def run_txn(model: KVModel, request: pb.TxnRequest, has_lease: HasLease) -> pb.T
 
 @dataclass
 class TxnPlan:
-    """The branch taken: its operations, and for those that are transactions their own plans."""
+    """The operations of the chosen branch. Nested transactions have their own plans."""
 
     succeeded: bool
     steps: list[pb.RequestOp | TxnPlan]

@@ -1,4 +1,4 @@
-"""A driver of consensus whose log, disk and applier are doubles: a test says when they are done."""
+"""A harness for `RaftNode` with a fake WAL, disk and applier. Tests decide when writes complete."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ LOCAL_ID = MemberID(5)
 
 
 class FakeLoop:
-    """Callbacks of one turn run in the next."""
+    """An event loop that the test steps. Callbacks scheduled in one iteration run in the next."""
 
     def __init__(self) -> None:
         self._callbacks: list[Callable[[], None]] = []
@@ -61,7 +61,7 @@ class FakeLoop:
 
 
 class FakeWriteBatch(WriteBatch):
-    """Keeps what was encoded as it was."""
+    """A write batch that keeps its hard state and entries unencoded."""
 
     def __init__(self, state: HardState | None, entries: Sequence[Entry]) -> None:
         super().__init__(0, 0)
@@ -71,7 +71,7 @@ class FakeWriteBatch(WriteBatch):
 
 
 class FakeWAL:
-    """``written`` is what has reached the disk."""
+    """An in-memory WAL. ``written`` lists the batches that count as being on disk."""
 
     def __init__(self) -> None:
         self.written: list[tuple[HardState | None, list[Entry]]] = []
@@ -87,7 +87,7 @@ class FakeWAL:
         return FakeWriteBatch(None, [])
 
     def release_locks_to(self, index: Index) -> None:
-        """No segments are kept."""
+        """Do nothing, because this WAL has no segments."""
 
     def write_all(self, batches: Sequence[FakeWriteBatch]) -> WriteSyncDurations:
         self.written += [(batch.state, batch.entries) for batch in batches]
@@ -96,7 +96,7 @@ class FakeWAL:
 
 
 class FakeDiskExecutor:
-    """Holds the writes until the test lets them happen."""
+    """A disk that queues writes until the test completes them."""
 
     def __init__(self) -> None:
         self.pending_jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -105,7 +105,7 @@ class FakeDiskExecutor:
         self.pending_jobs.append((work, done))
 
     def write_without_callback(self) -> Callable[[Any], None]:
-        """The next write happens, but the loop has not heard of it."""
+        """Perform the next write, and return a function that delivers its completion callback."""
         work, done = self.pending_jobs.popleft()
         result = work()
         return lambda _: done(result)
@@ -119,18 +119,18 @@ class FakeDiskExecutor:
 
 
 class FakeApplier:
-    """Writes down what is applied, and answers."""
+    """An applier that records the applied entries and responds to their callers."""
 
     def __init__(self, harness: RaftNodeHarness) -> None:
         self.index = Index(0)
         self.conf_state = ConfState()
         self.skipped: list[Index] = []
         self.is_slow = False
-        """Whether each entry takes all the time that there is."""
+        """Whether a single entry uses up the time budget of a batch."""
         self._harness = harness
 
     def validate_entry(self, entry: Entry) -> None:
-        """All is welcome."""
+        """Accept every entry."""
 
     def skip_applied_entry(self, entry: Entry, apply_to_raft: object) -> None:
         self.skipped.append(entry.index)
@@ -163,8 +163,11 @@ class FakeApplier:
 
 
 class RaftNodeHarness:
-    """A member alone in its cluster, started on a log of ``entries`` of which the first are
-    committed and applied."""
+    """The only member of a cluster.
+
+    Its log starts with ``initial_entries`` committed entries, the first ``on_applied`` of which are
+    already applied.
+    """
 
     def __init__(
         self,
@@ -226,7 +229,7 @@ class RaftNodeHarness:
             apply_seconds=apply_seconds,
         )
 
-    # What the driver reports
+    # Observer callbacks
 
     def on_leader_changed(self, leader: MemberID, *, is_leader: bool, term: Term) -> None:
         role = "leader" if is_leader else "follower"
@@ -255,10 +258,10 @@ class RaftNodeHarness:
         self.failures.append(error)
         self.raft.stop()
 
-    # What the test does
+    # Test helpers
 
     def become_leader(self) -> RaftNodeHarness:
-        """Start, and become leader with all that follows."""
+        """Start the node, let it become the leader, and clear everything recorded so far."""
         self.raft.start()
         self.run_until_idle()
         assert self.raft.is_leader
@@ -269,7 +272,7 @@ class RaftNodeHarness:
         return self
 
     def run_until_idle(self) -> None:
-        """Until there is nothing to do, with a disk that works."""
+        """Run callbacks and complete disk writes until no work is left."""
         self.loop.run_until_idle()
         while self.disk.pending_jobs:
             self.disk.complete_write()
@@ -287,7 +290,7 @@ class RaftNodeHarness:
         )
 
     def get_written_keys(self, batch: int) -> list[str]:
-        """The keys in a write that has happened."""
+        """Return the keys in the written batch with the given index."""
         _, entries = self.log.written[batch]
         return [entry.local.request.key.decode() for entry in entries]  # type: ignore[attr-defined]
 

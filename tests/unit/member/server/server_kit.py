@@ -1,4 +1,4 @@
-"""What tests of the server's parts have in common: a store on disk, callers that remember."""
+"""Shared fixtures for server tests: an on-disk store, and callers that record their responses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.member.mvcc.store import Store
 
 
 class MessageRecordingCaller:
-    """Remembers replies and the texts of failures."""
+    """A caller that records responses and error messages, without status codes."""
 
     principal = ANONYMOUS
 
@@ -28,7 +28,8 @@ class MessageRecordingCaller:
 
 
 class RecordingCaller:
-    """Remembers what it was told: (0, bytes) for a reply, (code, text) for a failure."""
+    """A caller that records ``(0, bytes)`` for each response and ``(code, text)`` for each
+    error."""
 
     principal = ANONYMOUS
 
@@ -43,7 +44,7 @@ class RecordingCaller:
 
     @property
     def message(self) -> bytes:
-        """The one reply."""
+        """The only response, which must be a success."""
         ((code, message),) = self.responses
         assert code == 0, message
         assert isinstance(message, bytes)
@@ -51,7 +52,7 @@ class RecordingCaller:
 
     @property
     def error_message(self) -> str:
-        """The one failure's text."""
+        """The message of the only response, which must be an error."""
         ((code, message),) = self.responses
         assert code != 0, message
         assert isinstance(message, str)
@@ -59,7 +60,7 @@ class RecordingCaller:
 
 
 class StoreFixture:
-    """A backend without a loop, with leases and a store on top."""
+    """A backend, a lessor and an MVCC store that run without an event loop."""
 
     def __init__(self, directory: Path) -> None:
         self.backend = Backend(directory / "kvorum.mdb")

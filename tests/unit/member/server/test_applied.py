@@ -1,4 +1,4 @@
-"""Subscribers of applied batches cannot disturb each other."""
+"""Tests that subscribers to applied batches do not interfere with each other."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from kvorum.member.server.consensus.applied import AppliedBatch, AppliedBatchFee
 
 
 class OneShotSubscriber:
-    """Unsubscribes while it is served."""
+    """A subscriber that unsubscribes from within its callback."""
 
     def __init__(self, feed: AppliedBatchFeed) -> None:
         self.feed = feed
@@ -18,7 +18,7 @@ class OneShotSubscriber:
         self.feed.unsubscribe(self)
 
     def reload_state(self) -> None:
-        raise AssertionError("nothing was passed over")
+        raise AssertionError("unexpected restore: no batch was skipped")
 
 
 def test_unsubscribing_during_publish_does_not_skip_next_subscriber() -> None:

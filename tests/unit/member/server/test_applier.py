@@ -1,4 +1,4 @@
-"""What committed entries do to the state, and what their callers hear."""
+"""Tests for the applier: how committed entries change the state, and what callers receive."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.member.server.server_kit import RecordingCaller
 
 @pytest.fixture
 def harness(tmp_path: Path) -> Iterator[ApplierHarness]:
-    """A member that has applied the entries of its start."""
+    """A member that has applied its bootstrap entries."""
     harness = ApplierHarness(tmp_path / "a")
     harness.apply([make_bootstrap_entry(), Entry(Term(2), Index(2), EntryType.NORMAL, b"")])
     yield harness
@@ -121,7 +121,7 @@ def test_batch_counts_requests_by_kind(harness: ApplierHarness) -> None:
     entries = harness.take_entries()
     assert harness.apply(entries).counts == {"put": 2, "txn": 1}
     assert harness.applier.index == entries[-1].index
-    assert [entry.local for entry in entries] == [None] * 3  # the log need not hold requests
+    assert [entry.local for entry in entries] == [None] * 3  # the log does not retain requests
     assert harness.proposer.pending == {}
 
 
@@ -166,7 +166,7 @@ def test_rejected_requests_are_counted_separately(harness: ApplierHarness) -> No
         pb.PutRequest(key=b"a", lease=5),
         pb.PutRequest(key=b"a"),
         pb.CompactionRequest(revision=2),
-        pb.CompactionRequest(revision=1),  # has happened already, which is no failure to etcd
+        pb.CompactionRequest(revision=1),  # already compacted; etcd counts this as success
         pb.CompactionRequest(revision=9),
     )
     for request in requests:
@@ -192,7 +192,7 @@ def test_timed_out_request_is_applied_without_second_response(harness: ApplierHa
 
 
 def test_request_decoded_from_log_is_matched_to_its_caller(harness: ApplierHarness) -> None:
-    """As it does when it was forwarded to a leader, and came back from there."""
+    """This happens when a follower forwards a request and the leader replicates it back."""
     good, bad = (
         harness.propose(pb.PutRequest(key=b"k")),
         harness.propose(pb.LeaseRevokeRequest(ID=1)),
@@ -221,7 +221,7 @@ def test_forwarded_request_is_not_decoded_twice(
 
     monkeypatch.setattr(proposer_module, "decode_request_fast", record_decode)
     harness.apply(strip_local_proposals([remote_entry, *entries]))
-    assert decoded == [remote_entry.data]  # somebody else's, whose id is another
+    assert decoded == [remote_entry.data]  # only the entry with a different request ID
     assert parse_response(caller, pb.PutResponse).header == make_header(3)
     assert not harness.proposer.forwarded
     assert not harness.proposer.pending
@@ -236,7 +236,7 @@ def test_conf_change_dropped_by_raft_is_rejected(harness: ApplierHarness) -> Non
     assert caller.error_message == errors.RequestTooManyRequests.message
 
 
-# Entries that are no requests of this version
+# Unsupported and invalid entries
 
 
 def test_every_request_type_has_a_handler(harness: ApplierHarness) -> None:
@@ -271,7 +271,7 @@ WRITE_REQUESTS: list[Any] = [
     PUT_REQUEST,
     pb.PutRequest(key=b"k", prev_kv=True),
     pb.TxnRequest(success=[pb.RequestOp(request_put=PUT_REQUEST)]),
-    pb.TxnRequest(failure=[pb.RequestOp(request_put=PUT_REQUEST)]),  # the branch not taken counts
+    pb.TxnRequest(failure=[pb.RequestOp(request_put=PUT_REQUEST)]),  # rejected even if not executed
     GRANT_REQUEST,
 ]
 SPACE_FREEING_REQUESTS: list[Any] = [
@@ -306,7 +306,7 @@ def test_nospace_alarm_rejects_writes(populated_harness: ApplierHarness, request
     assert populated_harness.propose_and_apply(request_).error_message == errors.NoSpace.message
     assert populated_harness.state.store.rev == 3
     assert not populated_harness.state.lessor.has_lease(LeaseID(9))
-    assert populated_harness.nospace_alarm_count == 0  # the alarm is on already
+    assert populated_harness.nospace_alarm_count == 0  # the alarm is already active
     deactivate = pb.AlarmRequest.DEACTIVATE
     populated_harness.propose_and_apply(
         pb.AlarmRequest(action=deactivate, memberID=1, alarm=pb.NOSPACE)
@@ -397,11 +397,11 @@ def test_deletes_and_maintenance_succeed_over_quota(
     assert populated_harness.nospace_alarm_count == 0
 
 
-# The state follows from the log
+# The log alone determines the state
 
 
 def test_random_log_covers_every_request_kind() -> None:
-    """Otherwise what follows would show less than it says."""
+    """The tests below rely on the random log covering every kind of request."""
     log = generate_random_log(1, 400)
     assert {decode_request(entry.data)[1] for entry in log[2:]} == set(REQUEST_KINDS.values())
 
@@ -409,7 +409,7 @@ def test_random_log_covers_every_request_kind() -> None:
 def test_local_and_replicated_entries_produce_same_state(
     harness_factory: Callable[..., ApplierHarness],
 ) -> None:
-    """Nor does the clock matter, nor who asked."""
+    """The state depends neither on the clock nor on which member proposed an entry."""
     log = generate_random_log(2, 400)
     first, second = harness_factory("a"), harness_factory("b", now=5000.0)
     first.apply(log)
@@ -437,7 +437,7 @@ def replay_as_local_proposal(harness: ApplierHarness, entry: Entry) -> None:
 def test_crash_between_commits_loses_nothing(
     harness_factory: Callable[..., ApplierHarness], seed: int
 ) -> None:
-    """The index goes to disk with what it covers, so that a replay from there gives the same."""
+    """The applied index is committed with the data, so replaying from it yields the same state."""
     length = 240
     log = generate_random_log(seed, length)
     reference = harness_factory("a")
@@ -449,7 +449,7 @@ def test_crash_between_commits_loses_nothing(
         before.apply(strip_local_proposals(log[:committed]))
         before.state.backend.commit_now()
         after = before.crash_and_restart(directory / f"c{committed}")
-        before.apply(strip_local_proposals(log[committed:applied]))  # what the crash takes away
+        before.apply(strip_local_proposals(log[committed:applied]))  # lost in the crash
         assert after.applier.index == committed
         after.apply(strip_local_proposals(log[committed:]))
         assert after.dump_memory_state() == reference.dump_memory_state()
@@ -484,7 +484,7 @@ def test_attributes_of_removed_or_unknown_member_are_ignored(harness: ApplierHar
 def test_auth_enabled_flag_is_reloaded_from_leader_snapshot(
     harness: ApplierHarness, auth_enabled: bool
 ) -> None:
-    """Else this member would carry out what the others refuse, or the other way round."""
+    """Otherwise this member would apply requests that the others reject, or vice versa."""
     harness.state.backend.put("auth", b"authEnabled", bytes([not auth_enabled]))
     harness.auth.restore()
     harness.applier.refresh_auth_state()
@@ -500,4 +500,4 @@ def test_caller_is_matched_by_request_id_in_header(harness: ApplierHarness) -> N
     (entry,) = harness.take_entries()
     other = encode_request("put", PUT_REQUEST.SerializeToString(), encode_varint(12345))
     harness.apply([Entry(Term(2), entry.index, EntryType.NORMAL, other)])
-    assert caller.responses == []  # it was another's
+    assert caller.responses == []  # the entry belongs to another request

@@ -1,6 +1,6 @@
-"""Automatic compaction, with a clock that the test moves.
+"""Tests for automatic compaction, using a fake clock.
 
-The stories are those of etcd's documentation and code: what it keeps, and when it acts.
+The expected retention and timing come from etcd's documentation and source code.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MINUTE_SECONDS = 60.0
 
 
 class FakeServer:
-    """Compacts as it is told, or fails; ``rate`` revisions come in a second."""
+    """A server that records compaction requests. Its revision grows by ``rate`` per second."""
 
     def __init__(self, rate: float = 1.0) -> None:
         self.time = 1000.0
@@ -58,7 +58,7 @@ class FakeServer:
             caller.reply(b"")
 
     def advance_time(self, compactor: AutoCompactor, seconds: float) -> list[tuple[float, int]]:
-        """Let time pass; the compactions of that time, as (seconds since the start, revision)."""
+        """Advance the clock and return the resulting compactions as (elapsed seconds, revision)."""
         self.compactions.clear()
         for _ in range(round(seconds / compactor.interval)):
             self.time += compactor.interval
@@ -75,8 +75,8 @@ def make_compactor(server: FakeServer, mode: str, retention: float) -> AutoCompa
     )
 
 
-# By time. As in etcd, the revision noted at a check is not looked at before the next one, so that
-# what is kept is a period and one interval, from the second compaction on.
+# Periodic mode. As in etcd, a revision recorded by one check is not used until the next check. From
+# the second compaction on, the retained history therefore spans one period plus one interval.
 
 
 def test_compaction_waits_for_first_period() -> None:
@@ -88,7 +88,7 @@ def test_compaction_waits_for_first_period() -> None:
 
 
 def test_long_retention_compacts_hourly() -> None:
-    """A day is kept; from then on there is a compaction each hour, a day behind."""
+    """After the first day, a compaction runs every hour and retains one day of history."""
     server = FakeServer(rate=1 / MINUTE_SECONDS)
     compactor = make_compactor(server, "periodic", 24 * HOUR_SECONDS)
     assert compactor.interval == HOUR_SECONDS / 10
@@ -154,7 +154,7 @@ def test_number_of_recorded_revisions_is_bounded() -> None:
     assert len(policy._revisions) == 241
 
 
-# By revision
+# Revision mode
 
 
 def test_revision_mode_retains_fixed_number_of_revisions() -> None:

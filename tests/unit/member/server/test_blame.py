@@ -13,7 +13,7 @@ LOCAL_ID, PEER_B, PEER_C = MemberID(1), MemberID(2), MemberID(3)
 
 
 class TimeoutClassifierHarness(NullTransport):
-    """A member of three; ``connected_since`` tells how long the others have been connected."""
+    """One of three members. ``connected_since`` gives the time at which each peer connected."""
 
     def __init__(self, leader: MemberID, **connected_since: float) -> None:
         self.connected_since = {PEER_B: connected_since.get("b"), PEER_C: connected_since.get("c")}
@@ -56,7 +56,7 @@ def test_leader_blames_lost_connection_to_quorum() -> None:
 
 
 def test_timeout_just_before_election_is_blamed_on_leader_failure() -> None:
-    """Within two election time-outs before this one was elected."""
+    """This applies to requests that arrived up to two election timeouts before the election."""
     classifier = TimeoutClassifierHarness(LOCAL_ID, b=1.0).classifier
     classifier.on_elected(10.0)
     assert classifier.classify(7.9) is errors.Timeout

@@ -1,4 +1,4 @@
-"""Physical compactions, one after the other, beside everything else."""
+"""Tests for physical compactions, which run one at a time in the background."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ class CompactionHarness:
         self.failed.set()
 
     def write_revisions(self, count: int) -> None:
-        """Revisions 2 to count + 1, all of one key."""
+        """Put one key ``count`` times, creating revisions 2 to ``count + 1``."""
         for number in range(count):
             self.store.put(b"key", b"%d" % number, LeaseID(0))
 
     def read_finished_revision(self) -> int:
-        """The last compaction that has come to an end, on disk."""
+        """Return the revision of the last finished compaction, as recorded on disk."""
         with self.backend.read_view() as view:
             value = view.get("meta", FINISHED_COMPACT_KEY) or bytes(8)
         return int.from_bytes(value[:8], "big")

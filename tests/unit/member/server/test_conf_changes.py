@@ -1,4 +1,4 @@
-"""Conf changes: what is validated, what goes to raft, what the member list becomes."""
+"""Tests for validating configuration changes and applying them to Raft and the member list."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class RecordingBuckets:
 
 
 class ConfChangeHarness:
-    """A cluster, and raft as a list of the changes that it was given."""
+    """A cluster with a fake Raft node that records the configuration changes it receives."""
 
     def __init__(self) -> None:
         self.buckets = RecordingBuckets()
@@ -72,7 +72,7 @@ class ConfChangeHarness:
 
 
 def test_member_list_is_unchanged_if_raft_rejects_change() -> None:
-    """If it cannot take a change that was validated, the list stays as it was."""
+    """A validated change is applied to Raft first, and only then to the member list."""
     harness = ConfChangeHarness()
     harness.raft_rejects = True
     with pytest.raises(RuntimeError, match="raft refuses"):
@@ -133,7 +133,7 @@ REJECTED_CHANGES = [
 def test_rejected_change_is_applied_as_noop(
     change: ConfChange, error: type[errors.EtcdError]
 ) -> None:
-    """Raft hears of it all the same, as a change of nobody, so that all members agree."""
+    """Raft still receives the change, with node ID 0, so that all members stay consistent."""
     harness = ConfChangeHarness()
     harness.apply(VOTER_MEMBER)
     harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
@@ -151,7 +151,7 @@ def test_rejected_change_is_applied_as_noop(
 
 
 def test_context_written_by_etcd_is_accepted() -> None:
-    """It carries ``isPromote`` with every member that is added to a running cluster."""
+    """etcd includes ``isPromote`` for every member added to a running cluster."""
     harness = ConfChangeHarness()
     fields = json.loads(VOTER_MEMBER.to_json()) | {"isPromote": False}
     harness.apply(VOTER_MEMBER, context=json.dumps(fields).encode())
@@ -178,7 +178,7 @@ def test_invalid_member_context_is_rejected(context: bytes, message: str) -> Non
 
 
 def test_changes_already_in_member_list_are_replayed_to_raft() -> None:
-    """The leader's database may come with members that its snapshot does not name yet."""
+    """The leader's database may contain members that its Raft snapshot does not list yet."""
     harness = ConfChangeHarness()
     harness.cluster.add(VOTER_MEMBER)
 
@@ -190,7 +190,5 @@ def test_changes_already_in_member_list_are_replayed_to_raft() -> None:
 
     add, remove = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
     assert (replay_change(add, VOTER_MEMBER.id), replay_change(remove, 9)) == (VOTER_MEMBER.id, 9)
-    assert (replay_change(remove, VOTER_MEMBER.id), replay_change(add, 9)) == (
-        0,
-        0,
-    )  # refused, or undone later on
+    # Rejected or reverted later.
+    assert (replay_change(remove, VOTER_MEMBER.id), replay_change(add, 9)) == (0, 0)

@@ -1,4 +1,4 @@
-"""The three checks among made-up members: who is accused, and who is not."""
+"""Tests for which members the initial, periodic and compaction hash checks report as corrupt."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.member.server.corruption_kit import read_log_messages
 
 LEADER_ID, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
 HashResponse = tuple[int, int, int] | Exception | None
-"""(hash, compaction revision, newest revision), or why there is no answer."""
+"""A peer's (hash, compaction revision, current revision), an error, or None for no response."""
 
 
 def make_kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHash:
@@ -27,10 +27,10 @@ def make_kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHa
 
 @dataclass
 class FakeCluster:
-    """The leader, and what the others answer at each revision."""
+    """A fake leader, with canned peer responses for each revision."""
 
     local_hashes: list[tuple[KeyValueHash, int]] = field(default_factory=list)
-    """Its hash and newest revision, one time after the other; the last stays."""
+    """The leader's (hash, current revision) for successive calls. The last item repeats."""
     responses: dict[int, dict[MemberID, HashResponse]] = field(default_factory=dict)
     hashes: list[KeyValueHash] = field(default_factory=list)
     is_leader: bool = True
@@ -73,7 +73,7 @@ def make_checker(cluster: FakeCluster, **intervals: float) -> CorruptionChecker:
     return CorruptionChecker(cluster, **({"interval": 0.0, "compact_interval": 0.0} | intervals))
 
 
-# Before the start
+# Initial check
 
 
 def run_initial_check(
@@ -111,13 +111,13 @@ def test_initial_check_passes_on_matching_or_inconclusive_hash(
 
 
 def test_hash_mismatch_prevents_startup(capfd: pytest.CaptureFixture[str]) -> None:
-    """All that differ are logged."""
+    """Every peer with a different hash is logged."""
     with pytest.raises(CorruptMemberError, match=r"^a found data inconsistency with peers$"):
         run_initial_check({B: (2, -1, 10), C: (1, -1, 10), D: (3, -1, 10)})
     assert read_log_messages(capfd)[1:] == ["found different hash values from remote peer"] * 2
 
 
-# Now and then
+# Periodic check
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,8 @@ def test_periodic_check_flags_inconsistent_follower(
     log_message: str,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """The leader was at revision 10, compacted at 5, then at 12, compacted at 6."""
+    """During the check, the leader moves from revision 10 (compacted at 5) to 12 (compacted at
+    6)."""
     cluster = FakeCluster(
         local_hashes=[(make_kv_hash(1, 5), 10), (make_kv_hash(9, 6, 12), 12)],
         responses={10: responses},
@@ -182,7 +183,7 @@ def test_leader_is_not_flagged_if_hash_changes_with_revision(second: KeyValueHas
     assert cluster.alarmed == []
 
 
-# The hashes of compactions
+# Compaction hash check
 
 
 @pytest.mark.parametrize(
@@ -205,19 +206,19 @@ def test_leader_is_not_flagged_if_hash_changes_with_revision(second: KeyValueHas
 def test_compact_hash_check_flags_members_outside_majority(
     responses: dict[MemberID, HashResponse], alarmed: list[MemberID]
 ) -> None:
-    """A majority of all members, not of those that answer."""
+    """The check needs a majority of all members, not just of those that respond."""
     cluster = FakeCluster(responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)])
     checker = make_checker(cluster)
     asyncio.run(checker.compact_hash_check())
     if None in responses.values() and alarmed:
-        assert cluster.alarmed == [], "the one that is silent could tell who is wrong"
+        assert cluster.alarmed == [], "the unresponsive member could still break the tie"
         asyncio.run(checker.compact_hash_check())
     assert sorted(cluster.alarmed) == alarmed
     assert set(cluster.requested_revisions) == {50}
 
 
 def test_newest_hash_available_on_all_members_is_compared() -> None:
-    """Older ones, up to the first that settles it."""
+    """The check falls back to older hashes until a comparison is conclusive."""
     matching: dict[MemberID, HashResponse] = {B: (1, 5, 99), C: (1, 5, 99)}
     cluster = FakeCluster(
         hashes=[make_kv_hash(1, 5, rev) for rev in (20, 30, 40, 50)],
@@ -269,11 +270,11 @@ def test_compact_hash_check_logs_its_result(capfd: pytest.CaptureFixture[str]) -
     assert collect_log_messages({}) == []
 
 
-# When
+# Scheduling
 
 
 def run_check_loops(cluster: FakeCluster, *, ticks: int, **intervals: float) -> None:
-    """Run the loops for so many intervals, without waiting."""
+    """Run the check loops for ``ticks`` intervals without really sleeping."""
 
     async def main() -> None:
         tasks: list[asyncio.Task[None]] = []

@@ -1,4 +1,4 @@
-"""The database as a file, given out while it is written to."""
+"""Tests for streaming a snapshot of the database while writes continue."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ pytestmark = pytest.mark.slow  # exports run in subprocesses
 SAMPLE_RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
 
 
-@pytest.fixture(params=["thread", "aside"])
+@pytest.fixture(params=["thread", "subprocess"])
 def export_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Who makes the file."""
-    if request.param == "aside":
+    """Whether the database is exported by a thread or by a subprocess."""
+    if request.param == "subprocess":
         monkeypatch.setattr(dbsources, "LARGE_DATABASE_BYTES", 0)
     return str(request.param)
 
@@ -40,7 +40,7 @@ def short_read_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def count_readers(backend: Backend) -> int:
-    """Views of other processes and our own, without the backend's own."""
+    """Count the LMDB readers in all processes, excluding the backend's own reader."""
     lines = backend.database.env.readers().splitlines()[1:]
     return len(lines) - 1
 
@@ -71,7 +71,7 @@ async def read_remaining(database: DatabaseStream) -> bytes:
 @async_test
 @pytest.mark.usefixtures("export_mode")
 async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -> None:
-    """Committed or not; index, term and what else is told are those of the file."""
+    """Uncommitted writes are included. The index, term and metadata match the streamed file."""
     async with open_populated_backend(tmp_path) as backend:
         backend.put("members", b"abc", b"{}")
         async with open_database_stream(backend) as database:
@@ -93,7 +93,7 @@ async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -
 async def test_image_stream_is_valid_lmdb_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Large ones, which are those that another process would convert, in larger steps."""
+    """A database large enough for a subprocess export is copied in larger chunks."""
     monkeypatch.setattr(dbsources, "IMAGE_CHUNK_BYTES", 100_000)
     monkeypatch.setattr(dbsources, "MAX_SPARSE_RATIO", 1000)
     async with open_populated_backend(tmp_path) as backend:
@@ -146,7 +146,7 @@ async def wait_for_no_readers(backend: Backend) -> None:
 @async_test
 @pytest.mark.usefixtures("export_mode", "short_read_deadline")
 async def test_slow_reader_is_served_from_temporary_file(tmp_path: Path) -> None:
-    """The view is let go though nobody reads, and the file has no name."""
+    """The read view is released even if the reader stalls, and the temporary file is anonymous."""
     async with (
         open_populated_backend(tmp_path) as backend,
         open_database_stream(backend, min_view_timeout=0.1) as database,
@@ -207,11 +207,11 @@ async def test_view_lost_during_size_calculation_is_replaced(
     assert len(lost_views) == 1
 
 
-# Another process
+# Export in a subprocess
 
 
 class SubprocessRecorder:
-    """Remembers the processes that were started, and may start others instead."""
+    """Records the export subprocesses. If ``script`` is set, it runs in place of the exporter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, script: str = "") -> None:
         self.processes: list[WorkerProcess] = []
@@ -232,7 +232,7 @@ class SubprocessRecorder:
 async def test_killed_subprocess_causes_error_not_eof(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And its view is gone with it."""
+    """The read view of the killed subprocess is released too."""
     recorder = SubprocessRecorder(monkeypatch)
     async with open_populated_backend(tmp_path) as backend:
         async with open_database_stream(backend) as database:
@@ -262,7 +262,7 @@ async def test_export_falls_back_to_thread_if_subprocess_fails(
 async def test_cancellation_does_not_leak_subprocess(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether it has been started by then or not."""
+    """The delays cover cancellation both before and after the subprocess starts."""
 
     async def keep_stream_open(backend: Backend) -> None:
         async with open_database_stream(backend):

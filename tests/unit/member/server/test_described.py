@@ -1,4 +1,5 @@
-"""The text of a slow request in the log: as etcd writes it, and only as much as is shown."""
+"""Tests that slow requests are logged in etcd's format, and only formatted up to the length
+limit."""
 
 from __future__ import annotations
 
@@ -60,7 +61,7 @@ def test_formatting_stops_at_length_limit(request_: Any, monkeypatch: pytest.Mon
 
 
 class _UnprintableBytes(bytes):
-    """Notices that somebody formats all of it."""
+    """Bytes that fail the test if they are formatted without being truncated first."""
 
     def __repr__(self) -> str:
         raise AssertionError("formatted in full")

@@ -11,7 +11,7 @@ from tests.harness.loops import async_test
 
 
 class ResultCollector:
-    """What came back, in order, and an event for when enough has."""
+    """A callback that collects results in order and signals when all of them have arrived."""
 
     def __init__(self, expected_count: int) -> None:
         self.results: list[Any] = []
@@ -20,7 +20,7 @@ class ResultCollector:
         self._thread = threading.get_ident()
 
     def __call__(self, result: Any) -> None:
-        assert threading.get_ident() == self._thread, "a result was told off the loop"
+        assert threading.get_ident() == self._thread, "callback ran outside the event loop"
         self.results.append(result)
         if len(self.results) == self._expected_count:
             self._complete.set()

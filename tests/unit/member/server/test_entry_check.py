@@ -1,4 +1,4 @@
-"""Whatever another member proposes: what is let into the log can be applied."""
+"""Tests that validation admits only entries that can be applied, whatever a peer proposes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def make_conf_change_entry(kind: ConfChangeType, member: int, context: bytes = b
 
 
 def generate_random_message(rng: random.Random, message_type: Any, depth: int = 0) -> Any:
-    """Any fields, with values that clients are refused as well as with others."""
+    """Generate a message with random fields, including values that the client API rejects."""
     message = message_type()
     for field in message_type.DESCRIPTOR.fields:
         if rng.random() < 0.4 or depth > 4:
@@ -74,7 +74,7 @@ def generate_random_message(rng: random.Random, message_type: Any, depth: int = 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_validated_entries_can_be_applied(harness: ApplierHarness, seed: int) -> None:
-    """Of all kinds, those that are never asked by clients too, and damaged ones."""
+    """The input covers all request types, including internal ones, and some corrupt entries."""
     rng = random.Random(seed)
     fields = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
     rejected = 0

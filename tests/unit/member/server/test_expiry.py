@@ -1,4 +1,4 @@
-"""What has expired is revoked, a few leases at a time; what lives long is written down."""
+"""Tests for revoking expired leases in batches and checkpointing long-lived leases."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.harness.leases import apply_lease_grant
 
 
 class LeaseExpiryHarness:
-    """A primary lessor, a real proposer, and the log in the test's hands."""
+    """A primary lessor and a real proposer. The test decides when proposals are applied."""
 
     def __init__(self, *, checkpoints: bool = False) -> None:
         self.lessor = Lessor(
@@ -41,7 +41,7 @@ class LeaseExpiryHarness:
             apply_lease_grant(self.lessor, LeaseID(number), ttl, 0.0)
 
     def apply_revocations(self) -> list[int]:
-        """Carry out the batch that was proposed; the leases that it revoked."""
+        """Apply the proposed batch and return the IDs of the revoked leases."""
         revoked = []
         for entry in self.proposer.take_batch():
             proposal = self.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
@@ -86,7 +86,7 @@ def test_failed_revocation_is_retried_and_not_counted() -> None:
     harness.proposer.expire(inf, lambda started: errors.Timeout)
     assert harness.expiry.expired_count == 0
     harness.expiry.revoke_expired(2.0)
-    assert harness.apply_revocations() == []  # not at once
+    assert harness.apply_revocations() == []  # the retry interval has not elapsed
     harness.expiry.revoke_expired(1.0 + harness.lessor.limits.retry_interval)
     assert harness.apply_revocations() == [1]
     assert harness.expiry.expired_count == 1

@@ -1,4 +1,4 @@
-"""Taking over a database of etcd: whole, or not at all."""
+"""Tests for importing etcd's bbolt database, which must be all or nothing."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_interrupted_conversion_starts_over(
 def test_progress_is_logged_for_large_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Ten times at the most, up to the end; a small one only begins and ends."""
+    """Progress is logged every 10%. For a small database, only the start and end are logged."""
     revs = [(i.to_bytes(8, "big") + b"_" + bytes(8), bytes(300)) for i in range(5000)]
     write_bolt(tmp_path / "db", {b"key": revs})
     monkeypatch.setattr(convert, "PROGRESS_INTERVAL_PAGES", 8)

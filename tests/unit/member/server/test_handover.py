@@ -1,4 +1,4 @@
-"""When a leader hands its office over without being asked, and to whom."""
+"""Tests for when, and to which member, a leader automatically transfers leadership."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TRANSFER_TIMEOUT_SECONDS = 2.0
 
 
 class LeaderTransferHarness:
-    """A leader of three, connected with the others; its ``now`` is the loop's."""
+    """A leader with a stalled disk, connected to its peers. ``now`` is the event loop's time."""
 
     def __init__(self, *peers: MemberID) -> None:
         self.now = 100.0
@@ -46,12 +46,12 @@ class LeaderTransferHarness:
         )
 
     def _start_coroutine(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run it until it waits."""
+        """Run the coroutine until it first suspends."""
         coroutine.send(None)
         coroutine.close()
 
     def advance_time(self, seconds: float) -> list[MemberID]:
-        """To whom it was handed over meanwhile."""
+        """Advance the clock and return the targets of the transfers started during that time."""
         for _ in range(int(seconds * 2)):
             self.now += 0.5
             self.leader_transfer.transfer_if_stalled()
@@ -67,7 +67,7 @@ def harness() -> LeaderTransferHarness:
 def test_stalled_disk_triggers_transfer_with_retries(harness: LeaderTransferHarness) -> None:
     assert harness.advance_time(0.5) == [THIRD_ID]
     assert harness.advance_time(TRANSFER_TIMEOUT_SECONDS - 0.5) == []
-    assert harness.advance_time(0.5) == [THIRD_ID]  # nothing came of it: once more
+    assert harness.advance_time(0.5) == [THIRD_ID]  # the transfer timed out and is retried
 
 
 def test_transfers_stop_when_disk_recovers(harness: LeaderTransferHarness) -> None:

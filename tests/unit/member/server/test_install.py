@@ -1,4 +1,4 @@
-"""What a member does with a database that its leader sent, where whole members cannot show it."""
+"""Tests for edge cases in installing the leader's database that cluster tests cannot reach."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SNAPSHOT_INDEX = Index(7)
 def test_failed_directory_sync_is_retried_when_database_is_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the log would count on a file that the next power cut takes away."""
+    """Otherwise the WAL would depend on a file that could vanish in a power loss."""
     monkeypatch.setattr(install, "_check_received_database", lambda *_: None)
     target = tmp_path / "7.snap.db"
     synced: list[Path] = []
@@ -44,13 +44,13 @@ def test_failed_directory_sync_is_retried_when_database_is_resent(
 def test_concurrently_received_database_does_not_replace_existing_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is opened by its name, and what is written into it would be in another file than the
-    next start finds."""
+    """The first file may already be open. If it were replaced, writes to it would be lost on the
+    next restart."""
     monkeypatch.setattr(install, "_check_received_database", lambda *_: None)
     target = tmp_path / "7.snap.db"
 
     class ContendedLock:
-        """The lock is with whoever was first, and comes back when that file is in its place."""
+        """A lock that is acquired only after its previous holder has put its own file in place."""
 
         def __enter__(self) -> None:
             target.write_bytes(b"first")

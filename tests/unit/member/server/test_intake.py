@@ -1,4 +1,4 @@
-"""What goes into the state machine, and when."""
+"""Tests for the inbox, which decides when messages and proposals are passed to Raft."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LOCAL_ID, LEADER_ID, PEER_ID = MemberID(1), MemberID(2), MemberID(3)
 
 
 class InboxHarness:
-    """A member among ``voters``, with what it sends and logs."""
+    """A Raft node and its inbox, in a cluster made up of ``voters``."""
 
     def __init__(self, *voters: MemberID) -> None:
         self.wake_count = 0
@@ -62,7 +62,7 @@ class InboxHarness:
             raise ApplyError(entry.data.decode())
 
     def process_raft_output(self) -> list[Message]:
-        """Carry out all that is asked for; what goes to others."""
+        """Process all pending Raft output and return the messages for peers."""
         sent = []
         node = self.node
         while node.has_output():
@@ -127,14 +127,14 @@ def test_forwarded_proposals_are_batched_with_local_ones() -> None:
     harness.inbox.step_messages()
     before = len(harness.get_log_entries())
     harness.inbox.flush_proposals(writing=True)
-    assert not harness.node.has_output()  # a write is under way: they wait for its end
+    assert not harness.node.has_output()  # proposals wait for the write in progress
     harness.inbox.flush_proposals(writing=False)
     harness.process_raft_output()
     assert [entry.data for entry in harness.get_log_entries()[before:]][1:] == [b"x", b"y", b"z"]
 
 
 def test_proposals_wait_while_leader_is_unreachable() -> None:
-    """Sent into nowhere it would be lost; so it goes to the next leader."""
+    """A proposal sent to an unreachable leader would be lost, so it stays in the queue."""
     harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID).become_follower()
     harness.connected = False
     harness.propose_put("a")
@@ -164,7 +164,7 @@ def test_conf_changes_are_proposed_serially() -> None:
     harness.inbox.step_messages()
     for proposed in (1, 2, 3, 3):
         harness.inbox.flush_proposals(writing=False)
-        harness.inbox.flush_proposals(writing=False)  # the one before is not applied yet
+        harness.inbox.flush_proposals(writing=False)  # the previous change is not applied yet
         harness.process_raft_output()
         assert harness.count_conf_changes() == proposed
 
@@ -236,7 +236,7 @@ def test_forwarded_proposals_wait_limited_time_for_next_leader() -> None:
 
 
 def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
-    """Its log would not, either, and those who wait have more patience than an election."""
+    """The log would not drop them either, and clients wait longer than an election timeout."""
     harness = InboxHarness(LOCAL_ID).become_leader()
     before = len(harness.get_log_entries())
     harness.inbox.receive(make_proposal(b"x"))
@@ -253,8 +253,9 @@ def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
 @pytest.mark.parametrize(
     "message",
     [
-        Message(MsgType.HUP, LOCAL_ID, PEER_ID),  # none that comes from others
-        Message(MsgType.APP_RESP, LOCAL_ID, MemberID(99), Term(2), index=Index(1)),  # a stranger
+        Message(MsgType.HUP, LOCAL_ID, PEER_ID),  # a local-only message type
+        # Unknown sender.
+        Message(MsgType.APP_RESP, LOCAL_ID, MemberID(99), Term(2), index=Index(1)),
     ],
 )
 def test_messages_rejected_by_raft_are_ignored(message: Message) -> None:

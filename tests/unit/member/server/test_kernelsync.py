@@ -1,4 +1,4 @@
-"""Syncs by the kernel, on real files and real loops; where there are none, what is said."""
+"""Tests for fsync through Linux AIO, using real files and event loops."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ SyncScenario = Callable[[AioFileSyncer, int], Awaitable[None]]
 def run_scenario(runner: Callable[[Any], None], directory: Path, scenario: SyncScenario) -> None:
     async def main() -> None:
         syncer = AioFileSyncer.open_if_supported(asyncio.get_running_loop())
-        require_prerequisite(syncer is not None, "no native asynchronous I/O here")
+        require_prerequisite(syncer is not None, "Linux AIO is not available")
         assert syncer is not None
         fd = os.open(directory / "file", os.O_RDWR | os.O_CREAT)
         try:
             await scenario(syncer, fd)
         finally:
             syncer.close()
-            syncer.close()  # once more does nothing
+            syncer.close()  # closing twice is harmless
             os.close(fd)
 
     runner(main())
@@ -77,11 +77,11 @@ def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
 def test_wait_blocks_until_callback_has_run(runner: Any, tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         results: list[OSError | None] = []
-        syncer.wait_for_data()  # for nothing
+        syncer.wait_for_data()  # no sync is pending
         syncer.start_call(fd, results.append)
         syncer.wait_for_data()
         assert results == [None]
-        await asyncio.sleep(0)  # the loop finds nothing left
+        await asyncio.sleep(0)  # the event loop must not run the callback again
         assert results == [None]
 
     run_scenario(runner, tmp_path, scenario)
@@ -91,13 +91,13 @@ def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         reader, writer = os.pipe()
         with pytest.raises(OSError, match="EINVAL"):
-            syncer.start_call(writer, lambda error: pytest.fail("told"))
+            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
         os.close(reader)
         os.close(writer)
         with pytest.raises(OSError, match="EBADF"):
-            syncer.start_call(writer, lambda error: pytest.fail("told"))
+            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
         results: list[OSError | None] = []
-        syncer.start_call(fd, results.append)  # it goes on with others
+        syncer.start_call(fd, results.append)  # other files can still be synced
         syncer.wait_for_data()
         assert results == [None]
 
@@ -105,7 +105,7 @@ def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
 
 
 def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
-    """The library tells it as a number without a sign; were it to change that, too."""
+    """caio reports the result as unsigned. Signed results work too, in case that changes."""
 
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         for result in (2**64 - 5, -5):
@@ -121,7 +121,7 @@ def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
 
 
 class FullAioContext:
-    """A kernel that has no room."""
+    """An AIO context whose queue is full."""
 
     fileno = 0
 
@@ -133,7 +133,7 @@ def test_full_aio_queue_raises_blocking_io_error(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         context, syncer._context = syncer._context, FullAioContext()
         with pytest.raises(BlockingIOError):
-            syncer.start_call(fd, lambda error: pytest.fail("told"))
+            syncer.start_call(fd, lambda error: pytest.fail("unexpected callback"))
         syncer._context = context
 
     run_scenario(asyncio.run, tmp_path, scenario)
@@ -159,14 +159,14 @@ def test_close_does_not_leak_descriptors(tmp_path: Path) -> None:
 def test_close_succeeds_after_loop_is_closed(tmp_path: Path) -> None:
     loop = uvloop.new_event_loop()
     syncer = AioFileSyncer.open_if_supported(loop)
-    require_prerequisite(syncer is not None, "no native asynchronous I/O here")
+    require_prerequisite(syncer is not None, "Linux AIO is not available")
     assert syncer is not None
     loop.close()
     syncer.close()
 
 
 class ExhaustedAioModule:
-    """A module whose kernel has used up fs.aio-max-nr."""
+    """A fake caio module for a system that has reached ``fs.aio-max-nr``."""
 
     @staticmethod
     def Context(max_requests: int) -> object:
@@ -176,7 +176,7 @@ class ExhaustedAioModule:
 class LoopWithoutAddReader(asyncio.SelectorEventLoop):
     def add_reader(self, fd: Any, *_: object) -> None:
         if not isinstance(fd, int):
-            return super().add_reader(fd, *_)  # its own
+            return super().add_reader(fd, *_)  # the loop's own socket
         raise NotImplementedError("files are not watched")
 
 
@@ -186,7 +186,7 @@ class LoopWithoutAddReader(asyncio.SelectorEventLoop):
     [
         ("the library", "no module caio.linux_aio"),
         ("the C module", "no module caio.linux_aio"),
-        ("room", "Resource temporarily unavailable"),
+        ("capacity", "Resource temporarily unavailable"),
         ("readers", "files are not watched"),
     ],
 )
@@ -200,7 +200,7 @@ def test_open_logs_reason_when_aio_is_unavailable(
         monkeypatch.setattr(kernelsync, "find_spec", lambda name: None)
     elif missing == "the C module":
         monkeypatch.setattr(kernelsync.PathFinder, "find_spec", lambda *_: None)
-    elif missing == "room":
+    elif missing == "capacity":
         monkeypatch.setattr(kernelsync, "_import_linux_aio", lambda: ExhaustedAioModule)
     assert AioFileSyncer.open_if_supported(loop) is None
     loop.close()

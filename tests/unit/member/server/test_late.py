@@ -1,4 +1,4 @@
-"""Writes that take longer than --warning-unary-request-duration, at no cost for others."""
+"""Tests for logging writes that take longer than ``--warning-unary-request-duration``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class FakePutCall(MessageRecordingCaller):
 
 
 class SlowRequestHarness:
-    """Looks every 0.1 s for what takes longer than 0.3 s."""
+    """A slow request logger with a polling interval of 0.1 s and a default threshold of 0.3 s."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, threshold: float = 0.3) -> None:
         self.now = self.cpu_time = 0.0
@@ -66,7 +66,7 @@ def test_slow_write_is_logged_after_response(monkeypatch: pytest.MonkeyPatch) ->
         harness.advance_time(0.125)
     assert harness.warnings == []
     harness.respond_to_proposals()
-    assert (harness.warnings, call.responses) == ([], [b"done"])  # no answer waits for the log
+    assert (harness.warnings, call.responses) == ([], [b"done"])  # respond first, log later
     harness.advance_time(0.125)
     assert harness.warnings == [(call, 0.5)]
 

@@ -1,4 +1,4 @@
-"""Who leads; whether one may still believe to; waiting until one has applied everything."""
+"""Tests for tracking and confirming leadership, and for waiting until entries are applied."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ async def test_leader_with_recent_tick_skips_quorum_check() -> None:
     harness.leadership.on_tick()
     assert harness.leadership.can_skip_quorum_check(now)
     assert not harness.leadership.can_skip_quorum_check(now + 0.5)
-    harness.confirms_reads = False  # nobody needs to be asked
+    harness.confirms_reads = False  # no quorum check is needed
     assert await harness.leadership.ensure_leadership()
 
 
 @run_in_new_loop
 async def test_pause_forces_quorum_check() -> None:
-    """Also when the first thing that is noticed after it is a tick."""
+    """The pause is detected even if the first event after it is a tick."""
     harness = MembershipHarness()
     harness.leadership._last_tick -= 0.4
     harness.leadership.on_tick()
@@ -58,13 +58,13 @@ async def test_pause_during_quorum_check_forces_another_check() -> None:
 
 @run_in_new_loop
 async def test_leader_transfer_forces_quorum_check_every_time() -> None:
-    """The other may lead already, and who did so not have heard."""
+    """The transferee may already be the leader without this member knowing."""
     harness = MembershipHarness()
     harness.raft.is_transferring_leadership = True
     for _ in range(2):
         assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
         assert await harness.leadership.ensure_leadership()
-    harness.raft.is_transferring_leadership = False  # another term
+    harness.raft.is_transferring_leadership = False  # a new term has started
     assert harness.leadership.can_skip_quorum_check(harness.loop.time())
 
 
@@ -74,7 +74,7 @@ async def test_wait_for_leader_returns_once_leader_is_in_member_list() -> None:
     harness.set_leader(MemberID(0))
     task = asyncio.ensure_future(harness.leadership.wait_for_leader(harness.loop.time() + 10))
     await asyncio.sleep(0)
-    harness.set_leader(MemberID(9))  # whom the list does not have yet
+    harness.set_leader(MemberID(9))  # not in the member list yet
     await asyncio.sleep(0)
     assert not task.done()
     harness.set_leader(SECOND_ID)

@@ -1,4 +1,4 @@
-"""Leases asked about at a member that does not lead, and at one that does but is not sure of it."""
+"""Tests for lease requests on followers, and on leaders that must confirm their leadership."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LEASE_ID = LeaseID(7)
 
 
 class LeaseForwardHarness(MembershipHarness):
-    """``clock`` is the lessor's."""
+    """A member with a lessor and a lease forwarder. ``clock`` is the lessor's current time."""
 
     def __init__(
         self, *, timeout: float = 5.0, fast: bool = True, checkpoints: bool = False
@@ -114,7 +114,7 @@ async def test_requests_fail_if_no_leader_responds_in_time() -> None:
 
 @run_in_new_loop
 async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
-    """It would never answer, and the next leader could."""
+    """The old leader would never respond, but the new leader can."""
     harness = make_follower()
     harness.cluster.add(make_member(THIRD_ID))
     never = asyncio.get_running_loop().create_future()
@@ -184,7 +184,7 @@ async def test_renewal_of_unknown_lease_waits_for_committed_entries() -> None:
 
 @run_in_new_loop
 async def test_unconfirmed_leader_does_not_renew() -> None:
-    """It may have been replaced, and the lease be gone."""
+    """A new leader may have been elected and may have revoked the lease."""
     harness = LeaseForwardHarness()
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
@@ -196,7 +196,7 @@ async def test_unconfirmed_leader_does_not_renew() -> None:
 
 @run_in_new_loop
 async def test_renewal_during_leader_transfer_goes_to_next_leader() -> None:
-    """As the quorum tells who is asked whether it still leads."""
+    """The quorum check reveals that this member is no longer the leader."""
     harness = LeaseForwardHarness()
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)

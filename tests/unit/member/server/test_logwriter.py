@@ -1,4 +1,5 @@
-"""The ways to disk, with a real log, a thread and a kernel that work when the test says so."""
+"""Tests for the WAL writer's I/O paths, using a real WAL, a fake disk thread and fake kernel
+AIO."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from kvorum.member.wal.errors import WALError, WALWriteError
 from kvorum.member.wal.log import WriteSyncDurations
 from tests.unit.member.server.logwriter_kit import WALWriterHarness, fake_fast_write_clock
 
-pytestmark = pytest.mark.interpreted_only  # the clock is replaced
+pytestmark = pytest.mark.interpreted_only  # these tests patch the clock
 
 IO_ERROR = OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -32,7 +33,7 @@ def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[WALWrit
     writer_harness.wal.close()
 
 
-# The way by the kernel
+# Kernel AIO path
 
 
 def test_batch_is_written_inline_and_synced_by_aio(harness: WALWriterHarness) -> None:
@@ -58,7 +59,7 @@ def test_batches_queued_during_sync_are_merged(harness: WALWriterHarness) -> Non
     assert (harness.kernel.sync_count, len(harness.results)) == (2, 1)
     harness.kernel.complete_sync()
     assert harness.kernel.sync_count == 2
-    # One write has one pair of times, which goes with the last that was in it.
+    # A merged write reports its durations only once, with its last batch.
     assert [type(result) for result in harness.results] == [
         WriteSyncDurations,
         type(None),
@@ -111,11 +112,11 @@ def test_next_sync_starts_before_callback_runs(harness: WALWriterHarness) -> Non
     assert busy == [True]
 
 
-# The way by the thread
+# Disk thread path
 
 
 def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) -> None:
-    """A snapshot's record, say: two syncs of one file at a time could hide an error."""
+    """A job may write a snapshot record, and concurrent syncs of one file could hide an error."""
     harness.write_entry()
     harness.write_entry()
     batch = harness.encode_batch()
@@ -124,7 +125,7 @@ def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) ->
     harness.write_entry()
     assert not harness.thread.pending_jobs
     harness.kernel.complete_sync()
-    assert harness.kernel.busy  # the second, and no more: the work's batch comes next
+    assert harness.kernel.busy  # only the second batch; the job comes next
     harness.kernel.complete_sync()
     assert (harness.kernel.busy, len(harness.thread.pending_jobs)) == (False, 1)
     harness.write_entry()
@@ -135,7 +136,7 @@ def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) ->
     assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.usefixtures("harness")  # for its clock
+@pytest.mark.usefixtures("harness")  # patches the clock
 def test_segment_cut_uses_thread(tmp_path: Path) -> None:
     harness = WALWriterHarness(tmp_path / "small", segment_size=4096)
     for _ in range(5):
@@ -160,7 +161,7 @@ def test_large_batch_uses_thread(harness: WALWriterHarness) -> None:
 def test_write_after_slow_write_uses_thread(
     harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system's memory is full of what waits for the disk: writes block."""
+    """Writes block when the page cache is full of dirty pages."""
     slow = True
     pwrite = os.pwrite
 
@@ -175,7 +176,7 @@ def test_write_after_slow_write_uses_thread(
     harness.write_entry()
     assert not harness.kernel.busy
     harness.thread.run_next_job()
-    harness.write_entry()  # it is over
+    harness.write_entry()  # writes are fast again
     assert harness.kernel.busy
     harness.kernel.complete_sync()
 
@@ -191,7 +192,7 @@ def test_all_writes_use_thread_under_cpu_contention(harness: WALWriterHarness) -
     harness.thread.run_next_job()
     assert (harness.kernel.sync_count, len(harness.thread.pending_jobs)) == (1, 1)
     harness.writer.set_cpu_saturated(False)
-    harness.write_entry()  # behind the others
+    harness.write_entry()  # queued behind the earlier writes
     harness.thread.run_next_job()
     assert (harness.kernel.sync_count, len(harness.results)) == (2, 4)
     harness.kernel.complete_sync()
@@ -209,14 +210,11 @@ def test_all_writes_use_thread_without_aio(tmp_path: Path) -> None:
     assert harness.close_and_read_indexes() == [1, 2, 3]
 
 
-# The way on the loop
-
-
 # Failures
 
 
 def assert_wal_failed(harness: WALWriterHarness, *fragments: str) -> None:
-    """One failure, told as one, and a log that takes nothing more."""
+    """Assert that exactly one failure was reported and that the WAL rejects further writes."""
     assert len(harness.results) == 1
     (failure,) = harness.results
     assert isinstance(failure, WALWriteError)
@@ -250,7 +248,7 @@ def test_write_error_fails_wal_permanently(
 
     monkeypatch.setattr(os, "pwrite", raise_enospc)
     harness.write_entry()
-    assert harness.results == []  # never while it is asked for
+    assert harness.results == []  # callbacks never run synchronously
     harness.loop.run_once()
     assert_wal_failed(harness, "No space left")
     assert harness.kernel.sync_count == 0
@@ -259,7 +257,7 @@ def test_write_error_fails_wal_permanently(
 def test_aio_is_retried_after_eagain(harness: WALWriterHarness) -> None:
     harness.kernel.start_error = BlockingIOError(errno.EAGAIN, "no room")
     harness.write_entry()
-    harness.write_entry()  # behind the thread
+    harness.write_entry()  # queued behind the thread's job
     harness.thread.run_next_job()
     harness.thread.run_next_job()
     assert [type(result) for result in harness.results] == [WriteSyncDurations] * 2
@@ -299,7 +297,7 @@ def test_fallback_sync_error_fails_wal_permanently(
     assert_wal_failed(harness, "Input/output error")
 
 
-# The end
+# Closing
 
 
 def test_close_finishes_pending_writes(harness: WALWriterHarness) -> None:
@@ -309,6 +307,6 @@ def test_close_finishes_pending_writes(harness: WALWriterHarness) -> None:
     assert harness.kernel.sync_count == 1
     assert (harness.kernel.close_count, harness.thread.close_count) == (1, 1)
     assert len(harness.results) == 3
-    harness.writer.close()  # once more does no harm
+    harness.writer.close()  # closing twice is harmless
     assert harness.kernel.close_count == 1
     assert harness.close_and_read_indexes() == [1, 2, 3]

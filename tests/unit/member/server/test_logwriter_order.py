@@ -1,6 +1,6 @@
-"""Whatever takes which way to disk, and whenever it gets there: each is told of, once, in order.
+"""Tests that the WAL writer runs each callback once and in order, whichever I/O path it uses.
 
-Also on the compiled modules, where the type checker's idea of what may happen is part of the code.
+These tests also run against the compiled modules, where inferred types affect runtime behavior.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PERMANENT_AIO_ERROR = OSError(errno.EINVAL, "not this file")
 
 
 class RandomWriteScenario:
-    """Random writes, other work, and ends of either. Answers lead to more of it, now and then."""
+    """A random sequence of writes, other jobs and completions. Some callbacks submit more work."""
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.random = Random(seed)
@@ -73,7 +73,7 @@ def test_callbacks_run_once_and_in_order(tmp_path: Path, seed: int) -> None:
         assert scenario.completed == list(range(1, len(scenario.completed) + 1))
     if seed % 3 == 0:
         scenario.harness.kernel.start_error = PERMANENT_AIO_ERROR
-    for _ in range(1000):  # to the end: what is answered may ask for more
+    for _ in range(1000):  # drain the queue; callbacks may submit more work
         if len(scenario.completed) == scenario.submitted:
             break
         scenario.harness.kernel.start_error = None if seed % 3 else PERMANENT_AIO_ERROR
@@ -112,7 +112,7 @@ def test_callbacks_of_merged_writes_run_in_order(
 def test_unexpected_error_starting_sync_reaches_callback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop would only log it, and the member would go on with a hole in its log."""
+    """The event loop would only log the error, leaving the member running with a gap in its WAL."""
     fake_fast_write_clock(monkeypatch)
     harness = WALWriterHarness(tmp_path)
     harness.write_entry()

@@ -1,4 +1,4 @@
-"""Ranges that go on while others write."""
+"""Tests for large range reads, which run in chunks while writes continue."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from kvorum.member.server.kv.ranges import (
 )
 from tests.harness.compacting import run_compaction
 
-pytestmark = pytest.mark.interpreted_only  # with bounds of its own
+pytestmark = pytest.mark.interpreted_only  # these tests patch the size limits
 
 NO_LEASE = LeaseID(0)
 KEY_COUNT = 40
 
 
 class FakeCall:
-    """An RPC that may be given up. ``conn`` is its connection."""
+    """An RPC that records its result and can be canceled. ``conn`` identifies its connection."""
 
     principal = ANONYMOUS
 
@@ -57,7 +57,7 @@ class FakeCall:
 
 
 class ChunkedReadHarness:
-    """A store with keys that were put twice, and long reads of it, three keys at a time."""
+    """A store with two revisions of every key, which is read three keys at a time."""
 
     def __init__(self, directory: Path) -> None:
         self.loop = asyncio.get_running_loop()
@@ -83,7 +83,7 @@ class ChunkedReadHarness:
         self.reads.submit_read(call, start_read_steps)
 
     async def start_partial_read(self, request: pb.RangeRequest) -> FakeCall:
-        """A read that has looked at a part of the keys."""
+        """Start a read and let it process some, but not all, of the keys."""
         call = FakeCall()
         self.submit_read(request, call)
         for _ in range(4):
@@ -133,7 +133,7 @@ def small_chunk_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_chunked_read_sees_single_revision(tmp_path: Path, fields: dict[str, Any]) -> None:
-    """Though keys are changed, deleted and compacted while it goes on."""
+    """The result is unaffected by puts, deletes and compactions during the read."""
 
     async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0", **fields)
@@ -158,7 +158,7 @@ def test_compaction_does_not_wait_for_later_reads(tmp_path: Path) -> None:
         await compaction.find_superseded()
         while not compaction.delete_batch():
             pass
-        harness.store.active_reads.add(call)  # a read without an end
+        harness.store.active_reads.add(call)  # simulate a read that never finishes
         await run_compaction(compaction, sleep=0)
         harness.store.active_reads.remove(call)
         await call.ended.wait()
@@ -193,7 +193,7 @@ def test_read_at_future_revision_fails(tmp_path: Path) -> None:
 
 
 def test_clients_are_scheduled_fairly(tmp_path: Path) -> None:
-    """However many answers one of them wants."""
+    """A client with many pending reads does not starve another client."""
 
     async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0")

@@ -1,4 +1,4 @@
-"""Membership changes before they go into the log, and what is told of them afterwards."""
+"""Tests for validating, proposing and forwarding membership changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NEW_PEER_URLS = ["http://127.0.0.1:9"]
 async def complete_conf_change(
     harness: MembershipHarness, operation: Awaitable[Any]
 ) -> tuple[ConfChange, Any]:
-    """The change that was proposed, and what came of it when it was applied."""
+    """Run an operation, accept the change it proposes, and return the change and the result."""
     task = asyncio.ensure_future(operation)
     change, caller = await harness.wait_for_conf_change()
     caller.reply(b"")
@@ -63,7 +63,7 @@ async def test_rejection_at_apply_time_is_raised() -> None:
 async def get_rejection(
     harness: MembershipHarness, operation: Awaitable[Any]
 ) -> type[EtcdError] | None:
-    """How a change is refused; None if it gets into the log."""
+    """Return the error class that rejects a change, or None if the change is proposed."""
     task = asyncio.ensure_future(operation)
     proposed = asyncio.ensure_future(harness.wait_for_conf_change())
     await asyncio.wait([task, proposed], return_when=asyncio.FIRST_COMPLETED)
@@ -157,7 +157,7 @@ async def test_lagging_or_unknown_learner_is_not_promoted(
 @pytest.mark.parametrize("state", ["silent", "probed"])
 @run_in_new_loop
 async def test_inactive_learner_is_not_promoted(state: str) -> None:
-    """It is down, or refuses what the leader sends since it has lost its log."""
+    """The learner is down, or it has lost its log and rejects the leader's appends."""
     harness = make_leader_with_learner()
     getattr(harness.raft, state).add(SECOND_ID)
     assert (
@@ -233,7 +233,7 @@ async def test_promotion_is_retried_after_inconclusive_response(
     assert await harness.members.promote(THIRD_ID) == []
 
 
-# The leader
+# Leader transfer
 
 
 @run_in_new_loop

@@ -1,4 +1,4 @@
-"""What of other members' messages gets to raft, and into the log."""
+"""Tests for the filter that decides which peer messages reach Raft and the log."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.member.server.errors import ApplyError, LogLossError
 from tests.unit.member.server.test_intake import LEADER_ID, LOCAL_ID, PEER_ID, InboxHarness
 
 ELECTION_TICKS = 10
-"""Ticks of an election time-out."""
+"""The election timeout, in ticks."""
 INVALID_ENTRY_DATA = b"? what nobody knows"
 
 
@@ -44,7 +44,7 @@ def deliver_messages(harness: InboxHarness, *messages: Message) -> None:
 
 
 def deliver_repeatedly(harness: InboxHarness, *messages: Message) -> None:
-    """In every tick of an election time-out."""
+    """Deliver the messages on every tick for just over an election timeout."""
     for _ in range(ELECTION_TICKS + 1):
         deliver_messages(harness, *messages)
         harness.inbox.tick()
@@ -73,8 +73,8 @@ def test_isolated_forged_messages_change_nothing() -> None:
 
 
 def test_repeated_heartbeats_reveal_log_loss() -> None:
-    """Its leader knows what it had, and says so with each heartbeat. Appends, which do not tell,
-    come between."""
+    """Each heartbeat shows that the member once had more entries. The appends in between do not
+    show this, and must not prevent the detection."""
     harness = make_follower()
     with pytest.raises(LogLossError, match="acknowledgement of entry 9"):
         deliver_repeatedly(harness, make_heartbeat(commit=9), make_append(b"x", index=30))
@@ -151,7 +151,7 @@ OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
 
 
 def encode_nested_txn(put: bytes, depth: int = 45) -> bytes:
-    """An entry with a transaction in so many others."""
+    """Encode a request with a put in a transaction nested to the given depth."""
     txn = encode_delimited(2, encode_delimited(2, put))
     for _ in range(depth):
         txn = encode_delimited(2, encode_delimited(4, txn))

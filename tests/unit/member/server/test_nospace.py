@@ -1,4 +1,4 @@
-"""Refusals for want of space, and the alarm that explains them."""
+"""Tests for rejecting writes over the quota and raising the NOSPACE alarm."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.member.server.server_kit import RecordingCaller
 
 
 class OverQuotaBackend:
-    """A backend that is larger than it may be."""
+    """A fake backend whose size exceeds the quota."""
 
     uncommitted_bytes = 0
 

@@ -117,7 +117,7 @@ def test_other_messages_keep_their_order() -> None:
 
 
 class FakeTimerLoop:
-    """A loop with one timer."""
+    """A fake event loop that supports a single timer."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -127,7 +127,7 @@ class FakeTimerLoop:
         return self.now
 
     def call_at(self, when: float, callback: Callable[[], None]) -> FakeTimerLoop:
-        assert self.timer is None, "one timer is enough"
+        assert self.timer is None, "a timer is already scheduled"
         self.timer = (when, callback)
         return self
 
@@ -146,7 +146,7 @@ class FakeTimerLoop:
 
 
 class OutboxHarness:
-    """An outbox, and what left it."""
+    """An outbox whose outgoing messages are recorded."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []
@@ -154,13 +154,13 @@ class OutboxHarness:
         self.outbox = Outbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
 
     def send(self, *messages: Message) -> list[Message]:
-        """What leaves at once."""
+        """Pass messages to the outbox and return those that it sends immediately."""
         del self.sent[:]
         self.outbox.send(messages)
         return list(self.sent)
 
     def advance_time(self, seconds: float) -> list[Message]:
-        """What leaves meanwhile."""
+        """Advance the clock and return the messages sent during that time."""
         del self.sent[:]
         self.loop.advance(seconds)
         return list(self.sent)
@@ -190,9 +190,8 @@ def test_commit_update_is_deferred_only_briefly(harness: OutboxHarness) -> None:
     harness.send(make_commit_update(PEER_A, 5))
     assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == []
     harness.send(last := make_commit_update(PEER_A, 6), other := make_commit_update(PEER_B, 6))
-    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [
-        last
-    ]  # newer, and no later for that
+    # Keeps the original deadline.
+    assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [last]
     assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [other]
 
 
@@ -212,7 +211,7 @@ def test_peer_with_waiting_client_gets_commit_update_immediately(harness: Outbox
 
 
 def test_probes_heartbeats_and_acks_are_not_deferred(harness: OutboxHarness) -> None:
-    """An append without entries also finds out what a member has that lags behind."""
+    """An empty append can also be a probe for the log position of a lagging member."""
     probe = make_append(PEER_A, 3, commit=Index(9))
     assert harness.send(probe, make_heartbeat(PEER_A), make_append_response(PEER_B, 4)) == [
         probe,
@@ -231,7 +230,7 @@ def test_resent_entries_do_not_overtake_deferred_commit_update(harness: OutboxHa
 
 
 def test_ack_is_repeated_only_after_heartbeat(harness: OutboxHarness) -> None:
-    """The first one may have been lost, and the leader then probes after each heartbeat."""
+    """The first acknowledgment may have been lost. The leader then probes after each heartbeat."""
     assert harness.send(make_append_response(PEER_A, 5)) == [make_append_response(PEER_A, 5)]
     assert harness.send(make_append_response(PEER_A, 5)) == []
     harness.send(Message(MsgType.HEARTBEAT_RESP, PEER_A, term=Term(3)))

@@ -1,4 +1,4 @@
-"""Hashes asked of each other: etcd's requests, answers and refusals."""
+"""Tests that peer hash requests, responses and errors match etcd's."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def call_handler(handler: HashKVHandler, request: HttpRequest) -> tuple[int, Any
     return response.status, response.body
 
 
-# Answering
+# Handler
 
 
 def test_response_matches_etcd_byte_for_byte() -> None:
@@ -120,7 +120,7 @@ async def test_concurrent_hash_requests_are_limited() -> None:
     assert (await handler.handle(make_request(b"{}"))).status == 200
 
 
-# Asking
+# Client
 
 
 class FakeResponse(NamedTuple):
@@ -180,7 +180,7 @@ def test_request_matches_etcd(revision: int, body: bytes) -> None:
 
 
 def test_all_peers_are_queried() -> None:
-    """At the first of their URLs that answers; those without any are passed over."""
+    """Each peer's URLs are tried in order until one responds. Peers without URLs are skipped."""
     members = (
         ClusterMember(PEER_C, ("http://c1", "http://c2", "http://c3")),
         ClusterMember(PEER_B, ("http://b",)),
@@ -232,7 +232,7 @@ def test_failed_or_malformed_response_is_reported_as_error(
 
 
 def test_client_and_handler_are_compatible() -> None:
-    """The one's answers are what the other takes."""
+    """The client decodes the hashes and errors that the handler returns."""
 
     class LoopbackHttpClient(FakeHttpClient):
         def __init__(self, handler: HashKVHandler) -> None:

@@ -1,4 +1,4 @@
-"""What members answer each other over plain HTTP, against what etcd was seen to answer."""
+"""Tests for the peer HTTP endpoints, against responses recorded from etcd."""
 
 from __future__ import annotations
 
@@ -265,7 +265,7 @@ async def test_lease_endpoints_report_invalid_requests_and_timeouts(
 
 @run_in_new_loop
 async def test_lease_forwarder_and_handlers_are_compatible() -> None:
-    """Both ends, without sockets between them."""
+    """The follower calls the leader's handlers directly, without sockets."""
     leader, follower = make_primary_with_lease(), PeerRoutesHarness()
     follower.cluster.promote(SECOND_ID)
     follower.set_leader(SECOND_ID)

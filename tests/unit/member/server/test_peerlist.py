@@ -1,4 +1,4 @@
-"""Whom the transport is told to speak with."""
+"""Tests for keeping the transport's peers in sync with the cluster membership."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.member.server.members_kit import LOCAL_ID, SECOND_ID, THIRD_ID, 
 
 
 class FakeTransport:
-    """The transport, as far as it is used here."""
+    """A transport that only tracks its peers and their URLs."""
 
     def __init__(self) -> None:
         self.peers: dict[MemberID, tuple[str, ...]] = {}
@@ -79,7 +79,7 @@ def test_restore_syncs_transport_with_member_list() -> None:
 
 @pytest.mark.parametrize("urls", [(), ("nonsense",)])
 def test_invalid_peer_urls_are_ignored(urls: tuple[str, ...]) -> None:
-    """They come out of the log, so the member has to go on with them there."""
+    """The URLs are already committed to the log, so the member must keep running despite them."""
     harness = PeerUpdaterHarness(make_member(LOCAL_ID), ClusterMember(SECOND_ID, urls))
     harness.updater.add_peers(harness.cluster.remote_members())
     harness.updater.on_member_change(MemberChangeResult("add", SECOND_ID, urls))

@@ -10,7 +10,8 @@ from tests.unit.member.server.members_kit import run_in_new_loop
 
 
 class JobLimiterHarness:
-    """Work that ends when the test says so. ``started`` has its names in order."""
+    """A job limiter whose jobs run until the test finishes them. ``started`` lists them in
+    order."""
 
     def __init__(self, max_running: int, max_waiting: int = 100) -> None:
         self.limiter = JobLimiter(max_running, max_waiting)
@@ -18,7 +19,7 @@ class JobLimiterHarness:
         self._finish_events: dict[str, asyncio.Event] = {}
 
     async def submit_job(self, name: str, deadline: float | None = None) -> asyncio.Task[None]:
-        """The client is the first letter."""
+        """Submit a job. The first letter of ``name`` identifies the client."""
         self._finish_events[name] = asyncio.Event()
 
         async def run_job() -> None:
@@ -83,7 +84,7 @@ async def test_slot_granted_to_canceled_waiter_goes_to_next_waiter() -> None:
     await harness.submit_job("a1")
     canceled = await harness.submit_job("b1")
     await harness.submit_job("c1")
-    harness.limiter._release_slot()  # as if a1 had ended: b1 has the place, and does not know it yet
+    harness.limiter._release_slot()  # hand a1's slot to b1, which has not woken up yet
     canceled.cancel()
     for _ in range(3):
         await asyncio.sleep(0)

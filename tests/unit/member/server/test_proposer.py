@@ -15,7 +15,7 @@ from tests.unit.member.server.server_kit import MessageRecordingCaller
 
 
 class ProposerHarness:
-    """A proposer with a clock that the test moves, and a count of its wake-ups."""
+    """A proposer with a fake clock and a wake-up counter."""
 
     def __init__(self, max_request_bytes: int = 1000) -> None:
         self.now = 0.0
@@ -76,7 +76,7 @@ def test_size_limit_applies_to_encoded_entry() -> None:
 
 @pytest.mark.parametrize("kind", ["auth_user_add", "auth_role_add"])
 def test_user_and_role_names_are_limited_to_bbolt_key_size(kind: str) -> None:
-    """Every member of etcd's would end by it, at each start anew."""
+    """A longer name would crash every etcd member, and crash it again on each restart."""
     harness = ProposerHarness(max_request_bytes=100_000)
     field = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name[kind]
     request_type = getattr(pb, field.message_type.name)
@@ -123,12 +123,12 @@ def test_close_fails_pending_and_future_proposals(harness: ProposerHarness) -> N
 
 
 OVERFLOWING_VARINT_FIELD = b"\x78" + b"\xff" * 9 + b"\x7f"
-"""Field 15, a number whose tenth byte is too large: our parser takes it, members of etcd end."""
+"""Field 15, a varint whose tenth byte overflows. Kvorum can parse it, but it crashes etcd."""
 
 
 @pytest.mark.parametrize("kind", REQUEST_TAGS)
 def test_unknown_fields_never_reach_log(harness: ProposerHarness, kind: str) -> None:
-    """Whatever the kind, those to come included: nobody has to remember it."""
+    """The test iterates over all request types, so new types are covered automatically."""
     field = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name[kind]
     message = getattr(pb, field.message_type.name, None)
     if message is None:

@@ -61,7 +61,7 @@ def test_uncommitted_bytes_count_toward_quota() -> None:
     backend.uncommitted_bytes = 500
     assert quota.allows(399)
     assert not quota.allows(400)
-    backend.file_size = 450  # its file has some of it, and the backend has not heard of that yet
+    backend.file_size = 450  # the file has grown, but the commit has not been reported yet
     assert quota.allows(399)
     backend.uncommitted_bytes = 200
     quota.refresh_size()

@@ -1,7 +1,7 @@
-"""The driver of consensus, with a disk that writes when the test says so.
+"""Tests for `RaftNode`, with a fake disk whose writes the test completes.
 
-What is checked is the order of things: nothing is applied before it is on disk, nothing is answered
-before it is applied, and what comes during a write goes into the next one.
+These tests check ordering: entries are persisted before they are applied, and applied before the
+caller gets a response. Proposals that arrive during a write go into the next write.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from kvorum.member.wal.errors import WALWriteError
 from tests.unit.member.server.raftnode_kit import LOCAL_ID, RaftNodeHarness
 from tests.unit.member.server.server_kit import RecordingCaller
 
-pytestmark = pytest.mark.interpreted_only  # its log is a double
+pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake WAL
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def harness() -> RaftNodeHarness:
     return RaftNodeHarness().become_leader()
 
 
-# Starting
+# Startup
 
 
 def test_new_member_applies_first_entry_and_becomes_leader() -> None:
@@ -64,12 +64,15 @@ def complete_next_write(harness: RaftNodeHarness) -> tuple[HardState | None, lis
     return harness.log.written[-1]
 
 
-# The order of things
+# Ordering
 
 
 def test_vote_is_persisted_before_response_is_sent() -> None:
-    """Even if the term was there before: 6 began it, and lacked entries. Else this member could
-    vote again in that term after a crash."""
+    """The vote is persisted even if the term is unchanged.
+
+    Here member 6 starts the term, but its log is too short to win the vote. Without a second write,
+    this member could vote twice in that term after a crash.
+    """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6), MemberID(7)))
     harness.raft.start()
@@ -88,7 +91,7 @@ def test_vote_is_persisted_before_response_is_sent() -> None:
 
 
 def test_candidate_persists_own_vote_before_requesting_votes() -> None:
-    """Or it could lead the same term again after a crash."""
+    """Otherwise the member could be elected twice in the same term after a crash."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -105,12 +108,12 @@ def test_candidate_persists_own_vote_before_requesting_votes() -> None:
 
 def test_proposal_is_persisted_and_applied_before_response(harness: RaftNodeHarness) -> None:
     caller = harness.propose_put("a")
-    assert not harness.disk.pending_jobs  # a turn's requests are gathered first
+    assert not harness.disk.pending_jobs  # proposals are batched per loop iteration
     harness.loop.run_once()
     assert (caller.responses, harness.events) == ([], [])
     deliver_completion = harness.disk.write_without_callback()
     assert harness.get_written_keys(0) == ["a"]
-    assert (caller.responses, harness.events) == ([], [])  # on disk, but the loop does not know it
+    assert (caller.responses, harness.events) == ([], [])  # written, but no callback yet
     deliver_completion(None)
     assert harness.events == ["apply a"]
     assert caller.message == b"a"
@@ -151,7 +154,7 @@ def test_next_write_starts_before_previous_is_applied(harness: RaftNodeHarness) 
 
 
 def test_follower_acks_only_after_earlier_writes_complete() -> None:
-    """The answer to an empty append vouches for what came before it."""
+    """Acknowledging an empty append implies that all earlier entries are on disk."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -167,7 +170,7 @@ def test_follower_acks_only_after_earlier_writes_complete() -> None:
 
 
 def test_follower_merges_queued_appends_into_single_write_and_ack() -> None:
-    """Else one with a slow disk would fall further and further behind."""
+    """Otherwise a follower with a slow disk would fall further and further behind."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -188,7 +191,7 @@ def test_follower_merges_queued_appends_into_single_write_and_ack() -> None:
 
 
 def test_entries_overwritten_while_queued_are_not_acknowledged() -> None:
-    """The leader of term 2 sends three, of which the next leader replaces the last two."""
+    """The leader of term 2 sends three entries, and the next leader overwrites the last two."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -204,8 +207,10 @@ def test_entries_overwritten_while_queued_are_not_acknowledged() -> None:
 
 
 def test_snapshot_below_applied_index_is_not_installed() -> None:
-    """An etcd that replays its log after a start sends a database that reaches further than it
-    says: here to entry 6, with the snapshot of entry 3. Then comes the snapshot of entry 5."""
+    """While etcd replays its log at startup, it can send a database that is ahead of its snapshot.
+
+    Here a snapshot at index 3 came with a database at index 6. A snapshot at index 5 follows.
+    """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -220,7 +225,7 @@ def test_snapshot_below_applied_index_is_not_installed() -> None:
 
 
 def test_snapshot_discards_unapplied_entries() -> None:
-    """A membership change among them would be applied on top of the snapshot's configuration."""
+    """Otherwise a pending membership change would be applied on top of the snapshot's members."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.apply_paused = True
@@ -236,7 +241,7 @@ def test_snapshot_discards_unapplied_entries() -> None:
 
 
 def test_responses_are_flushed_in_same_loop_iteration(harness: RaftNodeHarness) -> None:
-    """So that they leave before the loop looks for input again."""
+    """Responses are sent before the event loop polls for input again."""
     order: list[str] = []
     harness.raft.wake_listeners.append(lambda: harness.loop.call_soon(lambda: order.append("sent")))
     harness.reads.read(lambda request, _: order.append("answered"), "a", RecordingCaller())
@@ -247,7 +252,7 @@ def test_responses_are_flushed_in_same_loop_iteration(harness: RaftNodeHarness) 
 def deliver_append(
     harness: RaftNodeHarness, index: int, entries: list[Entry], commit: int, term: int = 2
 ) -> None:
-    """An append of member 6, which leads in ``term``, goes into the state machine."""
+    """Deliver an append from member 6, the leader of ``term``, and let Raft process it."""
     harness.raft.receive(
         Message(
             MsgType.APP,
@@ -264,12 +269,12 @@ def deliver_append(
 
 
 def get_acked_indexes(harness: RaftNodeHarness) -> list[int]:
-    """The indexes that were acknowledged to that leader."""
+    """Return the indexes that the node has acknowledged to the leader."""
     return [m.index for m in harness.sent if m.type is MsgType.APP_RESP]
 
 
 def test_commit_index_is_persisted_on_request(harness: RaftNodeHarness) -> None:
-    """A snapshot needs it, and so does a stop."""
+    """Both snapshots and shutdown need the commit index to be on disk."""
     harness.propose_put("a")
     harness.run_until_idle()
     harness.raft.flush_hard_state()
@@ -310,14 +315,14 @@ def test_slow_apply_batch_is_split(harness: RaftNodeHarness) -> None:
 
 
 def make_slow_applying_leader(monkeypatch: pytest.MonkeyPatch) -> RaftNodeHarness:
-    """Return a leader that needs more time for each entry than a turn allows."""
+    """Return a leader that has time to apply only one entry per event loop iteration."""
     harness = RaftNodeHarness(max_apply_size=1, apply_seconds=0.5)
     monkeypatch.setattr(raftnode, "perf_counter", lambda: harness.applier.index)
     return harness.become_leader()
 
 
 def test_apply_backlog_is_spread_over_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who was held up for long would serve nobody else for long."""
+    """Applying a large backlog all at once would block the event loop."""
     harness = make_slow_applying_leader(monkeypatch)
     for name in "abc":
         harness.propose_put(name)
@@ -360,7 +365,7 @@ def test_proposals_resume_once_part_of_backlog_is_applied(
 
 
 def test_read_does_not_wait_for_in_flight_write(harness: RaftNodeHarness) -> None:
-    """It began before the write was answered, so it may see the state without it."""
+    """The read started before the write was acknowledged, so it does not have to see the write."""
     harness.propose_put("a")
     harness.loop.run_once()
     harness.request_read("x")
@@ -371,7 +376,7 @@ def test_read_does_not_wait_for_in_flight_write(harness: RaftNodeHarness) -> Non
 
 
 def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
-    """Whoever asks whether the member is well would hear that it is, and nobody could write."""
+    """Otherwise health checks would pass even though the member cannot accept writes."""
     caller = harness.propose_put("a")
     harness.loop.run_once()
     timeout_ticks = raftnode.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick
@@ -390,8 +395,7 @@ def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
 
 
 def test_read_after_startup_waits_for_first_entry_of_term() -> None:
-    """A leader does not know what is committed before it has committed something (Raft, section
-    8)."""
+    """A new leader learns the commit index only by committing an entry (Raft paper, section 8)."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.raft.start()
     harness.request_read("x")
@@ -412,8 +416,10 @@ def test_read_after_startup_waits_for_first_entry_of_term() -> None:
 
 
 def test_pre_vote_is_repeated_on_next_tick() -> None:
-    """The others may have counted a tick less since they heard of the leader. After that it is
-    left at one pre-vote and its repetition for each election time-out."""
+    """Peers may have counted one tick fewer since they last heard from the leader.
+
+    The pre-vote is repeated only once per election timeout.
+    """
     harness = RaftNodeHarness(initial_entries=3, applied=1, pre_vote=True)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -432,7 +438,7 @@ def test_pre_vote_is_repeated_on_next_tick() -> None:
 def test_proposal_dropped_by_raft_is_retried(
     harness: RaftNodeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may take it later, as when the office is handed over; else its time runs out."""
+    """Raft may accept the proposal later, such as after a leader transfer. If not, it times out."""
 
     def drop_proposal(self: RawNode, entries: Sequence[Entry]) -> None:
         raise ProposalDroppedError
@@ -450,7 +456,7 @@ def test_proposal_dropped_by_raft_is_retried(
 
 
 def test_leader_transfer_flag_stays_set_for_rest_of_term(harness: RaftNodeHarness) -> None:
-    """Whatever came of it, and however long ago: the other may lead without this one hearing."""
+    """Even after a transfer seems to have failed, the transferee may have become the leader."""
     assert not harness.raft.is_transferring_leadership
     harness.raft.transfer_leader(MemberID(6))
     for _ in range(100):
@@ -479,12 +485,12 @@ def test_failed_write_acknowledges_nothing(harness: RaftNodeHarness) -> None:
     harness.loop.run_until_idle()
     assert harness.failures == [WAL_WRITE_ERROR]
     assert (first.responses, second.responses, harness.events) == ([], [], [])
-    assert not harness.disk.pending_jobs  # nor is anything more written
+    assert not harness.disk.pending_jobs  # nothing else is written
     assert harness.storage.last_index() == harness.initial_durable_index
 
 
 def test_failed_wal_accepts_no_more_entries(harness: RaftNodeHarness) -> None:
-    """The thread has failed, the loop has not heard of it yet, and meets the broken log itself."""
+    """The event loop uses the failed WAL before the disk thread has reported the failure."""
     harness.log.encode_error = WAL_WRITE_ERROR
     caller = harness.propose_put("a")
     harness.loop.run_until_idle()
@@ -498,5 +504,5 @@ def test_stopped_node_neither_proposes_nor_responds(harness: RaftNodeHarness) ->
     harness.propose_put("b")
     harness.raft.stop()
     harness.run_until_idle()
-    assert len(harness.log.written) == 1  # what was under way has got there
+    assert len(harness.log.written) == 1  # only the in-flight write completed
     assert (caller.responses, harness.events) == ([], [])

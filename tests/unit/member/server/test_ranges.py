@@ -1,4 +1,4 @@
-"""Range requests against a model that keeps every revision as a plain dict."""
+"""Tests that compare range requests with a model that stores every revision as a dict."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LEASE_IDS = (LeaseID(0), LeaseID(7), LeaseID(-3))
 
 @dataclass
 class StoreWithModel:
-    """A store after a few hundred changes, and the model of it; or a transaction within it."""
+    """A store with a few hundred random changes, and its model. A transaction may still be open."""
 
     store: Store
     snapshot_at: Callable[[int], StoreSnapshot]
@@ -50,7 +50,7 @@ def state(tmp_path: Path) -> Iterator[StoreFixture]:
 
 @pytest.fixture(params=["store", "transaction"])
 def modeled_store(state: StoreFixture, request: pytest.FixtureRequest) -> Iterator[StoreWithModel]:
-    """The store, or a write transaction that has not ended; revisions before 40 are compacted."""
+    """A store compacted at revision 40, read either directly or in an open write transaction."""
     rng = random.Random(5)
     model, store = KVModel(), state.store
     for lease in filter(None, LEASE_IDS):
@@ -79,7 +79,7 @@ def write_random_revision(rng: random.Random, store: Store, model: KVModel) -> N
 
 
 def add_random_txn_changes(rng: random.Random, write: WriteTxn, model: KVModel) -> None:
-    """A few changes with one revision, each key once."""
+    """Change up to three distinct keys in a single revision."""
     rev = model.rev + 1
     for key in rng.sample(SAMPLE_KEYS, 3):
         _, value, lease = generate_random_kv(rng)
@@ -132,7 +132,7 @@ def run_read_steps(steps: ReadSteps) -> list[bytes]:
 @pytest.mark.parametrize(
     ("fields", "expected_reads"),
     [
-        ({"sort_order": 2, "limit": 1}, 2),  # one more, to tell that there are more
+        ({"sort_order": 2, "limit": 1}, 2),  # one extra record, to set ``more``
         ({"sort_order": 2, "sort_target": pb.RangeRequest.MOD, "limit": 1}, 1),
         ({"min_mod_revision": 100}, 2),
         ({"max_mod_revision": 3, "sort_order": 2}, 2),
@@ -144,7 +144,7 @@ def test_only_needed_records_are_read(
     fields: dict[str, Any],
     expected_reads: int,
 ) -> None:
-    """Which is the last key or the newest pair is told by the index."""
+    """The index alone identifies the last key and the most recently modified key."""
     for number in range(100):
         state.store.put(b"%03d" % number, b"", LeaseID(0))
     loads: list[int] = []
@@ -163,7 +163,7 @@ def test_only_needed_records_are_read(
 def test_reading_first_page_does_not_count_keys(
     state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stream asks for them at one revision over and over, and counting there takes a walk."""
+    """A range stream reads many pages at one revision, and each count would scan the index."""
     for number in range(9):
         state.store.put(b"%d" % number, b"", LeaseID(0))
     monkeypatch.setattr(state.store.index, "count_at", None)
@@ -191,7 +191,7 @@ def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
 
 
 def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None:
-    """Values fall while keys rise, so that each step shows."""
+    """Values descend as keys ascend, so that the effect of each step is visible."""
     store = state.store
     for number in range(9):
         store.put(b"order%d" % number, b"%d" % (9 - number), LeaseID(0))
@@ -210,7 +210,7 @@ def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None
     request.sort_order = pb.RangeRequest.DESCEND
     assert run_query() == ([b"order0", b"order1"], True, 9)
     request.min_mod_revision = first + 7
-    assert run_query() == ([b"order7", b"order8"], False, 9)  # the count knows nothing of filters
+    assert run_query() == ([b"order7", b"order8"], False, 9)  # the count ignores filters
     request.limit = 1
     assert run_query() == ([b"order7"], True, 9)
     request.max_create_revision = first

@@ -13,7 +13,7 @@ from kvorum.member.server.consensus.reads import LinearizableReadQueue
 
 
 class ReadQueueHarness:
-    """Reads whose consensus and clock are the test's hands."""
+    """A linearizable read queue. The test controls the clock and plays the role of Raft."""
 
     def __init__(self, budget_seconds: float = inf) -> None:
         self.now = 0.0
@@ -40,7 +40,7 @@ class ReadQueueHarness:
         self.reads.read(lambda request, caller: self.log.append(request), name, caller)
 
     def confirm_and_serve(self) -> list[str]:
-        """What one turn answers."""
+        """Confirm the latest request and return the reads served in one loop iteration."""
         self.log.clear()
         self.reads.maybe_send_read_index()
         self.reads.on_read_index_response(self.requests[-1], Index(0))
@@ -75,7 +75,7 @@ def test_reads_in_same_iteration_share_read_index_request(harness: ReadQueueHarn
     assert len(harness.requests) == 1
     harness.reads.on_read_index_response(harness.requests[0], Index(5))
     harness.reads.serve_ready_reads(Index(4))
-    assert harness.log == []  # the state is not there yet
+    assert harness.log == []  # index 5 is not applied yet
     harness.reads.serve_ready_reads(Index(5))
     assert harness.log == ["a", "b"]
 
@@ -97,13 +97,14 @@ def test_later_confirmation_also_releases_earlier_reads(harness: ReadQueueHarnes
     harness.reads.on_read_index_response(harness.requests[1], Index(3))
     harness.reads.serve_ready_reads(Index(9))
     assert harness.log == ["a", "b"]
-    harness.reads.on_read_index_response(harness.requests[0], Index(3))  # of a batch that is gone
+    # This batch was already served.
+    harness.reads.on_read_index_response(harness.requests[0], Index(3))
     harness.reads.serve_ready_reads(Index(9))
     assert harness.log == ["a", "b"]
 
 
 def test_earlier_confirmation_never_releases_later_reads(harness: ReadQueueHarness) -> None:
-    """A read must not see a state from before it arrived."""
+    """A read must see every write that completed before the read arrived."""
     harness.submit_read("early")
     harness.reads.maybe_send_read_index()
     harness.submit_read("late")
@@ -193,7 +194,7 @@ def test_clients_share_time_budget_fairly() -> None:
         "b1",
         "a3",
     ]
-    assert harness.wake_count == 2 + 7  # for two batches, and for what each turn has left
+    assert harness.wake_count == 2 + 7  # two batches, and seven iterations with reads left over
 
 
 def test_close_fails_reads_deferred_by_time_budget() -> None:

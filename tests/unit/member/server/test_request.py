@@ -27,7 +27,7 @@ from kvorum.member.server.kv.puts import SimplePutRequest, parse_put
 
 
 def test_put_encoding_matches_etcd() -> None:
-    """The sample of a real log: put a=b, up to the id."""
+    """The expected bytes are ``put a=b`` from a real etcd log, up to the request ID."""
     ids = RequestIdGenerator(MemberID(0xDD596C51BAE75259), 1_700_000_000_000)
     put = pb.PutRequest(key=b"a", value=b"b").SerializeToString()
     data = encode_request("put", put, ids.next_with_varint()[1])
@@ -49,7 +49,7 @@ def test_request_ids_increment_under_member_prefix(member: int, ms: int, calls: 
 
 def test_cached_id_encoding_stays_in_sync_with_counter() -> None:
     ids = RequestIdGenerator(MemberID(0x8001), 0)
-    for _ in range(20_000):  # past one change of the upper bits
+    for _ in range(20_000):  # enough to carry into the upper bits
         request_id, encoded = ids.next_with_varint()
         assert encoded == encode_varint(request_id)
         assert ids.next() == request_id + 1
@@ -64,13 +64,13 @@ def test_user_and_auth_revision_go_into_the_header() -> None:
 
 @pytest.mark.parametrize("kind", sorted(REQUEST_TAGS))
 def test_every_request_kind_round_trips(kind: str) -> None:
-    """An empty request is a present field without bytes, and must be told from none."""
+    """An empty request is a zero-length field, which must not be confused with a missing field."""
     decoded = decode_request(encode_request(kind, b"", encode_varint(77)))
     assert decoded[:2] == (77, kind)
 
 
 def test_cluster_version_encoding_matches_etcd() -> None:
-    """From a log of etcd 3.7: header first there, last here; the fields are the same."""
+    """The fields are from an etcd 3.7 log. etcd writes the header first; Kvorum writes it last."""
     request = membershippb.ClusterVersionSetRequest(ver="3.7.0")
     data = encode_request("cluster_version_set", request.SerializeToString(), encode_varint(1))
     assert data.hex() == "a251070a05332e372e30" + "a206020801"
@@ -200,7 +200,7 @@ HEADER_FIELDS_STRATEGY = st.sampled_from(
 def test_forwarded_request_header_is_reencoded_canonically(
     request_id: bytes, first: bytes, second: bytes
 ) -> None:
-    """Whatever stands in the header, after the id or twice."""
+    """The header may contain unknown, duplicate or non-canonical fields after the ID."""
     header = b"\x08" + request_id + first + second
     data = b"\x22\x06\n\1k\x12\1v" + encode_delimited(100, header)
     try:
@@ -239,7 +239,8 @@ def test_entry_must_contain_single_valid_request() -> None:
 
 
 _ID_STRATEGY = st.integers(0, 2**64 - 1)
-# Of all characters Hypothesis makes a table first: 5 seconds in each fresh checkout.
+# Without a fixed alphabet, Hypothesis builds a Unicode table, which takes 5 seconds in a fresh
+# checkout.
 _USERNAME_STRATEGY = st.text("a\0é€😀", max_size=3)
 _PUT_STRATEGY = st.builds(
     pb.PutRequest,

@@ -21,7 +21,7 @@ def test_no_client_waits_for_more_than_two_rounds(steps: list[tuple[int, bool]])
             queue.put(client, (client, number))
             waiting.append((client, number))
             if queue.count(client) == 2:
-                skipped[client] = 0  # it may have moved to the queue of backlogs
+                skipped[client] = 0  # the client may have moved to the backlog queue
         elif waiting:
             client, number = queue.pop()
             assert (client, number) == next(item for item in waiting if item[0] == client)
@@ -40,7 +40,7 @@ def test_single_items_alternate_with_backlogs() -> None:
 
 
 def test_client_is_identified_by_connection_or_peer_address() -> None:
-    """All calls of a connection take one, by whatever protocol they came."""
+    """All calls on a connection count as one client, regardless of the protocol."""
     conn = object()
     assert identify_client(SimpleNamespace(conn=conn, peer="a:1")) is conn
     assert identify_client(SimpleNamespace(peer="a:1")) == identify_client(

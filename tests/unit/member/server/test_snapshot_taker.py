@@ -1,4 +1,4 @@
-"""Raft snapshots, with the real files, the real log and the log's real thread."""
+"""Tests for taking Raft snapshots, with real snapshot files, a real WAL and a real disk thread."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CONF_STATE = ConfState((LOCAL_ID,))
 
 
 class SnapshotManagerHarness:
-    """A log of entries in term 2, and the driver's one method that matters here."""
+    """A snapshot manager with a log in term 2. The harness also stands in for `RaftNode`."""
 
     def __init__(self, directory: Path, *, count: int = 10, keep: int = 4, last: int = 0) -> None:
         self.directory = directory
@@ -66,7 +66,7 @@ class SnapshotManagerHarness:
         self.commit_requests += 1
 
     def flush_hard_state(self) -> None:
-        """The driver logs the commit index that waits."""
+        """Write the current commit index to the WAL, as `RaftNode` does."""
         state = HardState(Term(2), LOCAL_ID, self.storage.last_index())
         batch = self.wal.encode(state, [])
         self.disk.submit(lambda: self.wal.write(batch), lambda result: None)
@@ -84,7 +84,7 @@ class SnapshotManagerHarness:
         self.manager.on_backend_commit(Index(index), Term(2), CONF_STATE)
 
     async def wait_until_idle(self) -> None:
-        """Until the thread and all that follows from it has come to rest."""
+        """Wait until the disk thread has finished its jobs, including any follow-up jobs."""
         async with asyncio.timeout(10):
             for _ in range(4):
                 barrier: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -132,7 +132,7 @@ def test_snapshot_is_taken_only_after_snapshot_count_entries(tmp_path: Path) -> 
 
 
 def test_backend_commit_is_requested_when_snapshot_is_due(tmp_path: Path) -> None:
-    """So that snapshots are at the same entries as in etcd, however long the commit interval is."""
+    """This keeps snapshots at the same indexes as in etcd, regardless of the commit interval."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(30)
@@ -143,7 +143,7 @@ def test_backend_commit_is_requested_when_snapshot_is_due(tmp_path: Path) -> Non
             harness.manager.on_applied(batch)
         assert harness.commit_requests == 1
         harness.notify_committed(11)
-        harness.manager.on_applied(batch)  # while the file is written
+        harness.manager.on_applied(batch)  # the snapshot file is still being written
         assert harness.commit_requests == 1
 
     run_scenario(tmp_path, scenario)
@@ -192,7 +192,7 @@ def test_snapshot_contains_members_and_is_recorded_in_wal(tmp_path: Path) -> Non
 
 
 def test_entries_are_retained_for_slow_followers(tmp_path: Path) -> None:
-    """In memory, and whatever is on disk; now and then the older ones are let go of."""
+    """The in-memory log is compacted periodically, independently of the snapshots on disk."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(300)
@@ -227,7 +227,7 @@ def test_log_is_not_compacted_while_sending_snapshot(tmp_path: Path) -> None:
 
 
 def test_leader_snapshot_supersedes_local_snapshot_in_progress(tmp_path: Path) -> None:
-    """One of our own that was on its way is no use any more, and the log must not name it last."""
+    """The local snapshot is obsolete, and must not become the last snapshot recorded in the WAL."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(31)
@@ -248,7 +248,7 @@ def test_leader_snapshot_supersedes_local_snapshot_in_progress(tmp_path: Path) -
 
 
 def test_purge_keeps_databases_awaiting_installation(tmp_path: Path) -> None:
-    """On a slow disk, several can arrive before the first snapshot is in the log."""
+    """On a slow disk, several databases can arrive before the first snapshot reaches the WAL."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(5)
@@ -287,7 +287,7 @@ def test_wal_is_purged_even_if_snapshot_purge_fails(
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         for number in range(1, 6):
-            harness.append_entries(10, size=1000)  # ten of them overflow a segment
+            harness.append_entries(10, size=1000)  # enough to overflow a segment
             harness.notify_committed(10 * number)
             await harness.wait_until_idle()
         oldest = min((tmp_path / "wal").glob("*.wal"))
@@ -303,7 +303,7 @@ def test_wal_is_purged_even_if_snapshot_purge_fails(
 def test_purge_removes_only_obsolete_files(tmp_path: Path) -> None:
     async def scenario(harness: SnapshotManagerHarness) -> None:
         for number in range(1, 6):
-            harness.append_entries(10, size=1000)  # ten of them overflow a segment
+            harness.append_entries(10, size=1000)  # enough to overflow a segment
             harness.notify_committed(10 * number)
             await harness.wait_until_idle()
         segments = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
@@ -317,7 +317,7 @@ def test_purge_removes_only_obsolete_files(tmp_path: Path) -> None:
                 2, 2, lambda: remaining.append(len(list(tmp_path.glob("wal/*.wal"))))
             )
             await harness.wait_until_idle()
-        assert remaining[:2] == [len(segments) - 1, len(segments) - 2], "writes run in between"
+        assert remaining[:2] == [len(segments) - 1, len(segments) - 2], "one segment per purge"
         assert [name[-7:-5] for name in harness.list_snapshot_files()] == ["28", "32"]
         retained = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
         assert retained == segments[-len(retained) :]
@@ -334,7 +334,7 @@ def test_purge_removes_only_obsolete_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize("step", ["save", "record", "another write"])
 @pytest.mark.interpreted_only
 def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
-    """Nothing is let go of before both are safely there."""
+    """Nothing is released until both the snapshot file and its WAL record are durable."""
 
     def raise_disk_error(*_: object) -> None:
         raise SnapError(tmp_path, "disk full") if step == "save" else WALError(tmp_path, "io")
@@ -359,7 +359,7 @@ def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
         await harness.wait_until_idle()
         assert len(harness.failures) == 1
         assert harness.manager.last_snapshot_index == 0
-        harness.notify_committed(10)  # and it is not tried again
+        harness.notify_committed(10)  # the snapshot is not retried
         await harness.wait_until_idle()
         assert len(harness.failures) == 1
 
@@ -383,7 +383,7 @@ def test_retained_log_size_is_limited_by_database_size(
         assert harness.storage.first_index() == 101
         db_size = 0
         harness.notify_committed(400)
-        # The newest stay, whatever they are: followers that keep up still need them.
+        # The newest entries are kept regardless of size, because healthy followers need them.
         assert harness.storage.first_index() == 301
         harness.notify_committed(500)
         assert harness.storage.first_index() == 401

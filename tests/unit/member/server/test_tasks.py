@@ -1,4 +1,4 @@
-"""The timers of a server end with it."""
+"""Tests that timers and tasks stop when the server stops."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def test_all_timers_with_same_callback_are_canceled() -> None:
     tasks.call_later(0, record_call)
     tasks.call_later(0, record_call)
     tasks.cancel_timers()
-    tasks.call_later(0, record_call)  # as by a disk operation that ends while the server stops
+    tasks.call_later(0, record_call)  # simulates a disk operation that completes during shutdown
     barrier = loop.create_future()
     loop.call_later(0, barrier.set_result, None)
     await barrier

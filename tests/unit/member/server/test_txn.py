@@ -1,4 +1,4 @@
-"""Transactions: compares, the checks before the first write, and what is answered."""
+"""Tests for transactions: compares, validation before the first write, and responses."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LEASE_ID = LeaseID(9)
 
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[StoreFixture]:
-    """``v`` was put twice, at 2 and 3, the second time with a lease; ``w`` once, at 4, empty."""
+    """A store where ``v`` was put at revisions 2 and 3 (with a lease), and an empty ``w`` at 4."""
     with open_store_fixture(tmp_path) as state:
         state.lessor.grant(LEASE_ID, 100)
         state.store.put(b"v", b"one", LeaseID(0))
@@ -136,7 +136,7 @@ def evaluate_compare(store: Store, compare: pb.Compare) -> bool:
 
 @pytest.mark.parametrize("end", [b"", b"z", b"\0"])
 def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes) -> None:
-    """Its numbers are 0; but it has no value, so that no compare of values holds."""
+    """A missing key has 0 in its numeric fields, but no value, so every value compare fails."""
     for target in ("VERSION", "CREATE", "MOD", "LEASE"):
         assert evaluate_compare(store, make_compare(target, "EQUAL", 0, b"x", end))
         assert evaluate_compare(store, make_compare(target, "LESS", 1, b"x", end))
@@ -144,9 +144,8 @@ def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes)
     for result in ("EQUAL", "NOT_EQUAL", "GREATER", "LESS"):
         for value in (b"", b"x"):
             assert not evaluate_compare(store, make_compare("VALUE", result, value, b"x", end))
-    assert evaluate_compare(
-        store, make_compare("VALUE", "EQUAL", b"", b"w")
-    )  # an empty value is one
+    # Empty is not missing.
+    assert evaluate_compare(store, make_compare("VALUE", "EQUAL", b"", b"w"))
 
 
 @pytest.mark.parametrize("end", [b"", b"w"])
@@ -195,7 +194,7 @@ def test_duplicate_compares_share_reads_and_load_only_value_prefix(
     assert max(read_sizes) < 50
 
 
-# Checks
+# Validation
 
 
 @pytest.mark.parametrize(
@@ -223,7 +222,7 @@ def test_rejected_txn_has_no_side_effects(
     assert list_keys(state.store) == [b"v", b"w"]
     assert state.store.rev == 4
     assert not state.store.in_write_txn
-    run_write_txn(state, make_txn(put_op(b"after")))  # and the next one is carried out
+    run_write_txn(state, make_txn(put_op(b"after")))  # the next transaction succeeds
     assert state.store.rev == 5
 
 
@@ -235,20 +234,17 @@ def test_first_failing_op_determines_error(state: StoreFixture) -> None:
             execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
 
 
-# Execution
-
-
-# Against the model
+# Comparison with the model
 
 
 class RandomTxnGenerator:
-    """Transactions by chance, of few keys, so that they meet."""
+    """Generates random transactions over a small set of keys, so that operations overlap."""
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
 
     def generate_valid_txn(self, depth: int = 0) -> pb.TxnRequest:
-        """One that passes the check of its form."""
+        """Generate a transaction that passes request validation."""
         while True:
             request = self._generate_txn(depth)
             try:
@@ -320,7 +316,7 @@ def test_random_txns_match_model(tmp_path: Path) -> None:
 
 
 def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.TxnRequest) -> bool:
-    """Whether the transaction was refused, here as there."""
+    """Assert that the store and the model agree on a transaction. Return True if both reject it."""
     has_lease = state.lessor.has_lease
     before = state.store.rev
     try:
@@ -338,7 +334,7 @@ def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.Txn
 
 
 def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
-    """etcd loads a pair whose lease is unknown, and so do we; a put may then keep that lease."""
+    """Like etcd, Kvorum loads keys whose lease is unknown. A put may then keep that lease."""
     with open_store_fixture(tmp_path) as state:
         state.lessor.grant(LEASE_ID, 100)
         state.store.put(b"k", b"v", LEASE_ID)
@@ -352,15 +348,15 @@ def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
                 state.lessor.has_lease,
             )
         except errors.EtcdError:
-            assert state.store.get(b"a") is None, "refused, and yet half of it was done"
+            assert state.store.get(b"a") is None, "rejected transaction was partly applied"
         assert not state.store.in_write_txn
 
 
-# Answers that take long
+# Deferred responses
 
 
 def overwrite_and_finish_response(store: Store, result: bytes | DeferredResponse) -> pb.TxnResponse:
-    """What a client gets, after others have changed everything."""
+    """Change every key in the store, then finish the deferred response and return it."""
     assert isinstance(result, DeferredResponse)
     assert result.snapshot.rev == store.rev
     write = store.begin_write()
@@ -373,7 +369,7 @@ def overwrite_and_finish_response(store: Store, result: bytes | DeferredResponse
         except StopIteration as end:
             parts = end.value
             break
-    assert len(parts) > 1, "joined in one step, though it may be many megabytes"
+    assert len(parts) > 1, "a potentially large response was joined in a single step"
     return pb.TxnResponse.FromString(b"".join(parts))
 
 
@@ -437,7 +433,7 @@ def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreF
 def test_number_of_immediate_range_lookups_is_bounded(
     state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However many a transaction has, and whatever is in them."""
+    """The bound holds regardless of how many ranges a transaction has or what they contain."""
     for number in range(KEYS_PER_STEP):
         state.store.put(b"k%04d" % number, b"", LeaseID(0))
     lookups: list[bytes] = []
@@ -458,7 +454,7 @@ def test_number_of_immediate_range_lookups_is_bounded(
 
 
 def build_model_from_store(store: Store, keys: Iterable[bytes]) -> KVModel:
-    """A model that has some keys as they are now, and nothing older."""
+    """Build a model with the current versions of the given keys and no history."""
     records = [record for key in keys if (record := store.get(key)) is not None]
     pairs = map(mvccpb.KeyValue.FromString, records)
     return KVModel({store.rev: {kv.key: kv for kv in pairs}})

@@ -1,4 +1,4 @@
-"""The v2 requests in a log that etcd 3.5 wrote."""
+"""Tests for the v2 requests found in logs written by etcd 3.5."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which version the leader proposes for the cluster; downgrades; the version of the storage."""
+"""Tests for deciding the cluster version, for downgrades, and for storage version migrations."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.unit.member.server.members_kit import (
 
 
 class VersionHarness(MembershipHarness):
-    """``version_responses`` are what the other members say they are."""
+    """A leader whose peers serve ``/version`` from ``version_responses``, keyed by URL."""
 
     def __init__(self, *peers: MemberID) -> None:
         super().__init__([make_member(LOCAL_ID), *(make_member(peer) for peer in peers)])
@@ -76,14 +76,14 @@ class VersionHarness(MembershipHarness):
         self.version_responses[make_peer_url(member)] = json.dumps(document)
 
     async def run_version_check(self) -> list[str]:
-        """What is proposed for the cluster, if anything is."""
+        """Run a version check and return the cluster versions it proposes, if any."""
         self.version.update_if_needed()
         tasks, self.tasks = self.tasks, []
         await asyncio.gather(*tasks)
         return [entry.local.request.ver for entry in self.proposer.take_batch()]  # type: ignore[attr-defined]
 
     def complete_proposal(self, error: type[EtcdError] | None = None) -> None:
-        """The proposal was applied, or it failed."""
+        """Apply the pending proposal, or fail it with ``error``."""
         (proposal,) = list(self.proposer.pending.values())
         self.proposer.pop_pending(proposal.id)
         if error is None:
@@ -116,7 +116,7 @@ async def test_cluster_version_is_lowest_member_version() -> None:
     harness.complete_proposal()
     request_count = len(harness.http.requests)
     assert await harness.run_version_check() == []
-    assert len(harness.http.requests) == request_count  # there is nothing left to find out
+    assert len(harness.http.requests) == request_count  # no polling at the highest version
 
 
 @pytest.mark.parametrize("document", ["", "[]", "{}", '{"etcdserver":"x"}', "null"])
@@ -238,19 +238,19 @@ async def test_downgrade_requests_time_out_without_leader() -> None:
 async def test_leader_ends_downgrade_when_all_members_reach_target() -> None:
     harness = VersionHarness(SECOND_ID)
     harness.cluster.set_version("3.6.0")
-    await harness.downgrades.finish_if_complete()  # none is under way
+    await harness.downgrades.finish_if_complete()  # no downgrade is in progress
     assert harness.http.requests == []
     harness.cluster.set_downgrade(True, "3.6.0")
     harness.set_peer_version(SECOND_ID, "3.6.4")
     await harness.downgrades.finish_if_complete()
-    assert harness.proposer.take_batch() == []  # this member has not made it
+    assert harness.proposer.take_batch() == []  # the local member is still on 3.7
     del harness.version_responses[make_peer_url(SECOND_ID)]
     await harness.downgrades.finish_if_complete()
     harness.cluster.set_downgrade(True, "3.7.0")
     harness.set_peer_version(SECOND_ID, "3.7.4")
     task = asyncio.ensure_future(harness.downgrades.finish_if_complete())
     (proposal,) = await harness.wait_for_proposals()
-    await harness.downgrades.finish_if_complete()  # the first look is not over
+    await harness.downgrades.finish_if_complete()  # the first check is still running
     assert harness.proposer.take_batch() == []
     proposal.caller.reply(b"")
     await task
@@ -327,7 +327,7 @@ def make_request_entry(kind: str, message: Any) -> Entry:
 
 
 def test_downgrade_fails_if_wal_has_newer_entries() -> None:
-    """As etcd's own tests plant one."""
+    """etcd's own tests inject the same kind of entry."""
     version_entry = make_request_entry(
         "downgrade_version_test", pb.DowngradeVersionTestRequest(ver="3.7.0")
     )

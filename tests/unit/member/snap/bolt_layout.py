@@ -1,4 +1,4 @@
-"""A bolt file taken apart with the layout rules alone, every page accounted for."""
+"""An independent bolt file parser, written from the file format alone, that checks page usage."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ BucketTree = dict[bytes, "bytes | Tree"]
 
 
 def parse_bolt_file(path: Path) -> dict[bytes, dict[bytes, bytes]]:
-    """Bucket -> key -> value. Fails if any page is used twice or not at all."""
+    """Return ``{bucket: {key: value}}``.
+
+    Fail if a page is used twice or, in a file with a freelist, is neither used nor free.
+    """
     content = path.read_bytes()
     size = struct.unpack_from("<I", content, 16 + 8)[0]
     metas = []

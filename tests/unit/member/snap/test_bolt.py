@@ -1,4 +1,4 @@
-"""Bolt files: written and read back, taken apart by the layout, and damaged on purpose."""
+"""Tests for writing and reading bolt files, including deliberately corrupted ones."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_buckets_round_trip(
 
 @pytest.fixture(scope="module")
 def large_content() -> BucketContents:
-    """Three levels of branches with small pages, values longer than a page, long keys."""
+    """Buckets with long keys, values larger than a page, and three branch levels on small pages."""
     rng = random.Random(1)
     revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(40) for i in range(20_000)}
     oversized = {bytes([i]) * 900: rng.randbytes(20_000) for i in range(1, 40)}
@@ -72,7 +72,7 @@ def test_deep_trees_and_overflow_pages_round_trip(
 
 
 def test_small_buckets_are_inlined(tmp_path: Path) -> None:
-    """Up to a quarter of a page, as bbolt does it."""
+    """As in bbolt, a bucket is inlined if it fits in a quarter of a page."""
     path = tmp_path / "db"
     for extra, pages in ((0, 3), (1, 4)):
         write_test_file(path, {b"b": {b"k": bytes(PAGE_SIZE // 4 - 16 - 16 - 1 + extra)}})
@@ -141,11 +141,11 @@ def test_partial_file_is_removed_on_error(tmp_path: Path) -> None:
     assert not (tmp_path / "db").exists()
 
 
-# What is wrong, one thing at a time.
+# Corrupt files, with one defect each
 
 
 class CorruptibleBoltFile:
-    """A sound file with a branch over leaves, and tools to spoil it."""
+    """A valid bolt file with one branch page and several leaves, plus helpers to corrupt it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -195,7 +195,10 @@ CORRUPTION_CASES: dict[str, tuple[Callable[[CorruptibleBoltFile], None], str]] =
         _make_child_pointer_mutation(3, lambda f: f.high_water),
         r"invalid page \d+ in a file of \d+ pages",
     ),
-    "a child far beyond": (_make_child_pointer_mutation(3, lambda f: 1 << 63), "invalid page"),
+    "a child far beyond the end": (
+        _make_child_pointer_mutation(3, lambda f: 1 << 63),
+        "invalid page",
+    ),
     "the wrong id": (
         lambda f: f.write_int("Q", f.leaf, 0, 77),
         "page 2: its header has page number 77",
@@ -226,12 +229,12 @@ CORRUPTION_CASES: dict[str, tuple[Callable[[CorruptibleBoltFile], None], str]] =
         lambda f: f.write_int("I", f.leaf, 16 + 12, 5000),
         r"an element of 4 \+ 5000 bytes",
     ),
-    "an element at a far place": (
+    "an element at a huge offset": (
         lambda f: f.write_int("I", f.leaf, 16 + 4, 1 << 31),
         "an element of",
     ),
     "an element within the array": (lambda f: f.write_int("I", f.leaf, 16 + 4, 0), "an element of"),
-    "elements that share their bytes": (
+    "overlapping elements": (
         lambda f: f.write_int("I", f.leaf, 32 + 4, f.read_int("I", f.leaf, 16 + 4) - 16 + 204 - 50),
         "an element of",
     ),
@@ -266,11 +269,14 @@ CORRUPTION_CASES: dict[str, tuple[Callable[[CorruptibleBoltFile], None], str]] =
     "a high water mark beyond the file": (lambda f: f.set_meta(high_water=1 << 50), "has only"),
     "a page size of 0": (lambda f: f.set_meta(page_size=0), "invalid page size 0"),
     "a page size of 3000": (lambda f: f.set_meta(page_size=3000), "invalid page size 3000"),
-    "a file cut off": (lambda f: f.data.__delitem__(slice(-PAGE_SIZE, None)), "the file has only"),
+    "a truncated file": (
+        lambda f: f.data.__delitem__(slice(-PAGE_SIZE, None)),
+        "the file has only",
+    ),
     "an empty file": (lambda f: f.data.clear(), "the file is too short"),
-    "no bolt file": (lambda f: f.data.__setitem__(slice(None), b"x" * 9000), "not a bolt file"),
+    "not bolt": (lambda f: f.data.__setitem__(slice(None), b"x" * 9000), "not a bolt file"),
     "another version": (lambda f: _write_to_both_metas(f, 4, 3), "unknown format version 3"),
-    "checksums of the metas": (
+    "bad meta checksums": (
         lambda f: _write_to_both_metas(f, 20, 9),
         "the meta page has a wrong checksum",
     ),
@@ -304,7 +310,8 @@ def test_single_corrupt_meta_page_is_tolerated(tmp_path: Path) -> None:
 
 @parametrize_seeds(300)
 def test_random_corruption_never_hangs_or_crashes_reader(tmp_path: Path, seed: int) -> None:
-    """Any bytes changed: the file reads, perhaps with other values, or it is refused."""
+    """A file with random bytes changed is either rejected or readable, possibly with wrong
+    values."""
     bolt = CorruptibleBoltFile(tmp_path / "db")
     rng = random.Random(seed)
     for _ in range(rng.randrange(1, 6)):
@@ -312,7 +319,7 @@ def test_random_corruption_never_hangs_or_crashes_reader(tmp_path: Path, seed: i
         offset = page * PAGE_SIZE + rng.randrange(16 * rng.randrange(1, 12))
         bolt.data[offset] = rng.randrange(256)
         if rng.random() < 0.3:
-            for page in (0, 1):  # so that the damage gets past the checksum
+            for page in (0, 1):  # fix the checksums so that they hide the corruption
                 offset = page * PAGE_SIZE + 16
                 bolt.data[offset + 56 : offset + 64] = fnv1a(
                     bolt.data[offset : offset + 56]

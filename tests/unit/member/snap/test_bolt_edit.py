@@ -1,4 +1,4 @@
-"""Buckets of a bolt file changed in place, and read past damage."""
+"""Tests for editing bolt files in place and salvaging data from corrupt files."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_repeated_edits_accumulate(bolt_path: Path) -> None:
 def test_edit_is_atomic(
     bolt_path: Path, monkeypatch: pytest.MonkeyPatch, completed_steps: int
 ) -> None:
-    """It is cut off after each of its steps: pages written, synced, meta written, synced."""
+    """The edit is interrupted before each step: write pages, sync, write the meta page, sync."""
     before = read_buckets(bolt_path)
     remaining = completed_steps
 

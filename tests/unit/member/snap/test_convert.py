@@ -1,4 +1,4 @@
-"""From a bolt file to a backend file: all of it and synced, or nothing."""
+"""Tests for converting a bolt file to a backend database, which must be all or nothing."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_truncated_source_is_rejected(tmp_path: Path, fraction: float) -> None:
 
 @pytest.mark.parametrize("fraction", [0.2, 0.5, 0.9])
 def test_corrupt_page_aborts_conversion(tmp_path: Path, fraction: float) -> None:
-    """Found when the reading gets there, with half of the file converted."""
+    """The corruption is only found partway through, so the partial output must be removed."""
     source = write_bolt(tmp_path / "db")
     page = int(source.stat().st_size * fraction) // 4096
     with source.open("r+b") as file:
@@ -104,7 +104,7 @@ convert.convert_bolt(Path(sys.argv[1]), Path(sys.argv[2]), wait)
 
 
 def test_killed_conversion_can_be_cleaned_up_and_retried(tmp_path: Path) -> None:
-    """What is left is no database to anybody, and goes away."""
+    """The source is unchanged, and the partial output is deleted before the retry."""
     source = write_bolt(tmp_path / "db")
     before = source.read_bytes()
     target = tmp_path / "new"

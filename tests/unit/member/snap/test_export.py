@@ -1,4 +1,4 @@
-"""A backend's content as a bolt file: the same as written at once, and in bounded memory."""
+"""Tests that exporting a backend produces the expected bolt file and uses bounded memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.member.snap.bolt_layout import parse_bolt_file
 
 BucketContents = dict[Bucket, dict[bytes, bytes]]
 
-# Hypothesis also tries constants from the source, and exports leave out this key of ours.
+# Hypothesis also tries constants from the source code, and exports omit this internal key.
 key_strategy = st.binary(min_size=1, max_size=30).filter(lambda key: key != INDEX_OWNER_KEY)
 content_strategy = st.dictionaries(
     st.sampled_from(Bucket), st.dictionaries(key_strategy, st.binary(max_size=2000), max_size=60)
@@ -30,7 +30,8 @@ content_strategy = st.dictionaries(
 
 
 def make_large_content() -> BucketContents:
-    """Three levels of branches, values longer than a page, keys longer than LMDB's."""
+    """Return buckets with three branch levels, multi-page values and keys over LMDB's size
+    limit."""
     rng = random.Random(5)
     revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(60) for i in range(9000)}
     for key in list(revisions)[2000:2100]:
@@ -122,7 +123,7 @@ print(size, peak() - before)
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.parametrize("value_size", [300, 1 << 20])
 def test_memory_does_not_grow_with_the_database(tmp_path: Path, value_size: int) -> None:
-    """Mapped pages of the file are memory too, for who looks from outside."""
+    """Memory-mapped pages are included, because they count toward the resident set size."""
     path = tmp_path / "kvorum.mdb"
     value = bytes(value_size)
     revisions = range((150 << 20) // value_size)

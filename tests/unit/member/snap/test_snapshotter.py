@@ -1,4 +1,4 @@
-"""The snapshot files of a member."""
+"""Tests for saving, loading and purging a member's snapshot files."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_received_databases_are_found_and_released(snapshot_files: SnapshotFiles
 
 
 def test_orphaned_database_lock_file_is_removed(snapshot_files: SnapshotFiles) -> None:
-    """LMDB makes it as soon as the file is opened; the process was killed then."""
+    """LMDB creates the lock file on open, so a crash during installation can leave it behind."""
     for name in ("0000000000000010.snap.db-lock", "0000000000000020.snap.db-lock"):
         (snapshot_files.directory / name).touch()
     snapshot_files.delete_dbs_before(0x20)
@@ -175,7 +175,7 @@ def test_snapshot_is_synced_before_rename(
 def test_temporary_files_left_by_crash_are_removed(
     snapshot_files: SnapshotFiles, tmp_path: Path
 ) -> None:
-    """A database that came, and the folder in which its index was being made."""
+    """The leftovers are a received database and the directory where its index was being built."""
     (tmp_path / "tmp-received").write_bytes(b"half")
     (tmp_path / "tmp-folder").mkdir()
     (tmp_path / "tmp-folder" / "index.mdb").write_bytes(b"half")

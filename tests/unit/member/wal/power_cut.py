@@ -1,4 +1,4 @@
-"""A disk that loses power before the n-th thing that is asked of it."""
+"""A simulated disk that loses power after a given number of system calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECTOR_BYTES = 512
 
 
 class SimulatedPowerLoss(BaseException):
-    """Not an `Exception`, so that nothing on the way cleans up."""
+    """Derives from `BaseException` so that ``except Exception`` handlers do not clean up."""
 
 
 class UnsyncedWrite(NamedTuple):
@@ -27,10 +27,10 @@ class UnsyncedWrite(NamedTuple):
 
 
 class PowerLossDisk:
-    """Watches the calls of this thread that change a disk and remembers what may be lost.
+    """Intercepts this thread's calls that modify the disk, and tracks what a power loss could undo.
 
-    What was written since a file's last sync may be there in part, sector by sector; a rename may
-    be undone until its directory is synced.
+    Any sector written since a file's last sync may be lost. A rename may be undone until its
+    directory is synced.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
@@ -45,7 +45,7 @@ class PowerLossDisk:
 
     def _intercept_syscall(self, name: str) -> None:
         original = self._originals[name] = getattr(os, name)
-        record = getattr(self, f"_note_{name}", None)
+        record = getattr(self, f"_record_{name}", None)
 
         def wrapper(*args: Any) -> Any:
             if threading.get_ident() != self._thread:
@@ -84,7 +84,10 @@ class PowerLossDisk:
                 self._unsynced[i] = write._replace(path=Path(target))
 
     def copy_surviving_files(self, root: Path, copy: Path, seed: int | None) -> None:
-        """What is on disk when the power is back: all of it for seed None, else a part."""
+        """Copy ``root`` to ``copy`` as it would be after the power loss.
+
+        A random subset of the unsynced changes is lost. If ``seed`` is None, they all survive.
+        """
         shutil.copytree(root, copy)
         if seed is None:
             return

@@ -1,4 +1,4 @@
-"""Power is cut before every single step of creating, appending and cutting; the log must open."""
+"""Tests that the WAL survives a power loss at every step of creation, appends and segment cuts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DATA_LOSS_SEEDS = (None, 1, 2)
 
 
 def run_write_workload(log: WAL, synced_index: list[int]) -> None:
-    """Batches ahead of the writes, commits alone, a snapshot, several cuts."""
+    """Write pre-encoded batches, commit-only updates and a snapshot, across several segments."""
     index = 0
     for iteration in range(8):
         batches = []
@@ -46,7 +46,7 @@ def verify_and_append(directory: Path, synced_index: int) -> None:
     log, result = open_log(directory, segment_size=SEGMENT_BYTES)
     indexes = [entry.index for entry in result.entries]
     assert indexes == list(range(1, len(indexes) + 1))
-    assert len(indexes) >= synced_index, "a promise was lost"
+    assert len(indexes) >= synced_index, "a synced entry was lost"
     next_index = len(indexes) + 1
     for index in (next_index, next_index + 1):
         log.write(log.encode(None, [Entry(9, index, EntryType.NORMAL, b"y" * SEGMENT_BYTES)]))
@@ -79,7 +79,7 @@ def test_wal_survives_power_loss_while_appending(
             try:
                 verify_and_append(copy / "wal", synced_index[0])
             except BaseException:
-                print(f"power cut before step {steps}, seed {seed}")
+                print(f"power loss before step {steps}, seed {seed}")
                 raise
             shutil.rmtree(copy)
         log.write_error = WALError(root, "power cut")
@@ -122,7 +122,7 @@ def test_wal_survives_power_loss_during_creation(
 def test_stale_records_from_interrupted_cut_do_not_reappear(
     tmp_path: Path, leftover: str, segments: int
 ) -> None:
-    """The file of the next segment has records in it; those that follow do not cover them."""
+    """The next segment's temporary file has stale records that new writes would not overwrite."""
     directory = tmp_path / "wal"
     log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     batches = [log.encode(None, [Entry(1, i, EntryType.NORMAL, b"x" * 200)]) for i in range(1, 99)]
@@ -140,7 +140,7 @@ def test_stale_records_from_interrupted_cut_do_not_reappear(
 
 
 class SyscallRecorder:
-    """The names of the calls that change the disk, with the file each is for."""
+    """Records each system call that modifies the disk, along with the name of its file."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: list[tuple[str, str]] = []
@@ -193,7 +193,7 @@ def test_new_wal_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.Mon
 def test_entries_read_at_startup_survive_power_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever was killed had written it, but not synced it. The next one says that it has it."""
+    """A killed process wrote the entry without syncing it. The next process may acknowledge it."""
     root = tmp_path / "data"
     WAL.create(root / "wal", b"meta", segment_size=SEGMENT_BYTES).close()
     disk = PowerLossDisk(monkeypatch, steps=1000)
@@ -214,7 +214,7 @@ def test_entries_read_at_startup_survive_power_loss(
 def test_open_rewrites_and_syncs_last_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Linux has forgotten by then that it is not on disk, so it is written once more."""
+    """After a failed fsync, Linux marks the unwritten pages clean, so they must be rewritten."""
     log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT_BYTES)
     log.write(log.encode(None, [Entry(1, 1, EntryType.NORMAL, b"x" * 100)]))
     size = log._offset

@@ -1,4 +1,4 @@
-"""Damaged copies of a log: what an interrupted write explains is repaired, all else is refused."""
+"""Tests that torn writes in the WAL are repaired and all other corruption is rejected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RANDOM_CASE_COUNT = 40
 @pytest.fixture(scope="module")
 def intact_wal(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A log of three segments, the last one half full."""
-    directory = tmp_path_factory.mktemp("sound") / "wal"
+    directory = tmp_path_factory.mktemp("intact") / "wal"
     log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     rng = random.Random(0)
     for index in range(1, 61):
@@ -33,7 +33,7 @@ def intact_wal(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class CorruptibleWALCopy:
-    """A copy of the log whose last segment can be damaged."""
+    """A copy of the WAL whose last segment a test can corrupt."""
 
     def __init__(self, intact_wal: Path, directory: Path) -> None:
         shutil.copytree(intact_wal, directory)
@@ -72,7 +72,8 @@ def copy_and_rng(
 
 
 def assert_prefix_of_intact_wal(entries: list[Entry], intact_wal: Path) -> list[Entry]:
-    """The entries must be the first ones of the sound log, unchanged."""
+    """Assert that ``entries`` is a prefix of the intact WAL, and return all of that WAL's
+    entries."""
     expected = read_log(intact_wal).entries
     assert entries == expected[: len(entries)]
     return expected
@@ -119,8 +120,8 @@ def test_bit_flip_in_record_data_is_rejected(
 def test_bit_flip_in_length_never_silently_drops_entries(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """The length may reach into the zeros at the end. That is no interrupted write: the records
-    after it were answered."""
+    """A corrupt length may extend into the trailing zeros. It must not be treated as a torn write,
+    because the records after it were already acknowledged."""
     copy, rng = copy_and_rng
     copy.content[rng.choice(copy.record_ends[:-1]) + rng.randrange(8)] ^= 1 << rng.randrange(8)
     copy.save_last_segment()
@@ -129,14 +130,14 @@ def test_bit_flip_in_length_never_silently_drops_entries(
         entries = copy.open_and_read_entries()
     except CorruptLogError:
         assert copy.last_segment.read_bytes() == before
-    else:  # some bits mean nothing
+    else:  # some bits are unused
         assert entries == read_log(intact_wal).entries
 
 
 def test_corrupt_byte_never_yields_wrong_entries(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """In a length word too; only a byte after the end, or of padding, does not matter."""
+    """This includes length fields. Only padding and bytes after the last record are ignored."""
     copy, rng = copy_and_rng
     position = rng.randrange(copy.used_bytes)
     copy.content[position] ^= rng.randrange(1, 256)
@@ -152,7 +153,7 @@ def test_corrupt_byte_never_yields_wrong_entries(
 def test_trailing_garbage_is_ignored_or_rejected(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """A length word of junk asks for more than there is, or it is no record: never a hang."""
+    """Garbage yields either an oversized length or an invalid record. Neither may cause a hang."""
     copy, rng = copy_and_rng
     junk = rng.randbytes(rng.randrange(1, 200))
     copy.content[copy.used_bytes : copy.used_bytes + len(junk)] = junk

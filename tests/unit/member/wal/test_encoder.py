@@ -1,4 +1,4 @@
-"""The encoder against a reader that knows only the layout."""
+"""Tests that check the WAL encoder against an independent parser."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def make_entries(first: int, count: int, term: int = 1, size: int = 30) -> list[
 
 
 def assemble_segments(header: bytes, batches: list[WriteBatch]) -> list[bytes]:
-    """The segments that writing these batches in order leaves."""
+    """Return the contents of the segments after the batches are written in order."""
     segments = [header]
     for batch in batches:
         assert (batch.sequence, batch.offset) == (len(segments) - 1, len(segments[-1]))
@@ -38,7 +38,7 @@ def assemble_segments(header: bytes, batches: list[WriteBatch]) -> list[bytes]:
 
 @st.composite
 def draw_save_calls(draw: st.DrawFn) -> list[SaveCall]:
-    """Saves as raft makes them: indexes go on, or fall back when a new leader overrides some."""
+    """Generate Raft-like saves: indexes increase, or go back when a leader overwrites entries."""
     last = term = 0
     calls: list[SaveCall] = []
     for _ in range(draw(st.integers(0, 8))):
@@ -85,7 +85,7 @@ def test_encoded_wal_is_readable_by_reference_parser(
 
 @pytest.mark.interpreted_only
 def test_checksums_use_minimal_varint_encoding(tmp_path: Path) -> None:
-    """Sixteen in seventeen take five bytes; enough entries show the others too."""
+    """Most checksums take five bytes, so many entries are needed to cover the shorter encodings."""
     encoder = Encoder(b"meta")
     path = tmp_path / f"{0:016x}-{0:016x}.wal"
     path.write_bytes(
@@ -106,7 +106,7 @@ def test_checksums_use_minimal_varint_encoding(tmp_path: Path) -> None:
     ("state", "sync"),
     [
         pytest.param(HardState(4, 7, 100), False, id="nothing changed"),
-        pytest.param(HardState(4, 7, 101), False, id="commit alone"),
+        pytest.param(HardState(4, 7, 101), False, id="commit only"),
         pytest.param(HardState(5, 7, 100), True, id="term"),
         pytest.param(HardState(4, 8, 100), True, id="vote"),
         pytest.param(HardState(), False, id="empty"),

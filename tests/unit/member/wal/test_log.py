@@ -1,4 +1,4 @@
-"""The log on disk: appending, cutting, reading back, refusing."""
+"""Tests for the on-disk WAL: appends, segment cuts, reads and error handling."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_batches_written_together_share_sync(log: WAL) -> None:
 
 def test_unsafe_no_fsync_skips_syncs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = WAL.create(directory, b"meta", segment_size=SMALL_SEGMENT_BYTES, unsafe_no_fsync=True)
-    monkeypatch.setattr(os, "fdatasync", lambda fd: pytest.fail("synced"))
+    monkeypatch.setattr(os, "fdatasync", lambda fd: pytest.fail("unexpected sync"))
     save_entries(log, *(make_entry(i, data=b"x" * 100) for i in range(1, 100)))
     assert log.write(log.encode(None, [make_entry(100)])).sync == 0.0
     log.close()
@@ -276,7 +276,7 @@ def test_missing_segment_fails_open_only_if_needed(log: WAL) -> None:
     with pytest.raises(MissingSegmentError, match=f"missing between {names[1]} and {names[3]}"):
         WAL.open(log.directory)
     snapshot = SnapshotRecord(200, 1)
-    reopened, _ = open_log(log.directory, snapshot)  # needs only what comes after the hole
+    reopened, _ = open_log(log.directory, snapshot)  # needs only the segments after the gap
     reopened.close()
 
 
@@ -328,7 +328,7 @@ def test_create_overwrites_leftovers_of_interrupted_create(directory: Path) -> N
     assert [path.stat().st_size for path in directory.iterdir()] == [SMALL_SEGMENT_BYTES]
 
 
-# What is wrong inside, without being torn.
+# Invalid contents that are not caused by torn writes.
 
 
 def write_segment(directory: Path, content: bytes, sequence: int = 0, index: int = 0) -> None:
@@ -370,7 +370,7 @@ def test_undecodable_record_is_rejected(
     write_segment(directory, content + encode_frame(kind, crc, data))  # type: ignore[arg-type]
     with pytest.raises(CorruptLogError, match=message):
         open_log(directory)
-    assert not repair_torn_tail(directory)  # each record is whole: nothing to repair
+    assert not repair_torn_tail(directory)  # no record is torn, so there is nothing to repair
 
 
 def test_header_of_empty_segment_is_rewritten(log: WAL) -> None:
@@ -402,7 +402,7 @@ def test_release_keeps_segment_containing_index(log: WAL) -> None:
     log.release_locks_to(10_000)
     assert [path.name for path in log.purge(3)] == names[3:-3]
     assert [path.name for path in log.purge(1)] == names[-3:-1]
-    assert log.purge(0) == []  # the last one is the one being written
+    assert log.purge(0) == []  # the active segment is never purged
     save_entries(log, make_entry(201))
 
 
@@ -417,7 +417,7 @@ def test_purge_stops_at_a_segment_in_use(log: WAL) -> None:
     reopened.close()
 
 
-# A disk that refuses.
+# Disk errors.
 
 
 def test_failed_sync_makes_all_later_operations_fail(
@@ -454,7 +454,7 @@ def test_short_write_is_a_failure(log: WAL, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class LimitedSpaceDisk:
-    """Has room for so many segments, and then for none until `add_space`."""
+    """A disk that can allocate ``free_segments`` segments and is then full until `add_space`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, free_segments: int) -> None:
         self._real_fallocate = os.posix_fallocate
@@ -481,7 +481,7 @@ def test_preallocation_failure_is_reported_at_segment_cut(
     log = WAL.create(directory, b"meta", segment_size=SMALL_SEGMENT_BYTES)
     with pytest.raises(WALWriteError, match="No space left on device"):
         fill_log(log)
-    assert len(list_segment_names(directory)) == 2  # one was ready before the disk was full
+    assert len(list_segment_names(directory)) == 2  # the second one was already preallocated
     log.close()
     wal_layout.parse_and_verify_wal(directory)
 

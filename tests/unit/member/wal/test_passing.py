@@ -1,4 +1,4 @@
-"""A start passes over the entries that its snapshot has, and misses nothing of what follows."""
+"""Tests that opening the WAL skips the entries covered by the snapshot, and no others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ CONF_STATE = ConfState((1,), (), (), (), False)
 
 
 class GeneratedWAL(NamedTuple):
-    """A log, and what has to be read after each snapshot from which it has no gap."""
+    """An intact WAL, with the expected read result for each snapshot that is not followed by a
+    gap."""
 
     directory: Path
     results: list[tuple[SnapshotRecord, ReadResult]]
@@ -29,7 +30,8 @@ class GeneratedWAL(NamedTuple):
 def generate_random_wal(
     directory: Path, seed: int, segment_size: int = SEGMENT_BYTES
 ) -> GeneratedWAL:
-    """Batches of entries, some replaced by a new leader, with snapshots of its own and received."""
+    """Write a random WAL with overwritten entries, local snapshots and snapshots from the
+    leader."""
     rng = random.Random(seed)
     log = WAL.create(directory, b"meta", segment_size=segment_size)
     entries: list[Entry] = []
@@ -38,7 +40,7 @@ def generate_random_wal(
     term, last, commit = 1, 0, 0
     for _ in range(40):
         for _ in range(rng.randrange(100)):
-            if rng.random() < 0.05:  # a new leader, who may lack what was not committed
+            if rng.random() < 0.05:  # a new leader, which may lack uncommitted entries
                 term += 1
                 last = rng.randrange(commit, last + 1)
             new_entries = [
@@ -53,7 +55,7 @@ def generate_random_wal(
             entries += new_entries
             last = entries[-1].index
             commit = rng.randrange(commit, last + 1)
-        if rng.random() < 0.1:  # from the leader, ahead of the log
+        if rng.random() < 0.1:  # a snapshot from the leader, ahead of the log
             term, last = term + 1, last + rng.randrange(1, 500)
             commit = last
             snapshots = [SnapshotRecord(last, term, CONF_STATE)]
@@ -91,7 +93,7 @@ def test_all_entries_after_snapshot_are_read(tmp_path: Path, seed: int, segment_
 
 
 def copy_with_corrupt_byte(wal: GeneratedWAL, directory: Path, position: int, mask: int) -> Path:
-    """A copy of the log in which the byte at ``position`` is another."""
+    """Copy the WAL and XOR the byte at ``position`` with ``mask``."""
     shutil.copytree(wal.directory, directory)
     with next(directory.glob("*.wal")).open("r+b") as file:
         file.seek(position)
@@ -103,7 +105,7 @@ def copy_with_corrupt_byte(wal: GeneratedWAL, directory: Path, position: int, ma
 
 @pytest.mark.slow
 def test_corruption_before_snapshot_never_drops_later_entries(tmp_path: Path) -> None:
-    """It may be refused or without effect, and never costs an entry that is wanted."""
+    """The corruption is either reported as an error or has no effect on the result."""
     wal = generate_random_wal(tmp_path / "wal", 1)
     snapshot, expected = wal.results[-2]
     assert expected.entries
@@ -120,4 +122,4 @@ def test_corruption_before_snapshot_never_drops_later_entries(tmp_path: Path) ->
         except CorruptLogError:
             pass
         shutil.rmtree(copy)
-    assert successes > 30  # most bytes there are the data of entries, which nobody reads
+    assert successes > 30  # most of these bytes are entry payloads, which are skipped

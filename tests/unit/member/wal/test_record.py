@@ -1,4 +1,4 @@
-"""Frames and records, against the layout and against bytes that etcd wrote."""
+"""Tests for WAL frames and records, against the file format and against bytes written by etcd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A log read with the layout rules alone: a second opinion that shares no code with the package."""
+"""An independent WAL parser, written from the file format alone. It shares no code with Kvorum."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ParsedRecord(NamedTuple):
 
 
 def parse_protobuf_fields(data: bytes) -> list[tuple[int, int | bytes]]:
-    """(field number, value) of a protobuf message of varints and byte strings."""
+    """Return the (number, value) pairs of a protobuf message with only varint and bytes fields."""
     fields: list[tuple[int, int | bytes]] = []
     offset = 0
     while offset < len(data):
@@ -66,16 +66,14 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 
 def parse_segment(path: Path) -> list[ParsedRecord]:
-    """Every record of one file, its padding and its alignment checked."""
+    """Return the records of one segment, checking their padding and alignment."""
     content = path.read_bytes()
     records = []
     offset = 0
     while offset < len(content):
         (word,) = struct.unpack_from("<Q", content, offset)
         if word == 0:
-            assert not content[offset:].strip(b"\0"), (
-                f"{path}: something follows the end at {offset}"
-            )
+            assert not content[offset:].strip(b"\0"), f"{path}: trailing data at {offset}"
             break
         length = word & (1 << 56) - 1
         top = word >> 56
@@ -99,9 +97,9 @@ def parse_segment(path: Path) -> list[ParsedRecord]:
 def parse_and_verify_wal(
     directory: Path, checksum: Callable[[int, bytes], int] = crc32c
 ) -> list[ParsedRecord]:
-    """Every record of a log from its first segment; the checksum chain and the heads checked.
+    """Return every record of a WAL, checking the checksum chain and the segment headers.
 
-    For long logs a faster ``checksum`` may be given.
+    Pass a faster ``checksum`` function for long logs.
     """
     names = sorted(path.name for path in directory.iterdir() if path.suffix == ".wal")
     assert names[0] == f"{0:016x}-{0:016x}.wal"

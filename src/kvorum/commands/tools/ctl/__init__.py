@@ -2,5 +2,5 @@
 
 ``commands`` declares all commands. Each group of commands has a module, which is imported when one
 of them runs. Commands send requests with `connection.Connection`, and print responses with
-``show``.
+``printer``.
 """

@@ -137,7 +137,7 @@ def _request_backup_action(
     error_prefix: str,
     get_finish_time: Callable[[pb.BackupReport], int],
 ) -> pb.BackupReport:
-    """Request an operation, and wait until it is finished. Raises Failure if it fails."""
+    """Request an operation, and wait until it is finished. Raises `CommandError` if it fails."""
     connection = Connection(invocation)
     before = _fetch_active_backup_report(connection)
     report = _fetch_active_backup_report(connection, action)
@@ -154,7 +154,8 @@ def _request_backup_action(
 def _fetch_active_backup_report(
     connection: Connection, action: pb.BackupsRequest.Wish.ValueType = pb.BackupsRequest.NOTHING
 ) -> pb.BackupReport:
-    """Return the report of the member that takes the backups. Raises Failure if there is none."""
+    """Return the report of the member that takes the backups. Raises `CommandError` if there is
+    none."""
     errors: list[str] = []
     for _ in range(_MAX_POLL_ATTEMPTS):
         response = _send_backups_request(connection, pb.BackupsRequest(wish=action))

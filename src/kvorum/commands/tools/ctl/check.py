@@ -119,8 +119,8 @@ def _get_load_profile(invocation: Invocation) -> LoadProfile:
 async def _require_empty_prefix(
     invocation: Invocation, connections: ClusterConnections
 ) -> RequestRange:
-    """Return the range of the test's keys, which are deleted at the end. Raises Failure if there
-    are already keys in this range."""
+    """Return the range of the test's keys, which are deleted at the end. Raises `CommandError` if
+    there are already keys in this range."""
     prefix = encode_arg(invocation["prefix"])
     if not prefix:
         raise CommandError(

@@ -24,7 +24,7 @@ from kvorum.commands.tools.program import (
 )
 
 DEFAULT_BACKUP_KEEP: Final = "2d,30daily,12monthly"
-_KEY_COMPLETER: Final = ".ctl.completing:keys"
+_KEY_COMPLETER: Final = ".ctl.key_completion:complete_keys"
 _OUTPUT_FORMATS: Final = ("fields", "json", "protobuf", "simple", "table")
 
 GLOBAL_FLAGS: Final = (
@@ -92,7 +92,7 @@ _CONSISTENCY_FLAG: Final = Flag(
 GET_COMMAND: Final = Command(
     "get <key> [range_end]",
     "Print a key or a range of keys",
-    ".ctl.keys:get",
+    ".ctl.kv_commands:run_get",
     _CONSISTENCY_FLAG,
     Flag("count-only", BOOL, "print only the number of keys; requires -w fields"),
     _FROM_KEY_FLAG,
@@ -118,7 +118,7 @@ GET_COMMAND: Final = Command(
 PUT_COMMAND: Final = Command(
     "put <key> <value, or standard input>",
     "Write a key",
-    ".ctl.keys:put",
+    ".ctl.kv_commands:run_put",
     Flag("ignore-lease", BOOL, "keep the lease of the key"),
     Flag("ignore-value", BOOL, "keep the value of the key"),
     Flag("lease", STRING, "hexadecimal ID of the lease to attach the key to", default="0"),
@@ -128,7 +128,7 @@ PUT_COMMAND: Final = Command(
 DELETE_COMMAND: Final = Command(
     "del <key> [range_end]",
     "Delete a key or a range of keys",
-    ".ctl.keys:delete",
+    ".ctl.kv_commands:run_delete",
     _FROM_KEY_FLAG,
     _PREFIX_FLAG,
     _PREV_KV_FLAG,
@@ -138,7 +138,7 @@ DELETE_COMMAND: Final = Command(
 WATCH_COMMAND: Final = Command(
     "watch [key] [range_end] [-- command args...]",
     "Print changes to a key or a range, or run a command for each change",
-    ".ctl.watching:watch",
+    ".ctl.watch:run_watch",
     Flag("interactive", BOOL, "read watch commands from standard input", short="i"),
     _PREFIX_FLAG,
     _PREV_KV_FLAG,
@@ -150,17 +150,20 @@ _KEY_COMMANDS: Final = (
     Command(
         "compaction <revision>",
         "Delete the history before a revision",
-        ".ctl.keys:compact",
+        ".ctl.kv_commands:run_compaction",
         Flag("physical", BOOL, "wait until the history has been deleted from the database"),
     ),
     DELETE_COMMAND,
     Command(
-        "edit <key>", "Edit a value in your editor", ".ctl.editing:edit", complete=_KEY_COMPLETER
+        "edit <key>",
+        "Edit a value in your editor",
+        ".ctl.edit_value:run_edit",
+        complete=_KEY_COMPLETER,
     ),
     Command(
         "export [prefix]",
         "Print all keys with a prefix as JSON or YAML",
-        ".ctl.transfer:export",
+        ".ctl.import_export:run_export",
         *EXPORT_FLAGS,
         complete=_KEY_COMPLETER,
     ),
@@ -168,7 +171,7 @@ _KEY_COMMANDS: Final = (
     Command(
         "history [prefix]",
         "Show who wrote or deleted keys, and when",
-        ".ctl.history:history",
+        ".ctl.history_undo:run_history",
         Flag("after", UINT, "show changes after this revision, instead of --since"),
         Flag("since", DURATION, "how far to look back", default=3600.0),
         complete=_KEY_COMPLETER,
@@ -176,7 +179,7 @@ _KEY_COMMANDS: Final = (
     Command(
         "import [file, or standard input]",
         "Write the keys from a file that export created",
-        ".ctl.transfer:import_keys",
+        ".ctl.import_export:run_import",
         Flag("prefix", STRING, "add this prefix to each key"),
     ),
     Command(
@@ -184,22 +187,26 @@ _KEY_COMMANDS: Final = (
         "Manage leases",
         commands=(
             Command(
-                "grant <ttl>", "Create a lease with a time to live in seconds", ".ctl.leases:grant"
+                "grant <ttl>",
+                "Create a lease with a time to live in seconds",
+                ".ctl.lease_commands:run_lease_grant",
             ),
             Command(
                 "keep-alive <lease id>",
                 "Renew a lease until you press Ctrl-C",
-                ".ctl.leases:keep_alive",
+                ".ctl.lease_commands:run_lease_keep_alive",
                 Flag("once", BOOL, "renew the lease only once"),
             ),
-            Command("list", "List all leases", ".ctl.leases:show_all"),
+            Command("list", "List all leases", ".ctl.lease_commands:run_lease_list"),
             Command(
-                "revoke <lease id>", "Revoke a lease and delete its keys", ".ctl.leases:revoke"
+                "revoke <lease id>",
+                "Revoke a lease and delete its keys",
+                ".ctl.lease_commands:run_lease_revoke",
             ),
             Command(
                 "timetolive <lease id>",
                 "Show the remaining time of a lease",
-                ".ctl.leases:time_to_live",
+                ".ctl.lease_commands:run_lease_timetolive",
                 Flag("keys", BOOL, "also print the keys attached to the lease"),
             ),
         ),
@@ -208,14 +215,14 @@ _KEY_COMMANDS: Final = (
     Command(
         "tree [prefix]",
         "Show keys as a tree, split at slashes",
-        ".ctl.tree:tree",
+        ".ctl.key_tree:run_tree",
         Flag("depth", INT, "maximum number of levels; below them, only count the keys"),
         complete=_KEY_COMPLETER,
     ),
     Command(
         "undo <prefix>",
         "Return all keys with a prefix to an earlier state; shows the changes and asks first",
-        ".ctl.history:undo",
+        ".ctl.history_undo:run_undo",
         Flag(
             "at",
             STRING,
@@ -229,7 +236,7 @@ _KEY_COMMANDS: Final = (
     Command(
         "txn",
         "Run a transaction from standard input",
-        ".ctl.txn:txn",
+        ".ctl.txn:run_txn",
         Flag("interactive", BOOL, "show prompts for each part of the transaction", short="i"),
     ),
     WATCH_COMMAND,
@@ -243,8 +250,8 @@ _CLUSTER_COMMANDS: Final = (
         "alarm",
         "List or clear alarms",
         commands=(
-            Command("disarm", "Clear all alarms", ".ctl.cluster:disarm"),
-            Command("list", "List all alarms", ".ctl.cluster:alarms"),
+            Command("disarm", "Clear all alarms", ".ctl.cluster_commands:run_alarm_disarm"),
+            Command("list", "List all alarms", ".ctl.cluster_commands:run_alarm_list"),
         ),
     ),
     Command(
@@ -254,13 +261,13 @@ _CLUSTER_COMMANDS: Final = (
             Command(
                 "list [archive]",
                 "Show the times that can be restored",
-                ".ctl.backups:show_all",
+                ".ctl.backup_commands:run_backup_list",
             ),
-            Command("now", "Take a full backup now", ".ctl.backups:now"),
+            Command("now", "Take a full backup now", ".ctl.backup_commands:run_backup_now"),
             Command(
                 "run",
                 "Back up a Kvorum or etcd cluster from this machine until you press Ctrl-C",
-                ".ctl.backups:run_here",
+                ".ctl.backup_commands:run_continuous_backup",
                 Flag("full", DURATION, "interval between full backups", default=86400.0),
                 Flag(
                     "keep",
@@ -290,7 +297,7 @@ _CLUSTER_COMMANDS: Final = (
             Command(
                 "test [archive]",
                 "Read the newest backup and compare it with the cluster",
-                ".ctl.backups:test",
+                ".ctl.backup_commands:run_backup_test",
                 *ARCHIVE_FLAGS,
             ),
         ),
@@ -298,24 +305,24 @@ _CLUSTER_COMMANDS: Final = (
     Command(
         "defrag",
         "Release unused space in the members' databases",
-        ".ctl.endpoints:defrag",
+        ".ctl.endpoint_commands:run_defrag",
         _CLUSTER_FLAG,
     ),
     Command(
         "doctor",
         "Diagnose the cluster and suggest fixes; exits with 1 for warnings and 2 for failures",
-        ".ctl.doctor:doctor",
+        ".ctl.doctor.command:run_doctor",
     ),
     Command(
         "downgrade",
         "Downgrade the cluster to an earlier version",
         commands=(
-            Command("cancel", "Cancel a downgrade", ".ctl.cluster:downgrade"),
-            Command("enable <version>", "Start a downgrade", ".ctl.cluster:downgrade"),
+            Command("cancel", "Cancel a downgrade", ".ctl.cluster_commands:run_downgrade"),
+            Command("enable <version>", "Start a downgrade", ".ctl.cluster_commands:run_downgrade"),
             Command(
                 "validate <version>",
                 "Check whether a downgrade is possible",
-                ".ctl.cluster:downgrade",
+                ".ctl.cluster_commands:run_downgrade",
             ),
         ),
     ),
@@ -327,26 +334,26 @@ _CLUSTER_COMMANDS: Final = (
             Command(
                 "hashkv",
                 "Show a hash of each member's keys and their history",
-                ".ctl.endpoints:hashkv",
+                ".ctl.endpoint_commands:run_endpoint_hashkv",
                 Flag("rev", INT, "last revision to include; 0 means the newest"),
             ),
             Command(
                 "health",
                 "Check whether members can serve requests",
-                ".ctl.endpoints:health",
+                ".ctl.endpoint_commands:run_endpoint_health",
                 Flag("wait", DURATION, "how long to wait until all members are healthy"),
             ),
             Command(
                 "status",
                 "Show each member's version, database size and Raft status",
-                ".ctl.endpoints:status",
+                ".ctl.endpoint_commands:run_endpoint_status",
             ),
         ),
     ),
     Command(
         "events",
         "Show events in the cluster, such as changes of leaders, members, alarms and users",
-        ".ctl.events:events",
+        ".ctl.cluster_events:run_events",
         Flag("since", DURATION, "how far to look back", default=3600.0),
     ),
     Command(
@@ -356,31 +363,38 @@ _CLUSTER_COMMANDS: Final = (
             Command(
                 "add <name>",
                 "Add a member before you start it",
-                ".ctl.members:add",
+                ".ctl.member_commands:run_member_add",
                 Flag("learner", BOOL, "add it as a learner, which cannot vote yet"),
                 _PEER_URLS_FLAG,
             ),
-            Command("list", "List the members", ".ctl.members:show_all", _CONSISTENCY_FLAG),
+            Command(
+                "list",
+                "List the members",
+                ".ctl.member_commands:run_member_list",
+                _CONSISTENCY_FLAG,
+            ),
             Command(
                 "promote <member id>",
                 "Promote a learner to a voting member",
-                ".ctl.members:promote",
+                ".ctl.member_commands:run_member_promote",
             ),
-            Command("remove <member id>", "Remove a member", ".ctl.members:remove"),
+            Command(
+                "remove <member id>", "Remove a member", ".ctl.member_commands:run_member_remove"
+            ),
             Command(
                 "replace <name> [successor's name]",
                 "Replace a member, whether or not it is running",
-                ".ctl.successors:replace",
+                ".ctl.member_token_replace:run_member_replace",
             ),
             Command(
                 "token",
                 "Print a token that lets one machine join with `kvorum up --join`",
-                ".ctl.successors:token",
+                ".ctl.member_token_replace:run_member_token",
             ),
             Command(
                 "update <member id>",
                 "Change the peer URLs of a member",
-                ".ctl.members:update",
+                ".ctl.member_commands:run_member_update",
                 _PEER_URLS_FLAG,
             ),
         ),
@@ -388,19 +402,23 @@ _CLUSTER_COMMANDS: Final = (
     Command(
         "move-leader <member id>",
         "Transfer leadership to another member",
-        ".ctl.cluster:move_leader",
+        ".ctl.cluster_commands:run_move_leader",
     ),
     Command(
         "snapshot",
         "Save snapshots",
         commands=(
-            Command("save <file>", "Save a member's database to a file", ".ctl.backup:save"),
+            Command(
+                "save <file>",
+                "Save a member's database to a file",
+                ".ctl.snapshot_save:run_snapshot_save",
+            ),
         ),
     ),
     Command(
         "top",
         "Show live statistics: members, requests, latencies, alarms and the busiest keys",
-        ".ctl.top:top",
+        ".ctl.top:run_top",
         Flag("interval", DURATION, "interval between updates", default=1.0),
         Flag("once", BOOL, "print the statistics once, then exit"),
     ),
@@ -410,13 +428,13 @@ _CONCURRENCY_COMMANDS: Final = (
     Command(
         "elect <name> [proposal]",
         "Take part in an election, or watch who leads",
-        ".ctl.queues:elect",
+        ".ctl.lock_elect:run_elect",
         Flag("listen", BOOL, "watch who leads, without taking part", short="l"),
     ),
     Command(
         "lock <name> [-- command args...]",
         "Hold a lock until you press Ctrl-C, or while a command runs",
-        ".ctl.queues:lock",
+        ".ctl.lock_elect:run_lock",
         Flag("ttl", INT, "seconds until the lock is released if this program dies", default=10),
     ),
 )
@@ -433,34 +451,40 @@ _USER_COMMANDS: Final = (
             Command(
                 "disable",
                 "Disable authentication, so that all clients have full access",
-                ".ctl.users:disable",
+                ".ctl.auth_user_commands:run_auth_disable",
             ),
             Command(
                 "enable",
                 "Enable authentication, so that clients need a user with permissions",
-                ".ctl.users:enable",
+                ".ctl.auth_user_commands:run_auth_enable",
             ),
-            Command("status", "Show whether authentication is enabled", ".ctl.users:status"),
+            Command(
+                "status",
+                "Show whether authentication is enabled",
+                ".ctl.auth_user_commands:run_auth_status",
+            ),
         ),
     ),
     Command(
         "role",
         "Manage roles and their permissions",
         commands=(
-            Command("add <role>", "Create a role", ".ctl.roles:add"),
-            Command("delete <role>", "Delete a role", ".ctl.roles:delete"),
-            Command("get <role>", "Show the permissions of a role", ".ctl.roles:get"),
+            Command("add <role>", "Create a role", ".ctl.role_commands:run_role_add"),
+            Command("delete <role>", "Delete a role", ".ctl.role_commands:run_role_delete"),
+            Command(
+                "get <role>", "Show the permissions of a role", ".ctl.role_commands:run_role_get"
+            ),
             Command(
                 "grant-permission <role> read|write|readwrite <key> [range_end]",
                 "Allow a role to read or write keys",
-                ".ctl.roles:grant",
+                ".ctl.role_commands:run_role_grant_permission",
                 *_PERMISSION_RANGE_FLAGS,
             ),
-            Command("list", "List all roles", ".ctl.roles:show_all"),
+            Command("list", "List all roles", ".ctl.role_commands:run_role_list"),
             Command(
                 "revoke-permission <role> <key> [range_end]",
                 "Revoke a permission from a role",
-                ".ctl.roles:revoke",
+                ".ctl.role_commands:run_role_revoke_permission",
                 *_PERMISSION_RANGE_FLAGS,
             ),
         ),
@@ -472,7 +496,7 @@ _USER_COMMANDS: Final = (
             Command(
                 "add <name, or name:password>",
                 "Create a user",
-                ".ctl.users:add",
+                ".ctl.auth_user_commands:run_user_add",
                 _PASSWORD_PROMPT_FLAG,
                 Flag("new-user-password", STRING, "password of the new user"),
                 Flag(
@@ -481,22 +505,30 @@ _USER_COMMANDS: Final = (
                     "create a user that has no password and authenticates with a certificate",
                 ),
             ),
-            Command("delete <name>", "Delete a user", ".ctl.users:delete"),
+            Command("delete <name>", "Delete a user", ".ctl.auth_user_commands:run_user_delete"),
             Command(
                 "get <name>",
                 "Show the roles of a user",
-                ".ctl.users:get",
+                ".ctl.auth_user_commands:run_user_get",
                 Flag("detail", BOOL, "also show the permissions of the roles"),
             ),
-            Command("grant-role <name> <role>", "Grant a role to a user", ".ctl.users:grant"),
-            Command("list", "List all users", ".ctl.users:show_all"),
+            Command(
+                "grant-role <name> <role>",
+                "Grant a role to a user",
+                ".ctl.auth_user_commands:run_user_grant_role",
+            ),
+            Command("list", "List all users", ".ctl.auth_user_commands:run_user_list"),
             Command(
                 "passwd <name>",
                 "Change a user's password",
-                ".ctl.users:change_password",
+                ".ctl.auth_user_commands:run_user_passwd",
                 _PASSWORD_PROMPT_FLAG,
             ),
-            Command("revoke-role <name> <role>", "Revoke a role from a user", ".ctl.users:revoke"),
+            Command(
+                "revoke-role <name> <role>",
+                "Revoke a role from a user",
+                ".ctl.auth_user_commands:run_user_revoke_role",
+            ),
         ),
     ),
 )
@@ -525,13 +557,13 @@ _OTHER_COMMANDS: Final = (
             Command(
                 "datascale",
                 "Measure how much memory keys take",
-                ".ctl.check:datascale",
+                ".ctl.perf_check:run_check_datascale",
                 *_make_load_test_flags("/etcdctl-check-datascale/"),
             ),
             Command(
                 "perf",
                 "Measure for one minute whether writes are fast enough",
-                ".ctl.check:perf",
+                ".ctl.perf_check:run_check_perf",
                 *_make_load_test_flags("/etcdctl-check-perf/"),
             ),
         ),
@@ -541,7 +573,7 @@ _OTHER_COMMANDS: Final = (
     Command(
         "make-mirror <destination endpoint>",
         "Copy keys to another cluster and keep the copy up to date",
-        ".ctl.mirror:make_mirror",
+        ".ctl.make_mirror:run_make_mirror",
         Flag("dest-cacert", STRING, "like --cacert, for the destination cluster"),
         Flag("dest-cert", STRING, "like --cert, for the destination cluster"),
         Flag(
@@ -559,7 +591,11 @@ _OTHER_COMMANDS: Final = (
         Flag("prefix", STRING, "only copy keys that start with this prefix"),
         Flag("rev", INT, "only copy changes from this revision on"),
     ),
-    Command("options", "Show the flags that all commands have", ".ctl.options:options"),
+    Command(
+        "options",
+        "Show the flags that all commands have",
+        ".ctl.global_flags_output:print_global_flags_help",
+    ),
     VERSION_COMMAND,
 )
 

@@ -51,8 +51,7 @@ class Connection:
         endpoint: Endpoint | None = None,
         allow_no_leader: bool = False,
     ) -> M:
-        """Send a request to any of the servers, or to the one ``endpoint`` an endpoint, and return the
-        response."""
+        """Send a request to ``endpoint``, or else to any server, and return the response."""
         size = request.ByteSize()
         if size > self._max_request_bytes:
             raise _make_too_large_error("trying to send", size, self._max_request_bytes)
@@ -198,7 +197,7 @@ def prompt_password(prompt: str) -> str:
 
 
 def encode_arg(arg: str) -> bytes:
-    """Return the original bytes of a word on the command line."""
+    """Return the original bytes of a command line argument."""
     return os.fsencode(arg)
 
 
@@ -206,15 +205,15 @@ def send_and_print(
     invocation: Invocation, method: RpcMethod[Any], request: Message, text: str
 ) -> int:
     """Send a request and print the response. ``text`` is the output in the simple format. Return
-    the exit code 0. Raises Failure for an unknown format before anything is sent."""
+    the exit code 0. Raises `CommandError` for an unknown format before anything is sent."""
     check_output_format(invocation)
     response = Connection(invocation).request(method, request)
     return print_response(invocation, response, lambda: text)
 
 
 def require_args(invocation: Invocation, min_count: int, max_count: int, text: str) -> list[str]:
-    """Return the positional arguments. Raises Failure with ``text`` if there are too few or too
-    many."""
+    """Return the positional arguments. Raises `CommandError` with ``text`` if there are too few or
+    too many."""
     if not min_count <= len(invocation.args) <= max_count:
         raise CommandError(text, EXIT_BAD_ARGS)
     return invocation.args

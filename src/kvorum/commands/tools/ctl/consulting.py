@@ -1,10 +1,10 @@
-"""Gets a diagnosis for ``doctor``, by asking all known members at the same time.
+"""Gets a diagnosis for ``doctor``, by querying all known members at the same time.
 
 Kvorum members diagnose their cluster themselves, even without a majority. But each of them only
 knows the members that it reaches, so their diagnoses are combined. For etcd members, or if no
 member responds, the same rules are applied to what is visible from outside.
 
-Anybody may be answering on a member's port. So only the facts in a diagnosis are used, and all text
+Anyone may be listening on a member's port. So only the facts in a diagnosis are used, and all text
 and commands are created here.
 """
 
@@ -45,19 +45,19 @@ from kvorum.sidecar.insight.rules.scene import (
 from kvorum.sidecar.insight.rules.validation import sanitize_member_report
 
 EXIT_UNKNOWN: Final = 3
-"""The exit code if there is no verdict."""
+"""The exit code if the cluster's health cannot be determined."""
 SHORT_WAIT_SECONDS: Final = 0.5
 """Seconds to wait for the other members once a diagnosis shows that writes work."""
 LONG_WAIT_SECONDS: Final = 1.8
-"""Seconds that members get from their request on, if no diagnosis shows that writes work, or if
-they are asked late. A member needs a second to find out that it cannot reach another one."""
+"""How long to wait for a member after querying it, if no diagnosis shows that writes work, or if it
+is queried late. A member needs a second to find out that it cannot reach another one."""
 LOGIN_RETRY_SECONDS: Final = 1.2
-"""Seconds without a diagnosis after which the members are asked again, if a login is required. A
+"""Seconds without a diagnosis after which the members are queried again, if a login is required. A
 login that went to a leader that has just failed gets no response."""
 MIN_CLOCK_SKEW_SECONDS: Final = 30.0
-"""Seconds. The times of two diagnoses only show differences between clocks that are this large."""
+"""The smallest clock skew that the timestamps of two diagnoses can show reliably."""
 _EXTERNAL_VIEW: Final = ""
-"""Takes the place of an endpoint for the view from outside."""
+"""The placeholder endpoint of a diagnosis that is made from outside the cluster."""
 _INCOMPLETE_FINDING: Final = pb.Finding(
     rule="incomplete",
     severity=pb.WARNING,
@@ -135,8 +135,8 @@ class DiagnosisCollector:
         ]
 
     def collect(self) -> None:
-        """Ask the known members, and any that they name but cannot reach. Return as soon as nothing
-        is missing, or waiting is no longer worthwhile."""
+        """Query the known members, and any that they name but cannot reach. Return as soon as
+        nothing is missing, or waiting is no longer worthwhile."""
         self._query_endpoints(self.endpoints, self._connection)
         if self._connection.session.settings.user:
             self._wait_for_results(time.monotonic() + LOGIN_RETRY_SECONDS)
@@ -247,7 +247,7 @@ def _is_sidecar_timeout(error: Error) -> bool:
 
 
 def is_safe_to_query(url: str, source_url: str) -> bool:
-    """Whether to ask a URL that the member at the URL ``source_url`` has named.
+    """Whether to query a URL that the member at ``source_url`` has named.
 
     If the user connects over TLS, the password is never sent without it. Members that advertise
     localhost, which is the default, cannot be reached at that address from other machines.
@@ -286,7 +286,7 @@ def collect_diagnosis(invocation: Invocation) -> pb.DiagnoseResponse:
 def _drop_other_clusters(
     diagnoses: list[MemberDiagnosis], endpoints: list[str]
 ) -> list[MemberDiagnosis]:
-    """Drop the opinions of other clusters, to which an old address may belong by now."""
+    """Drop the diagnoses of other clusters, to which an old address may belong by now."""
     order = [*endpoints, *(diagnosis.endpoint for diagnosis in diagnoses)]
     first = min(diagnoses, key=lambda diagnosis: order.index(diagnosis.endpoint))
     ids = {member.id for member in first.response.members}
@@ -329,7 +329,7 @@ def merge_diagnoses(
 
 
 def build_state_from_errors(errors: dict[str, Error]) -> ClusterState:
-    """Return the scene of a cluster in which no member gives a diagnosis, with addresses as
+    """Return the state of a cluster in which no member gives a diagnosis, with addresses as
     names."""
     members = []
     for number, (endpoint, error) in enumerate(errors.items(), 1):

@@ -1,8 +1,7 @@
-"""The part of ``member replace`` that ends a CORRUPT alarm.
+"""The part of ``member replace`` that resolves a CORRUPT alarm.
 
-The alarm refuses all writes, so no successor could join first. Instead, the member is removed, the
-alarm is cleared, and a new member is added with the same URLs, so that the machine can
-join again.
+The alarm blocks all writes, so no replacement could join first. Instead, the member is removed, the
+alarm is cleared, and a new member is added with the same URLs, so that the machine can rejoin.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def remove_corrupt_member(
     invocation: Invocation, members: list[Member], old: Member
 ) -> Invocation | None:
     """Remove a member, and clear the CORRUPT alarms if the remaining members have the same data.
-    Return the call with their endpoints, or None if the alarm is still active."""
+    Return the invocation with their endpoints, or None if the alarm is still active."""
     others = [member for member in members if member != old]
     urls = [url for member in others for url in member.client_urls]
     if not urls:
@@ -66,7 +65,7 @@ def remove_corrupt_member(
     hashes = _fetch_member_hashes(connection, members)
     refuse_if_hash_matches_majority(old.name, hashes, len(members))
     alarmed_ids = fetch_corrupt_member_ids(connection)
-    # An accused member that does not respond may still have the wrong data.
+    # A member with an alarm that does not respond may still have the wrong data.
     unchecked = [
         member.name for member in others if member.id in alarmed_ids and member.name not in hashes
     ]
@@ -113,8 +112,8 @@ def _fetch_member_hashes(connection: Connection, members: list[Member]) -> Membe
 
 
 def refuse_if_hash_matches_majority(name: str, hashes: MemberHashes, member_count: int) -> None:
-    """Raise Failure if this member agrees with the majority, and another one does not. An etcd
-    leader whose own data is wrong raises the alarm for a healthy follower."""
+    """Raise `CommandError` if this member agrees with the majority, and another one does not. An
+    etcd leader whose own data is wrong raises the alarm for a healthy follower."""
     own = hashes.get(name)
     differing = [other for other, other_hash in hashes.items() if other_hash != own]
     if own is not None and differing and Counter(hashes.values())[own] > member_count // 2:

@@ -1,6 +1,6 @@
 """``run_doctor``: report what is wrong with a cluster, and what to do about it.
 
-`consulting` gets the diagnosis, and this module prints it.
+`diagnosis_collector` gets the diagnosis, and this module prints it.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def compute_exit_code(response: pb.DiagnoseResponse) -> int:
 
 
 def _get_effective_severity(fact: pb.Fact) -> pb.Severity.ValueType:
-    """A line has only one mark, and a partial failure must not be marked as ok."""
+    """A line has only one label, and a partial failure must not be marked as ok."""
     return fact.detail_severity if fact.severity == pb.SOUND else fact.severity
 
 

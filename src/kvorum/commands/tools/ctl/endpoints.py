@@ -230,7 +230,8 @@ def _wait_until_all_healthy(invocation: Invocation) -> list[EndpointReply[str]]:
 
 
 def _require_members_started(invocation: Invocation) -> None:
-    """Raise Failure if a member was added but has not started, because it has no address yet."""
+    """Raise `CommandError` if a member was added but has not started, because it has no address
+    yet."""
     for member in _fetch_members(invocation, Connection(invocation)):
         if not member.clientURLs:
             raise CommandError(f"member {member.ID:x}, {member.peerURLs[0]}, has not started")

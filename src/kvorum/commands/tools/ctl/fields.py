@@ -20,7 +20,7 @@ _PERMISSION_TYPES: Final = ("READ", "WRITE", "READWRITE")
 
 def format_as_fields(response: Message, *, is_hex: bool = False) -> str:
     get_fields = _FIELD_GETTERS.get(response.DESCRIPTOR.name)
-    rows = get_header_fields(getattr(response, "header"), is_hex)  # noqa: B009 - all answers have one
+    rows = get_header_fields(getattr(response, "header"), is_hex)  # noqa: B009 - always present
     return format_field_lines([*rows, *(get_fields(response, is_hex) if get_fields else ())])
 
 

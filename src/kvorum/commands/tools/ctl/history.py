@@ -183,7 +183,7 @@ def format_history(
 
 
 class KeyDiff(NamedTuple):
-    """A key that has changed. Each of ``old`` and ``current`` is None if the key did not exist at that
+    """A key that has changed. ``old`` or ``current`` is None if the key did not exist at that
     time."""
 
     key: bytes

@@ -1,4 +1,4 @@
-"""Helpers for ``doctor``, ``events`` and ``top``, which use the service Insight."""
+"""Helpers for ``doctor``, ``events`` and ``top``, which use the Insight service."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def run_get(invocation: Invocation) -> int:
 
 
 def build_range_request(invocation: Invocation) -> pb.RangeRequest:
-    """Return the request for `run_get`, which can also be part of a transaction."""
+    """Return the request for the get command, which can also be part of a transaction."""
     if not invocation.args:
         raise CommandError(
             "get command needs one argument as key and an optional argument as range_end",
@@ -119,7 +119,7 @@ def run_put(invocation: Invocation) -> int:
 
 
 def build_put_request(invocation: Invocation, *, allow_stdin: bool = False) -> pb.PutRequest:
-    """Return the request for `run_put`, which can also be part of a transaction."""
+    """Return the request for the put command, which can also be part of a transaction."""
     return pb.PutRequest(
         key=encode_arg(invocation.args[0]) if invocation.args else b"",
         value=_read_put_value(invocation, allow_stdin),
@@ -148,7 +148,7 @@ def _read_put_value(invocation: Invocation, allow_stdin: bool) -> bytes:
 
 
 def parse_lease_id(text: str, error_prefix: str = "bad lease ID arg") -> int:
-    """Parse the hexadecimal ID of a lease. Raises Failure."""
+    """Parse the hexadecimal ID of a lease. Raises `CommandError`."""
     try:
         return parse_hex_int(text, "ParseInt", 63)
     except ValueError as error:
@@ -186,7 +186,7 @@ def run_delete(invocation: Invocation) -> int:
 
 
 def build_delete_request(invocation: Invocation) -> pb.DeleteRangeRequest:
-    """Return the request for `del`, which can also be part of a transaction."""
+    """Return the request for the del command, which can also be part of a transaction."""
     require_args(
         invocation,
         1,

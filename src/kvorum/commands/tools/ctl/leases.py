@@ -1,4 +1,4 @@
-"""The commands of ``lease``: grant, revoke, timetolive, list and keep-alive."""
+"""The subcommands of ``lease``: grant, revoke, timetolive, list and keep-alive."""
 
 from __future__ import annotations
 

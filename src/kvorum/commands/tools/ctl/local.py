@@ -1,5 +1,6 @@
-"""Adds what the files of a member on this machine say to a diagnosis: how each member was started,
-whether it runs, and its last words. The other members may not know these, or may all be down."""
+"""Adds information from the files of a member on this machine to a diagnosis: how each member was
+started, whether it is running, and its exit report. The other members may not know these, or may
+all be down."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
 
 
 def _list_candidate_data_dirs(environ: Mapping[str, str]) -> list[str]:
-    """Return where a member's data may be on this machine. The most specific place comes last."""
+    """Return where a member's data may be on this machine. The most specific path comes last."""
     member_dir = find_local_member_dir(environ)
     return list(
         filter(
@@ -45,8 +46,8 @@ def _list_candidate_data_dirs(environ: Mapping[str, str]) -> list[str]:
 
 
 def add_local_launch_info(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
-    """Complete the members' launches. Only a member's own file has the command that starts it. And
-    without a majority, members cannot verify that a user is root, so they hide other parts, too."""
+    """Complete the members' launch info. Only a member's own file has the command that starts it.
+    Without a majority, members cannot verify that a user is root, so they hide other parts, too."""
     stored = {
         record.id: record.launch
         for data_dir in _list_candidate_data_dirs(environ)
@@ -65,13 +66,13 @@ def add_local_launch_info(members: Iterable[pb.MemberReport], environ: Mapping[s
 def identify_members_from_files(
     members: Sequence[pb.MemberReport], environ: Mapping[str, str]
 ) -> None:
-    """Give their IDs, names and launches to members that are only known by an endpoint."""
+    """Fill in the ID, name and launch info of members that are only known by an endpoint."""
     for data_dir in _list_candidate_data_dirs(environ):
         identity, _ = read_exit_report_file(data_dir)
         stored = read_launch_info_file(os.path.join(data_dir, "member"))
         if identity is None or not stored:
             continue
-        # Another cluster may use other ports on the same hosts, unless this member is asked, too.
+        # Unless this member was queried, too, these may be another cluster on the same hosts.
         if not any(_matches_identity(member, identity) for member in members):
             continue
         for member in members:
@@ -110,7 +111,7 @@ def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str,
 
 
 def _describe_lost_address(member_dir: MemberDir) -> str:
-    """Say that the machine has lost its member's address, if it has. The text is empty or starts
+    """Return a notice if the machine has lost its member's address. The text is empty or starts
     with a space."""
     host = read_text_or_empty(member_dir.address_file).partition("\n")[0].partition(" ")[0]
     if not has_lost_address(member_dir, host):

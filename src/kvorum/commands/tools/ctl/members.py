@@ -1,4 +1,4 @@
-"""The commands of ``member``: list, add, remove, update and promote."""
+"""The subcommands of ``member``: list, add, remove, update and promote."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def run_member_add(invocation: Invocation) -> int:
     return _print_member_response(
         invocation,
         response,
-        # As in etcdctl, ids are padded to 16 places.
+        # As in etcdctl, IDs are padded to 16 characters.
         f"Member {new_id:16x} {kind} to cluster {response.header.cluster_id:16x}\n\n"
         f'ETCD_NAME="{name}"\n'
         f'ETCD_INITIAL_CLUSTER="{cluster}"\n'

@@ -71,7 +71,7 @@ class ClusterMirror:
         self._max_txn_ops: int = invocation["max-txn-ops"] or 1
 
     async def run(self) -> None:
-        """Copy all keys, then repeat each change. This only returns by raising an error."""
+        """Copy all keys, then replay each change. This only returns by raising an error."""
         key_range = self._prefix or b"\0", get_prefix_range_end(self._prefix)
         after = (
             self._start_revision - 1
@@ -100,7 +100,7 @@ class ClusterMirror:
         return pages.revision
 
     async def _replay_changes(self, changes: list[WatchEvent]) -> None:
-        """Repeat changes. Changes from one transaction are repeated in one transaction."""
+        """Replay changes. Changes from one transaction are replayed in one transaction."""
         revisions: dict[int, list[pb.RequestOp]] = {}
         for change in changes:
             op = (

@@ -1,5 +1,5 @@
-"""Shows the flags that all commands have: ``print_global_flags_help`` describes them, and ``--debug`` prints their
-values."""
+"""Shows the flags that all commands have: ``kvorumctl options`` describes them, and ``--debug``
+prints their values."""
 
 from __future__ import annotations
 

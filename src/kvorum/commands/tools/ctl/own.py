@@ -17,14 +17,14 @@ _SECURITY_FLAGS: Final = frozenset(
 _LOGIN_FLAGS: Final = frozenset(("password", "user"))
 _IDENTITY_FLAGS: Final = _LOGIN_FLAGS | {"auth-jwt-token", "cert"}
 OTHER_MEMBERS_KEY: Final = "other members"
-"""The entry of `Invocation.explicit_flags` that has the other members' URLs from the file. It is not a flag.
-Only ``doctor`` uses it."""
+"""The entry of `Invocation.explicit_flags` that has the other members' URLs from the file. It is
+not a flag. Only ``doctor`` uses it."""
 
 
 def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, str]) -> None:
     """Set the remaining flags from the member's file. If a flag or a variable specifies a server,
     nothing is set, because the password in the file must not be sent to other servers. Raises
-    Failure if ``KVORUM_DIR`` is set, and cannot be used."""
+    `CommandError` if ``KVORUM_DIR`` is set, and cannot be used."""
     if _ENDPOINT_FLAGS.intersection(invocation.explicit_flags):
         return
     if DIR_ENV_VAR in environ:

@@ -79,8 +79,8 @@ async def _acquire_and_hold(
     command: Sequence[str] = (),
 ) -> int:
     """Wait for the lock or the leadership, and hold it while a command runs, or until a signal
-    stops this program. Raises Failure if the lease is lost before then. Also raises it if a signal
-    interrupts the wait, so that a script does not assume that it has the lock."""
+    stops this program. Raises `CommandError` if the lease is lost before then. Also raises it if a
+    signal interrupts the wait, so that a script does not assume that it has the lock."""
     resource = LockResource(connections.transport, connections.view, name, value, ttl=ttl)
     is_waiting = True
     try:

@@ -1,4 +1,4 @@
-"""The commands of ``role``."""
+"""The subcommands of ``role``."""
 
 from __future__ import annotations
 

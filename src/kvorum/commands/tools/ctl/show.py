@@ -23,8 +23,8 @@ TEXT_FORMATS: Final = frozenset({"fields", "json", "simple", "table"})
 
 
 def check_output_format(invocation: Invocation, supported: frozenset[str] = DEFAULT_FORMATS) -> str:
-    """Return the output format. Raises Failure if this command does not support it. Call this
-    before changing anything in the cluster."""
+    """Return the output format. Raises `CommandError` if this command does not support it. Call
+    this before changing anything in the cluster."""
     output_format: str = invocation["write-out"]
     if output_format not in ALL_FORMATS:
         raise CommandError("unsupported output format", EXIT_UNSUPPORTED)

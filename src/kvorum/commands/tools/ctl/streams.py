@@ -51,8 +51,8 @@ def run_with_connections(
 
 
 async def run_subprocess(command: Sequence[str], environ: dict[str, str]) -> int:
-    """Run a program with these additional environment variables, and return its exit code. If this
-    program is stopped, the other one is stopped, too."""
+    """Run a subprocess with these additional environment variables, and return its exit code. If
+    this process is stopped, the subprocess is stopped, too."""
     try:
         process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **environ})
     except OSError as error:

@@ -92,9 +92,9 @@ def _format_manual_join_steps(example: Member, last_command: str) -> str:
 
 
 def run_member_replace(invocation: Invocation) -> int:
-    """Replace a member. If it is running, it is removed once its successor can vote. If it is down,
-    or the cluster has a CORRUPT alarm, it is removed first. The cluster records each step, so an
-    interrupted command can continue."""
+    """Replace a member. If it is running, it is removed once its replacement can vote. If it is
+    down, or the cluster has a CORRUPT alarm, it is removed first. The cluster records each step, so
+    an interrupted command can continue."""
     name, *replacement_names = require_args(invocation, 1, 2, "member name not provided")
     with _make_client(invocation) as client:
         members = client.cluster.members()
@@ -133,7 +133,8 @@ def choose_replacement(
     client: Client, members: list[Member], old: Member, replacement_names: list[str]
 ) -> Member | None:
     """Return the member that the user named, or the one that was chosen earlier, or else the only
-    learner. If there are several, raise Failure, because some may be meant to stay learners."""
+    learner. If there are several, raise `CommandError`, because some may be meant to stay learners.
+    """
     if replacement_names:
         replacement = find_member(members, replacement_names[0])
         if replacement is None or replacement.id == old.id:

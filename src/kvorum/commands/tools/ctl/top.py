@@ -111,8 +111,8 @@ def _on_keypress(quit_requested: asyncio.Event) -> None:
 
 
 class MemberSampler:
-    """The latest response of each member by address, and the one before, from which rates are
-    computed. ``members`` has all members of the cluster."""
+    """The latest and the previous sample of each member by address, from which rates are computed.
+    ``members`` has all members of the cluster."""
 
     def __init__(self, invocation: Invocation, connections: ClusterConnections) -> None:
         self._invocation = invocation

@@ -197,7 +197,7 @@ async def _run_command_per_event(command: list[str], response: pb.WatchResponse)
             raise CommandError(f"command [{quoted}] error (exit status {code})")
 
 
-# --- watches that standard input asks for -------------------------------------------------------
+# --- interactive watches ---------------- -------------------------------------------------------
 
 
 async def _run_interactive_watch(invocation: Invocation, connections: ClusterConnections) -> int:

@@ -38,8 +38,8 @@ def split_words(line: str) -> list[str]:
 
 
 def unquote_go_string(text: str) -> str:
-    """Return the value of a quoted Go string. Raises Failure for an escape sequence that Go does
-    not have."""
+    """Return the value of a quoted Go string. Raises `CommandError` for an escape sequence that Go
+    does not have."""
     if text[0] == "`":
         return text[1:-1]
     return os.fsdecode(_ESCAPE_PATTERN.sub(_decode_escape, os.fsencode(text[1:-1])))

@@ -1,4 +1,4 @@
-"""Checks a whole database for ``verify``, and continues after damaged parts."""
+"""Checks an entire database for ``verify``, and continues past corrupt parts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _RECORD_PARSERS: Final[Mapping[Bucket, Callable[[bytes], Any]]] = {
 
 
 class DatabaseVerifier:
-    """The check of one database. ``applied_index`` is the last entry that was applied to it; None if this
+    """Checks one database. ``applied_index`` is the last entry that was applied to it; None if this
     cannot be read."""
 
     def __init__(self, path: Path, timeout: float) -> None:
@@ -52,7 +52,7 @@ class DatabaseVerifier:
         try:
             self._summarize(check(path, timeout))
         except (BoltLockedError, DatabaseLockedError):
-            # These are subclasses of the next errors, but do not mean damage.
+            # These are subclasses of the next errors, but do not mean corruption.
             raise
         except (BackendError, BoltError) as error:
             self.findings.add_problem(str(error), "the whole database")
@@ -76,7 +76,7 @@ class DatabaseVerifier:
             )
 
     def _check_lmdb(self, path: Path, timeout: float) -> int:
-        """Check a database of Kvorum. Returns its size in bytes."""
+        """Check a Kvorum database, and return its size in bytes."""
         with open_database_readonly(path, timeout) as source:
             for bucket in Bucket:
                 for chunk in source.view.chunks(bucket, _CHUNK_RECORDS):

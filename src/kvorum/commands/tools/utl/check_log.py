@@ -72,7 +72,8 @@ def _compare_wal_with_database(
 
 
 class _WALScanner:
-    """The entries of a log. If `scan` raises an error, these are the entries before the damage."""
+    """Finds the first, last and committed index of a log. If `scan` raises an error, they describe
+    the entries before the corruption."""
 
     def __init__(self) -> None:
         self.first = self.last = self.commit = 0
@@ -100,7 +101,7 @@ class _WALScanner:
 
 
 def verify_snap_files(directory: Path) -> VerifyFindings:
-    """Check the ``.snap`` files. No data is lost if they are damaged, because a member can start
+    """Check the ``.snap`` files. No data is lost if they are corrupt, because a member can start
     without them."""
     findings = VerifyFindings(directory)
     files = SnapshotFiles(directory).list_files()

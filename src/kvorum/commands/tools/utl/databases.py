@@ -77,7 +77,7 @@ class MetaBucketBuffer:
 def open_database_readonly(path: Path, timeout: float) -> Iterator[SourceDatabase]:
     """Open a database of etcd or Kvorum for reading, with a lock that prevents writes.
 
-    Raises BoltError, BackendError or OSError if the database is damaged, cannot be read, or is in
+    Raises BoltError, BackendError or OSError if the database is corrupt, cannot be read, or is in
     use for longer than ``timeout`` seconds.
     """
     if is_lmdb_file(path):

@@ -24,7 +24,7 @@ class SnapshotDigestVerifier:
     """Computes the checksum of a backup in a thread, while the file is read for other purposes. If
     ``required`` is False (--skip-hash-check), nothing is checked.
 
-    Raises Failure immediately if a checksum is needed and the file has none.
+    Raises `CommandError` immediately if a checksum is needed and the file has none.
     """
 
     def __init__(self, path: Path, *, required: bool) -> None:
@@ -47,7 +47,8 @@ class SnapshotDigestVerifier:
         return digest.digest()
 
     def check(self) -> None:
-        """Wait for the result. Raises Failure if the checksum does not match, and OSError."""
+        """Wait for the result. Raises `CommandError` if the checksum does not match, and
+        OSError."""
         if self._computed is None:
             return
         computed = self._computed.result()

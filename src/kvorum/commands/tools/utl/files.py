@@ -44,7 +44,7 @@ def format_os_error(error: OSError) -> str:
 
 
 def check_exists(path: Path, template: str = "{}") -> None:
-    """Raise Failure with etcdutl's message if a file does not exist. For ``template``, see
+    """Raise `CommandError` with etcdutl's message if a file does not exist. For ``template``, see
     `translate_file_errors`."""
     try:
         path.stat()
@@ -70,7 +70,7 @@ def find_database_in_data_dir(data_dir: Path) -> Path:
 
 def resolve_database_path(path: Path) -> Path:
     """Return the path itself if it is a file, or the path of the database in a data directory.
-    Raises Failure if the file does not exist."""
+    Raises `CommandError` if the file does not exist."""
     db_path = find_database_in_data_dir(path) if path.is_dir() else path
     check_exists(db_path)
     return db_path

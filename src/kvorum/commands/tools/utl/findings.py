@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final
 
 MAX_LISTED_PROBLEMS: Final = 20
-"""The maximum number of damaged places that are listed individually."""
+"""The maximum number of problems that are listed individually."""
 
 
 class VerifyFindings:
-    """The contents of ``path``, the damage in it, and the data that is lost."""
+    """A summary of the contents of ``path``, the corruption in it, and the data that is lost."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

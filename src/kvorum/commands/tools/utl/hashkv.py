@@ -35,7 +35,7 @@ def run_hashkv(invocation: Invocation) -> int:
 
 
 def _compute_kv_hash(view: DatabaseView, revision: int) -> KeyValueHash:
-    """Return the hash at the revision ``revision``; 0 means the newest one."""
+    """Return the hash at ``revision``; 0 means the newest one."""
     compact_rev = read_compact_revision(view)
     # An empty store is at revision 1.
     newest = max(1, compact_rev, read_last_revision(view))

@@ -17,7 +17,7 @@ DEFAULT_MMAP_BYTES: Final = 10 << 30
 SNAPSHOT_RESTORE_COMMAND: Final = Command(
     "restore FILE",
     "Create the data directory for a member of a new cluster from a backup file",
-    ".utl.restore:run",
+    ".utl.restore_snapshot:run_snapshot_restore",
     Flag("data-dir", STRING, "data directory to create (default: NAME.etcd)"),
     Flag("wal-dir", STRING, "directory for the write-ahead log (default: in the data directory)"),
     Flag("name", STRING, "name of this member", default="default"),
@@ -69,7 +69,7 @@ _SNAPSHOT_ONLY_FLAGS: Final = frozenset(
 ARCHIVE_RESTORE_COMMAND: Final = Command(
     "restore ARCHIVE",
     "Create the data directory for a member of a new cluster from continuous backups",
-    ".utl.recover:run",
+    ".utl.restore_archive:run_archive_restore",
     *_POINT_IN_TIME_FLAGS,
     Flag("prefix", STRING, "only restore keys that start with this prefix"),
     Flag(
@@ -86,7 +86,7 @@ ARCHIVE_RESTORE_COMMAND: Final = Command(
 EXPORT_COMMAND: Final = Command(
     "export FILE|DIRECTORY|ARCHIVE [prefix]",
     "Print the keys of a backup or of a stopped member as JSON or YAML",
-    ".utl.export:run",
+    ".utl.export_keys:run_export",
     *_POINT_IN_TIME_FLAGS,
     *program.EXPORT_FLAGS,
 )
@@ -94,7 +94,7 @@ EXPORT_COMMAND: Final = Command(
 MIGRATE_COMMAND: Final = Command(
     "migrate",
     "Prepare a stopped member's data directory for another release, or for etcd",
-    ".utl.migrate:run",
+    ".utl.migrate:run_migrate",
     DATA_DIR_FLAG,
     Flag("target-version", STRING, "release that will use the data, as X.Y; at least 3.5"),
     Flag("force", BOOL, "set the version even if the data is not compatible with it"),
@@ -125,14 +125,14 @@ ROOT_COMMAND: Final = Command(
         Command(
             "defrag",
             "Release unused space in the database of a stopped member",
-            ".utl.defrag:run",
+            ".utl.defrag:run_defrag",
             DATA_DIR_FLAG,
         ),
         EXPORT_COMMAND,
         Command(
             "hashkv FILE|DIRECTORY",
             "Show the hash of all keys and their history, which members compare",
-            ".utl.hashkv:run",
+            ".utl.hashkv:run_hashkv",
             Flag("rev", INT, "last revision to include (default: the newest)"),
         ),
         program.HELP_COMMAND,
@@ -146,21 +146,21 @@ ROOT_COMMAND: Final = Command(
                 Command(
                     "status FILE|DIRECTORY",
                     "Show the hash, revision, number of keys, size and version of a backup",
-                    ".utl.status:run",
+                    ".utl.snapshot_status:run_snapshot_status",
                 ),
             ],
         ),
         Command(
             "salvage",
             "Drop the damaged records of a member that cannot start, and keep the rest",
-            ".utl.salvage:run",
+            ".utl.salvage:run_salvage",
             Flag("data-dir", STRING, "data directory of the stopped member"),
             Flag("from", STRING, "copy the records from another member's kvorum.mdb instead"),
         ),
         Command(
             "verify FILE|DIRECTORY",
             "Check a data directory or a backup for damage, and report what is lost",
-            ".utl.verify:run",
+            ".utl.verify:run_verify",
             Flag(
                 "wal-dir",
                 STRING,

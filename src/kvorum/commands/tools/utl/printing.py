@@ -1,4 +1,4 @@
-"""Prints facts in the format that ``--write-out`` specifies."""
+"""Prints named values in the format that ``--write-out`` specifies."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvorum.common.stdio import escape_lines_for_terminal
 
 
 class OutputField(NamedTuple):
-    """A value with its name in each format. ``display_value`` is the value in a readable form, if that
-    differs."""
+    """A value with its name in each format. ``display_value`` is the value in a readable form, if
+    that differs."""
 
     label: str
     json_name: str
@@ -23,7 +23,7 @@ class OutputField(NamedTuple):
 
 
 def check_output_format(name: str) -> None:
-    """Raise Failure for an unknown format, before any work is done."""
+    """Raise `CommandError` for an unknown format, before any work is done."""
     if name == "protobuf":
         raise CommandError("protobuf not supported as output format", EXIT_UNSUPPORTED)
     if name not in ("simple", "fields", "json", "table"):

@@ -64,8 +64,8 @@ lg = get_logger()
 
 
 class RestoreTarget(NamedTuple):
-    """What to create. If ``wal_dir`` is None, the log is inside the data directory. ``revision_bump`` is added
-    to the revision at which the new cluster continues."""
+    """What to create. If ``wal_dir`` is None, the log is inside the data directory.
+    ``revision_bump`` is added to the revision at which the new cluster continues."""
 
     data_dir: Path
     wal_dir: Path | None
@@ -123,13 +123,14 @@ def _is_data_dir_unused(data_dir: Path) -> bool:
         names = set(os.listdir(data_dir)) - {"lost+found", UNFINISHED_RESTORE_DIR}
     except OSError:
         return False
-    # If a member's files were set aside, the rest belongs to it, too, such as its certificates.
+    # If a member's files were quarantined, the rest belongs to it, too, such as its certificates.
     has_quarantined_member = any(name.startswith(f"member{QUARANTINE_SUFFIX}") for name in names)
     return not names or (has_quarantined_member and "member" not in names)
 
 
 def _parse_initial_cluster(invocation: Invocation) -> InitialCluster:
-    """Return the members of the new cluster. Raises Failure if the flags are inconsistent."""
+    """Return the members of the new cluster. Raises `CommandError` if the flags are
+    inconsistent."""
     try:
         advertised = parse_urls(invocation["initial-advertise-peer-urls"])
         members = parse_initial_cluster(invocation["initial-cluster"])

@@ -1,4 +1,4 @@
-"""``salvage``, which lets a member start again by replacing or dropping its damaged records."""
+"""``salvage``, which lets a member start again by replacing or dropping its corrupt records."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run_salvage(invocation: Invocation) -> int:
             result = (_drop_corrupt_records if is_corrupt else _discard_suspect_index)(
                 path, manifest
             )
-        # Copies do not make a suspect index right, so accepting that takes another run.
+        # Copying records does not fix a suspect index, so clearing that fault takes another run.
         if manifest.data.fault == StorageFault.SUSPECT and not (invocation["from"] and is_corrupt):
             manifest.update(fault=StorageFault.NONE, last_scrub=0.0)
     sys.stdout.write(f"{result}\n")
@@ -69,7 +69,7 @@ def _discard_suspect_index(path: Path, manifest: DataDirManifest) -> str:
 
 
 def _repair_records_from(path: Path, source: Path) -> str:
-    """Replace the damaged records that are intact in ``source``, and return a summary."""
+    """Replace the corrupt records that are intact in ``source``, and return a summary."""
     check_exists(source)
     with closing(Backend(path)) as backend:
         corrupt = list_corrupt_revisions(backend)
@@ -110,7 +110,7 @@ def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
 
 
 def _drop_corrupt_records(path: Path, manifest: DataDirManifest) -> str:
-    """Delete the damaged records, and return a summary."""
+    """Delete the corrupt records, and return a summary."""
     with closing(Backend(path)) as backend:
         cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
         cluster.restore()

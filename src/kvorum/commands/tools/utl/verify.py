@@ -1,7 +1,7 @@
-"""``verify``, which reads all files of a member or a backup, and reports damage.
+"""``verify``, which reads all files of a member or a backup, and reports corruption.
 
-Databases do not contain checksums, so a changed value is only detected in a backup, which ends with
-a checksum. Everything else that a member reads is checked.
+etcd's databases do not contain checksums, so a changed value in one is only detected in a backup,
+which ends with a checksum. Everything else that a member reads is checked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Client calls for asyncio programs, with a single response or with streams of messages."""
+"""Client calls for asyncio applications, with a single response or with streams of messages."""
 
 from __future__ import annotations
 

@@ -31,8 +31,8 @@ for each read, whatever its size: a get took 287 us of CPU time instead of 163."
 _TIMEOUT_CHECK_SECONDS: Final = 0.5  # seconds between checks of the connection's timeouts
 _INITIAL_BACKOFF_SECONDS: Final = 0.05
 _BACKOFF_MULTIPLIER: Final = 1.6
-"""The pause in seconds after the first failed attempt to connect, and the factor for each further
-pause, as in gRPC."""
+"""The backoff after the first failed connection attempt, and the factor by which it grows, as in
+gRPC."""
 _MAX_WAITING_CALLS: Final = 10_000
 """Maximum number of calls that wait for a connection or for a free stream. Further ones fail
 immediately."""
@@ -97,7 +97,7 @@ class _ChannelProtocol(asyncio.BufferedProtocol):
 
 class Channel:
     """Makes calls to the server at ``url``. The channel connects when it is first used, and
-    reconnects after a lost connection, with increasing pauses.
+    reconnects after a lost connection, with exponential backoff.
 
     While there is no connection, a call waits for the current attempt to connect, and fails with
     UNAVAILABLE if that fails. Every call raises RpcError if it ends with a status other than OK.
@@ -266,7 +266,7 @@ class Channel:
 
     def on_ready(self) -> None:
         """Called when the server's SETTINGS have arrived, which shows that this is a working HTTP/2
-        connection. Only now is the pause reset, because a port may accept connections although
+        connection. Only now is the backoff reset, because a port may accept connections although
         nothing behind it responds."""
         self._backoff = _INITIAL_BACKOFF_SECONDS
         self._retry_at = 0.0
@@ -281,7 +281,7 @@ class Channel:
         self.on_state_change()
 
     def _record_connect_failure(self, reason: str) -> None:
-        """Record a failed attempt, and schedule the next. The pause varies by 20%, so that clients
+        """Record a failed attempt, and schedule the next. The backoff varies by 20%, so that clients
         that lost the same server do not all reconnect at once."""
         self._failure_message = format_connect_error(self._url, reason)
         self._retry_at = self._loop.time() + self._backoff * random.uniform(0.8, 1.2)

@@ -386,7 +386,7 @@ class ClientConnection(Http2Endpoint):
         return StreamState.LINGERING if state is StreamState.CLOSED else state
 
     def on_closed_stream_headers(self) -> None:
-        """Do not count these frames as abuse, because this side has asked for them."""
+        """Do not count these frames as abuse, because this side requested them."""
 
     def on_headers(self, sid: int, block: bytes, end: bool) -> None:
         headers = self._header_cache.get(block)

@@ -1,12 +1,13 @@
 """The part of HTTP/2 that client and server share: it converts bytes to calls and back, without
 sockets or clocks.
 
-Read ``frames`` and ``rules`` for the protocol, ``endpoint`` and ``stream`` for a connection and its
-streams, ``message`` and ``status`` for gRPC's additions, and ``limits`` for all limits.
+Read ``frames`` and ``stream_states`` for the protocol, ``endpoint`` and ``stream`` for a connection
+and its streams, ``grpc_framing`` and ``grpc_headers`` for gRPC's additions, and ``limits`` for all
+limits.
 
-Terms: ``sid`` is a stream id. A *head* is the header section of a request or response, a *block* is
-its HPACK encoding, and a *field* is one of its (name, value) pairs. A *fault* is a violation of the
-protocol by the peer. A *turn* is one iteration of the event loop.
+Terms: ``sid`` is a stream ID. A *block* is the HPACK encoding of the headers of a request or
+response, and a *field* is one of their (name, value) pairs. An *iteration* is one pass of the event
+loop.
 """
 
 from kvorum.common.h2.core.limits import Limits

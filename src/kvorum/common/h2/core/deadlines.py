@@ -14,11 +14,9 @@ from typing import Any, Final, Protocol
 
 from kvorum.common.errors import ErrorReporter
 
-_TICKS_PER_SECOND: Final = (
-    200  # per second: calls expire at most 5 ms, or 1.6% of their timeout, late
-)
+_TICKS_PER_SECOND: Final = 200  # calls expire at most 5 ms, or 1.6% of their timeout, late
 _FINE_BITS: Final = 7  # timeouts below 128 ticks have one slot per tick
-_MAX_EXPIRIES_PER_ITERATION: Final = 256  # how many calls expire in one turn of the event loop
+_MAX_EXPIRIES_PER_ITERATION: Final = 256
 
 
 class ExpirableCall(Protocol):
@@ -30,8 +28,8 @@ class ExpirableCall(Protocol):
 
 
 class DeadlineQueue:
-    """Calls ``set_timer(when)`` when the timer must fire earlier than currently set. The owner then
-    calls ``DeadlineQueue.pop_expired``, and ``pop_expired`` on every call that this returns."""
+    """Calls ``set_timer(when)`` when the timer must fire earlier than currently set. When it fires,
+    the owner calls ``pop_expired``, and expires every call that this returns."""
 
     def __init__(self, set_timer: Callable[[float], None]) -> None:
         self._slots: dict[int, set[ExpirableCall]] = {}

@@ -3,14 +3,16 @@ come out.
 
 The owner of the socket must do the following:
 
-1. Give every piece of input to ``receive(data, now)``, in order; report the end with ``on_connection_lost()``.
-   While ``has_pending_input`` is set, there was no time to run all calls in the input: read nothing more,
-   and call ``receive`` with no data in a later turn, once ``should_pause_reading`` is not set.
-2. Afterwards, and whenever ``wake`` was called, write what ``take_output()`` returns. ``wake`` is called
-   at most once between two calls of ``take_output``, and never from within ``receive``.
-3. Once ``closed`` is set, close the socket after that write.
-4. While the socket accepts no more, ``pause_writing()``; when it does again, ``resume_writing()``.
-5. Call ``check_timeouts(now)`` when ``next_check`` has passed.
+1. Pass all input to ``receive(data, now)``, in order, and finally call ``on_connection_lost()``.
+2. While ``has_pending_input`` is set, there was no time to run all calls in the input. Stop
+   reading, and call ``receive`` with no data in a later event loop iteration, once
+   ``should_pause_reading`` is false.
+3. After ``receive``, and whenever ``wake`` was called, write what ``take_output()`` returns.
+   ``wake`` is called at most once between two calls of ``take_output``, and never from within
+   ``receive``.
+4. Once ``closed`` is set, close the socket after that write.
+5. Call ``pause_writing()`` when the socket is full, and ``resume_writing()`` when it has drained.
+6. Call ``check_timeouts(now)`` when ``next_check`` has passed.
 
 Times are in seconds of a monotonic clock, which the caller reads.
 """
@@ -74,7 +76,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         super().__init__(limits, now)
         self.wake: Callable[[], None] = self._wake_once
         self._on_wake = wake
-        # When the current input was read. Some of it may have waited for a later turn. The
+        # When the current input was read. Some of it may have waited for a later iteration. The
         # deadlines of calls are measured from this time.
         self.received_at = now
         # The output for the next ``take_output``.
@@ -87,7 +89,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         # The owner must call ``receive`` again, because complete frames are left in ``_partial``,
         # or complete messages in a stream.
         self.has_pending_input = False
-        # The time after which no more calls are started in the current turn.
+        # The time after which no more calls are started in the current iteration.
         self._yield_at = _NEVER
         self.protocol_error: Http2ConnectionError | None = None
         self.streams: dict[int, Stream] = {}
@@ -104,9 +106,9 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self.peer_max_streams = 2**32 - 1
         self.peer_max_header_list = 2**32 - 1
         self.settings_received = False
-        # room + _reserve is the rest of the peer's connection window (RFC 9113 section 6.9):
-        # ``send_quota`` is what may be sent in this turn of the event loop, and ``_reserved_window`` is the
-        # remainder. While the socket accepts no data (_held), all of it is in ``_reserved_window``.
+        # The rest of the peer's connection window (RFC 9113 section 6.9) has two parts:
+        # ``send_quota`` may be sent in this event loop iteration, and ``_reserved_window`` is the
+        # remainder. While writing is paused, all of it is in ``_reserved_window``.
         self.send_quota = DEFAULT_WINDOW
         self._reserved_window = 0
         self._writing_paused = False
@@ -134,7 +136,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         # one has ended.
         self.going_away = False
 
-    # --- the socket's side ----------------------------------------------------------------------
+    # --- socket interface ----------------------------------------------------------------------
 
     def receive(self, data: bytes, now: float, yield_at: float = _NEVER) -> None:
         """Process a piece of input, of any size, and run the calls that it completes.
@@ -176,8 +178,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         if self.going_away and not self.streams:
             self.closed = True
         self._refill_send_quota()
-        # ``send_burst`` is used up for this turn. The rest is sent in the next one, after other
-        # connections had their turn.
+        # ``send_burst`` is used up for this iteration. The rest is sent in the next one, after
+        # other connections have been served.
         if self.ready_streams and self.send_quota > 0 and not self.closed:
             self.wake()
         return data
@@ -274,8 +276,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
             self._reserved_window = total - self.send_quota
 
     def _send_ready_streams(self) -> None:
-        """Let the streams with DATA and an open window send one frame each, in turn, until ``send_quota``
-        is used up, so that a large response does not delay small ones."""
+        """Send one frame from each stream with DATA and an open window, round robin, until
+        ``send_quota`` is used up, so that a large response does not delay small ones."""
         ready = self.ready_streams
         while ready and self.send_quota > 0:
             ready.popitem(last=False)[0].send_next_frame()
@@ -307,8 +309,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         raise NotImplementedError
 
     def get_stream_state(self, sid: int) -> StreamState:
-        """Return the state of a stream, as needed by ``rules``. Stream 0 is the connection, which
-        has no state."""
+        """Return the state of a stream, as defined in ``stream_states``. Stream 0 is the
+        connection, which has no state."""
         stream = self.streams.get(sid)
         if stream is not None:
             return StreamState.ENDED if stream.peer_done else StreamState.OPEN
@@ -345,7 +347,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
             self._header_cache[block] = headers
 
     def has_too_many_requests(self) -> bool:
-        """Whether the peer has reached its limit of unanswered calls. Only servers count them."""
+        """Whether the peer has reached its limit of in-flight calls. Only servers count them."""
         return False
 
     def on_first_settings(self) -> None:
@@ -359,7 +361,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
 
     def on_goaway(self, last_sid: int, code: int, debug: bytes) -> None:
         """Called when the peer will not process streams above ``last_sid``. ``code`` is an
-        ErrorCode, and ``debug`` is a message for people."""
+        ErrorCode, and ``debug`` is a human-readable message."""
 
     # --- frames ---------------------------------------------------------------------------------
 
@@ -481,7 +483,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
             stream.replenish_window(size - len(data))
         stream.feed(data, end)
 
-    # --- heads ----------------------------------------------------------------------------------
+    # --- headers --------------------------------------------------------------------------------
 
     def _handle_headers(self, flags: int, sid: int, payload: bytes) -> None:
         block = self._assembler.add_headers_frame(flags, sid, payload, self.now)
@@ -619,7 +621,7 @@ class Http2Endpoint(ConnectionTimeoutTracker):
             raise Http2StreamError(sid, ErrorCode.FLOW_CONTROL_ERROR, "stream window overflow")
         stream.mark_ready_to_send()
 
-    # --- ends of streams ------------------------------------------------------------------------
+    # --- closing streams ------------------------------------------------------------------------
 
     def remove_stream(self, stream: Stream) -> None:
         """Remove a stream that has ended on this side. If the peer has not ended it yet, remember
@@ -651,21 +653,21 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self.count_reset()
         self.reset_stream(error.sid, error.code)
 
-    # --- bounds ---------------------------------------------------------------------------------
+    # --- rate limits ----------------------------------------------------------------------------
 
     def count_reset(self) -> None:
-        """Count a reset. Raises ConnectionFault if there are too many (``Limits.reset_burst``)."""
+        """Count a reset. Raises Http2ConnectionError if there are too many (``Limits.reset_burst``)."""
         if not self._reset_limiter.try_acquire(self.now):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many resets")
 
     def count_overhead_frame(self, name: str) -> None:
-        """Count a frame that causes work without being useful. Raises ConnectionFault if there are
+        """Count a frame that causes work without being useful. Raises Http2ConnectionError if there are
         too many (``Limits.overhead_frame_burst``). ``name`` is the plural name of such frames, for the
         error."""
         if not self._overhead_limiter.try_acquire(self.now):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"too many {name}")
 
-    # --- time -----------------------------------------------------------------------------------
+    # --- timeouts -------------------------------------------------------------------------------
 
     def check_timeouts(self, now: float) -> None:
         """Enforce the timeouts, and set ``next_check`` to the time of the next one."""

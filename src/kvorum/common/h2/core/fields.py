@@ -20,7 +20,7 @@ CONNECTION_FIELDS: Final = frozenset(
 
 
 def make_malformed_headers_error(sid: int, reason: str) -> Http2StreamError:
-    """Return the fault for a stream with malformed headers."""
+    """Return the error for a stream with malformed headers."""
     return Http2StreamError(sid, ErrorCode.PROTOCOL_ERROR, f"malformed request: {reason}")
 
 
@@ -29,7 +29,7 @@ def validate_header_fields(
 ) -> dict[bytes, bytes]:
     """Validate all fields, and return the pseudo-header fields by name.
 
-    ``allowed`` contains the pseudo-header fields that are permitted here. Raises StreamFault.
+    ``allowed`` contains the pseudo-header fields that are permitted here. Raises Http2StreamError.
     """
     pseudo: dict[bytes, bytes] = {}
     seen_regular = False

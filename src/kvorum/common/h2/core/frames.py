@@ -170,7 +170,7 @@ def encode_headers_frames(sid: int, block: bytes, *, end_stream: bool, max_frame
 def strip_padding(flags: int, payload: bytes) -> bytes:
     """Return the payload of a DATA or HEADERS frame without padding (RFC 9113 section 6.1).
 
-    Raises ConnectionFault if the pad length is missing or too large.
+    Raises Http2ConnectionError if the pad length is missing or too large.
     """
     if not flags & PADDED:
         return payload

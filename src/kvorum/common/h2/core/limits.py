@@ -33,7 +33,7 @@ class Limits:
     """Maximum number of open calls per connection: etcd's --max-concurrent-streams. As in grpc-go,
     the default and 0 mean no limit, but ``MAX_STREAMS_HARD_LIMIT`` always applies."""
 
-    # --- frames and heads -----------------------------------------------------------------------
+    # --- frames and headers ---------------------------------------------------------------------
     max_frame_size: int = 16_384
     """SETTINGS_MAX_FRAME_SIZE: the protocol's default, which grpc-go also announces."""
 
@@ -65,22 +65,22 @@ class Limits:
     of maximum size."""
 
     time_slice_seconds: float = 0.002
-    """Maximum time that a connection may use in one turn of the event loop while others wait. The
-    rest of its input waits for a later turn, and nothing more is read from its socket. At least one
+    """Maximum time that a connection may use in one event loop iteration while others wait. The
+    rest of its input waits for a later iteration, and nothing more is read from its socket. At least one
     call runs each time."""
 
     max_inflight_bytes: int = 8_388_608
-    """Maximum size of a connection's unanswered unary calls. Each counts as the size of its request
+    """Maximum size of a connection's in-flight unary calls. Each counts as the size of its request
     plus ``CALL_OVERHEAD_BYTES``. Beyond this, the connection's input waits. This is enough for 1,000 small
     requests, and even under full load, a batch of the log does not contain more."""
 
     congested_inflight_bytes: int = 81_920
-    """The size of unanswered calls that a connection may have while the server's memory budget is
+    """The size of in-flight calls that a connection may have while the server's memory budget is
     congested: ten small requests."""
 
     # --- sending --------------------------------------------------------------------------------
     send_burst: int = 1_048_576
-    """Maximum bytes of DATA to pass to the socket in one turn of the event loop. The rest waits in
+    """Maximum bytes of DATA to pass to the socket in one event loop iteration. The rest waits in
     the streams' backlogs."""
 
     max_send_backlog: int = 268_435_456
@@ -105,7 +105,7 @@ class Limits:
     """Limit for streams that the peer resets, or that are reset because of its protocol violations
     (CVE-2023-44487, CVE-2025-8671). nghttp2: burst 1000, 33 per second. This limit is higher,
     because gRPC clients reset a stream on every expired deadline, and an overloaded member must not
-    also lose its clients' connections. An attack has 100,000."""
+    also lose its clients' connections. An attack sends 100,000."""
 
     overhead_frame_burst: int = 1000
     overhead_frame_rate: float = 100.0
@@ -121,7 +121,7 @@ class Limits:
     """File descriptors to reserve for the rest of the process, because the log needs one for each
     new segment. etcd: 150."""
 
-    # --- times ----------------------------------------------------------------------------------
+    # --- timeouts -------------------------------------------------------------------------------
     handshake_timeout: float = 20.0
     """Timeout for the connection preface and SETTINGS, or the first HTTP/1.1 byte. grpc-go: 120 s,
     nginx: 60 s."""
@@ -142,7 +142,7 @@ class Limits:
     """Whether ``keepalive_min_time`` also applies to clients without an open call. Otherwise, such
     clients may send a ping only every two hours (``IDLE_PING_INTERVAL_SECONDS``). etcd: false."""
 
-    # --- HTTP/1.1 and plain HTTP/2 --------------------------------------------------------------
+    # --- HTTP/1.1 and non-gRPC HTTP/2 -----------------------------------------------------------
     max_http_header_bytes: int = 65_536
     """Maximum size of the request line and headers. nginx: 32 KiB, Go: 1 MiB."""
 

@@ -1,7 +1,7 @@
 """Which frame types are allowed in which stream state: the receiving side of RFC 9113 section 5.1.
 
 ``FRAME_RULES`` is the same for client and server. Combinations of frame type and state that it does not
-contain are allowed. ``endpoint`` applies the verdicts.
+contain are allowed. ``endpoint`` applies the rules.
 """
 
 from __future__ import annotations

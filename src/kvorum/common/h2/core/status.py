@@ -63,7 +63,7 @@ def decode_timeout(raw: bytes) -> float | None:
 
 
 def describe_malformed_timeout(raw: bytes) -> str:
-    """Return what is wrong with a malformed timeout, in grpc-go's words."""
+    """Return what is wrong with a malformed timeout, with grpc-go's wording."""
     quoted = quote(raw.decode("utf-8", "replace"))
     if len(raw) < 2:
         return f"transport: timeout string is too short: {quoted}"

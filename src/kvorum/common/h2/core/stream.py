@@ -33,15 +33,15 @@ def _chunk_memory_bytes(chunk: bytes | memoryview) -> int:
 
 class Stream:
     """An HTTP/2 stream. Subclasses convert its DATA to messages of a call, or to the body of a
-    plain HTTP request."""
+    non-gRPC HTTP request."""
 
     conn: Http2Endpoint
     sid: int
     # Whether the peer has sent END_STREAM.
     peer_done: bool
-    # The peer's window for this stream is conn.peer_window + delta. The first part is a setting of
-    # the peer, which changes for all streams at once (RFC 9113 section 6.9.2). delta is the
-    # difference between the bytes credited to this stream and the bytes it has sent.
+    # The peer's window for this stream is ``conn.peer_window + window_delta``. The first part is a
+    # setting of the peer, which changes for all streams at once (RFC 9113 section 6.9.2). The
+    # second is the difference between the bytes credited to this stream and the bytes it has sent.
     window_delta: int
     # Bytes in _queue: DATA that waits for a window or the socket.
     backlog: int
@@ -162,8 +162,8 @@ class Stream:
         conn.enforce_backlog_limits(was_empty)
 
     def mark_ready_to_send(self) -> None:
-        """Add the stream to those that may send when the connection has ``room``, unless its own
-        window is closed. This is called again for each WINDOW_UPDATE."""
+        """Add the stream to those that may send when the connection has ``send_quota``, unless its
+        own window is closed. This is called again for each WINDOW_UPDATE."""
         if self.backlog and self.conn.peer_window + self.window_delta > 0:
             conn = self.conn
             conn.ready_streams[self] = None
@@ -171,7 +171,7 @@ class Stream:
                 conn.wake()
 
     def send_next_frame(self) -> None:
-        """Send one frame of the backlog. The connection calls this while it has room."""
+        """Send one frame of the backlog. The connection calls this while it has quota left."""
         conn = self.conn
         size = min(
             conn.send_quota, conn.peer_window + self.window_delta, conn.peer_max_frame, self.backlog
@@ -233,7 +233,7 @@ class Stream:
     # Receiving.
 
     def check_content_length(self, size: int, end: bool) -> None:
-        """Count ``size`` more bytes of the body. Raises StreamFault if there are more than
+        """Count ``size`` more bytes of the body. Raises Http2StreamError if there are more than
         ``content-length`` specifies, or fewer at the end (section 8.1.1)."""
         if self.remaining_length is None:
             return

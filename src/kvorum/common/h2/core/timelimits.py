@@ -19,7 +19,7 @@ class ConnectionTimeoutTracker:
         self.now = now
         self.started_at = now
         self.last_read = now
-        # When ``tick`` must be called; infinity if there is nothing to wait for.
+        # When ``check_timeouts`` must be called; infinity if there is nothing to wait for.
         self.next_check = _NEVER
         # The sum of all streams' backlogs, in bytes.
         self.backlog = 0
@@ -43,13 +43,13 @@ class ConnectionTimeoutTracker:
         raise NotImplementedError
 
     def schedule_timeout_check(self, when: float) -> None:
-        """Ensure that ``tick`` is called at this time or earlier."""
+        """Ensure that ``check_timeouts`` is called at this time or earlier."""
         self.next_check = min(self.next_check, when)
 
     def terminate_if_overdue(
         self, deadline: float, reason: str, code: ErrorCode = ErrorCode.SETTINGS_TIMEOUT
     ) -> None:
-        """Close the connection if the time ``deadline`` has passed; otherwise, check again then."""
+        """Close the connection if ``deadline`` has passed; otherwise, check again then."""
         if deadline <= self.now:
             self.terminate(Http2ConnectionError(code, reason))
         else:

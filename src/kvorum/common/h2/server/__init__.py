@@ -1,9 +1,9 @@
-"""The server side: gRPC methods, and plain HTTP on the same ports.
+"""The server side: gRPC methods, and non-gRPC HTTP on the same ports.
 
 A gRPC request passes through these modules: ``server`` reads the socket, ``connection`` parses the
-frames, ``heads`` and ``service`` find the requested method, and ``call`` handles the request and
-its response. Plain HTTP requests go through ``exchange`` (HTTP/2) or ``http1``, and ``responder``
-runs their handlers.
+frames, ``build_request_headers`` and ``server_context`` find the requested method, and ``call``
+handles the request and its response. Other HTTP requests go through ``http_stream`` (HTTP/2) or
+``http1``, and ``http_dispatcher`` runs their handlers.
 """
 
 from kvorum.common.h2.server.call import ServerCall

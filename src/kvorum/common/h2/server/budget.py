@@ -6,8 +6,8 @@ Each connection has an `MemoryAccount`. Memory is of three kinds, which differ i
   sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
-- *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until there is
-  room (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are closed.
+- *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
+  available (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are closed.
 
 Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever others do. If
 the total still exceeds the limit, connections are closed at once, as with Redis's
@@ -43,9 +43,9 @@ CONGESTION_CHARGED_BYTES: Final = 32 << 20
 MAX_PAUSE_SECONDS: Final = 2.0
 """Large requests stop waiting if the budget has been congested for this long without a break."""
 _WAKE_BYTES: Final = 16 << 10
-"""Those who wait for memory are checked again when this much was freed, and every second."""
+"""Waiters are checked again when this many bytes have been freed, and every second."""
 _MAX_WAKEUPS_PER_ITERATION: Final = 256
-"""Maximum number of callbacks per turn of the event loop."""
+"""Maximum number of callbacks per event loop iteration."""
 
 Callback = Callable[[], None]
 
@@ -90,7 +90,7 @@ class MemoryBudget:
         self._peak_since_wake = 0
         self._uncongested_at = clock()
         self._is_stuck = False
-        # An upper bound for what one connection retains, which spares most refusals a search.
+        # An upper bound for what one connection retains, so that most refusals need no search.
         self.max_retained = 0
 
     @property
@@ -124,10 +124,10 @@ class MemoryBudget:
         return not self._is_stuck and self.requests > self._request_limit() // 2
 
     def reserve(self, size: int) -> bool:
-        """Add to ``requests``, or return False if there is no room. The caller subtracts the size
+        """Add to ``requests``, or return False if the size does not fit. The caller subtracts the size
         when the request ends, or passes it to `track_canceled_request`."""
         total = self.requests + size
-        # The first condition spares the usual request the rest.
+        # The first condition lets a typical request skip the other checks.
         if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
             headroom = self.limit // 8 if size <= GUARANTEED_BYTES else 0
             if total > self._request_limit() + headroom:
@@ -151,7 +151,7 @@ class MemoryBudget:
     # Enforcement
 
     def on_usage_changed(self) -> None:
-        """React to a change: close connections, or wake those who wait."""
+        """React to a change: close connections, or wake waiters."""
         if self._freed:
             self.requests -= self._canceled.pop_freed_bytes()
         used = self.used
@@ -239,7 +239,7 @@ class MemoryBudget:
             asyncio.get_running_loop().call_soon(self._wake_waiters)
 
     def _wake_waiters(self) -> None:
-        """Wake those for whom there is room. Connections take turns."""
+        """Wake the waiters whose data now fits, round robin by connection."""
         self._is_wakeup_scheduled = False
         self._peak_since_wake = self.used
         ready: list[Callback] = []
@@ -260,7 +260,7 @@ class MemoryBudget:
         for callback in ready:
             loop.call_soon(callback)
         if ready:
-            self._schedule_wakeup()  # they may not use the room
+            self._schedule_wakeup()  # they might not use the memory
 
 
 class MemoryAccount:
@@ -324,7 +324,7 @@ class MemoryAccount:
         return not self._is_closed and (own_bytes <= GUARANTEED_BYTES or own_bytes <= 7 * free)
 
     def retain(self, size: int) -> bool:
-        """Add to ``retained``, or return False if this client has its share."""
+        """Add to ``retained``, or return False if this client has reached its limit."""
         while not self.can_retain(size):
             if self._is_closed or not self.budget.evict_largest_retainer(self.retained + size):
                 self.budget.refused += 1
@@ -384,7 +384,8 @@ class MemoryAccount:
         )
 
     def wait_for_memory(self, size: int, callback: Callback) -> None:
-        """Call ``callback`` once, in a later turn, when there is probably room for ``size``."""
+        """Call ``callback`` once, in a later event loop iteration, when ``size`` bytes are likely
+        to fit."""
         if not self._is_closed:
             self._waiting[callback] = size
             self.budget.waiting[self] = None
@@ -395,7 +396,7 @@ class MemoryAccount:
             self.budget.waiting.pop(self, None)
 
     def pop_ready_waiters(self, ready: list[Callback], pending_bytes: int) -> int:
-        """Move the callbacks for which there is room to ``ready``, and return their total size."""
+        """Move the callbacks whose data now fits to ``ready``, and return their total size."""
         total = 0
         while self._waiting and len(ready) < _MAX_WAKEUPS_PER_ITERATION:
             callback, size = next(iter(self._waiting.items()))

@@ -56,7 +56,7 @@ MAX_BACKLOG_BYTES: Final = 1 << 20
 CALL_MEMORY_BYTES: Final = 4096
 """The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
-"""How often a request is in memory: as received, parsed, and in its entry for the log."""
+"""The number of copies of a request in memory: as received, parsed, and in its log entry."""
 
 _STATUS_CACHE_ENTRIES: Final = 256
 _MAX_CACHED_STATUS_LENGTH: Final = 512  # longer messages are not cached
@@ -96,7 +96,7 @@ class ServerCall(Stream):
 
     The handler of a streaming method sets callbacks: ``on_message(bytes)``, ``on_end()`` when the
     client has sent its last message, and ``on_writable()`` when ``can_write`` may be true again.
-    ``on_cancel()`` is called, also for unary calls, when the client has cancelled the call or
+    ``on_cancel()`` is called, also for unary calls, when the client has canceled the call or
     disconnected, or when the deadline has passed.
 
     ``principal`` is the user whose permissions apply to the call, and is set by the authentication
@@ -162,7 +162,7 @@ class ServerCall(Stream):
     @property
     def metadata(self) -> list[tuple[str, str]]:
         """The header fields that the client has sent with the call, without gRPC's own (see
-        RequestHead). Calls share the list, so do not change it."""
+        RequestHeaders). Calls share the list, so do not change it."""
         return self._headers.metadata
 
     @property
@@ -172,13 +172,13 @@ class ServerCall(Stream):
 
     @property
     def done(self) -> bool:
-        """Whether the call has ended: completed, failed or cancelled."""
+        """Whether the call has ended: completed, failed or canceled."""
         return self._done
 
     @property
     def is_disconnected(self) -> bool:
         """Whether the connection has closed. If it had many calls, this one may not be ``done`` for
-        a few more turns of the event loop."""
+        a few more event loop iterations."""
         return self._server.closed
 
     @property
@@ -191,7 +191,7 @@ class ServerCall(Stream):
         """The client's verified TLS certificate, in the form of ``SSLSocket.getpeercert``."""
         return self._server.certificate
 
-    # --- answering ------------------------------------------------------------------------------
+    # --- responding -----------------------------------------------------------------------------
 
     def reply(self, message: bytes) -> None:
         """Respond with this single message and status OK."""
@@ -265,11 +265,11 @@ class ServerCall(Stream):
 
     def can_write(self, size: int) -> bool:
         """Whether to send ``size`` more bytes now. If not, because the client is behind or the
-        memory budget has no room, ``on_writable`` will be called."""
+        memory budget is used up, ``on_writable`` will be called."""
         return self.backlog < MAX_BACKLOG_BYTES and self.can_buffer(size)
 
     def can_buffer(self, size: int) -> bool:
-        """Like ``can_write``, however far the client is behind."""
+        """Like ``can_write``, but check only the memory budget, not the stream's backlog."""
         if self._waits_for_memory or self._done:
             return False
         if self.account.can_buffer(size):
@@ -418,7 +418,7 @@ class ServerCall(Stream):
 
     def retain_request(self, *, may_refuse: bool = True) -> None:
         """Count the request as retained instead of running, because it joins a queue in which it
-        may wait for long. Other clients' requests then do not have to wait for its memory. Raises
+        may wait a long time. Other clients' requests then do not have to wait for its memory. Raises
         MemoryBudgetExhausted, but only if it ``may_refuse``."""
         size = self._reserved
         if may_refuse:
@@ -563,7 +563,7 @@ class ServerCall(Stream):
 
     def deliver_messages(self) -> None:
         """Deliver the complete messages, unless the handler has paused the call. Messages that do
-        not fit into this turn of the event loop are delivered later."""
+        not fit into this event loop iteration are delivered later."""
         decoder = self._decoder
         try:
             while decoder is not None and not self._paused:
@@ -622,12 +622,12 @@ class ServerCall(Stream):
 
 
 class ObservedCall(ServerCall):
-    """A call that is reported to its method's ``watch`` function, to its ``sample`` function, or to
-    both. It takes the same path as any other call, so that it is representative.
+    """A call that is reported to its method's ``observer``, to its ``sampler``, or to both. It
+    takes the same path as any other call, so that it is representative.
 
-    ``messages`` were received, with a total of ``received`` bytes. ``request_prefix`` is the start of the
-    first message. ``sent`` is the size of the responses in bytes, and ``response`` is the response
-    message of a unary call, unless it was sent in parts.
+    ``messages`` is the number of messages received, and ``received`` their total size in bytes.
+    ``request_prefix`` is the start of the first message. ``sent`` is the size of the responses in
+    bytes, and ``response`` is the response message of a unary call, unless it was sent in parts.
     """
 
     def __init__(

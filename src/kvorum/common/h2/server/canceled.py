@@ -1,4 +1,4 @@
-"""Finds out when canceled requests are freed.
+"""Detects when canceled requests are freed.
 
 A canceled request stays in memory until the queue that it is in has dealt with it. There are many
 such queues, so this relies on reference counting instead of on their cooperation. It is a separate

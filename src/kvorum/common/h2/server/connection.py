@@ -1,7 +1,7 @@
 """The server side of an HTTP/2 connection, without I/O.
 
 Nearly all requests are unary calls that arrive as one HEADERS frame and one DATA frame. These use
-the *short path*: a single loop does the same for them as ``Http2Endpoint`` does for any frame, but
+the *fast path*: a single loop does the same for them as ``Http2Endpoint`` does for any frame, but
 faster. All other frames are handled by the general path in ``Http2Endpoint``. For the peer, both paths
 are equivalent, which tests/integration/common/h2/test_chunks.py verifies.
 """
@@ -52,21 +52,19 @@ from kvorum.common.h2.server.service import SharedServerContext
 _unpack_frame_header: Final = FRAME_HEADER.unpack_from
 _unpack_prefix: Final = Struct(">BI").unpack_from  # the prefix of a gRPC message: flag, length
 _DRAIN_PING: Final = b"kvorum\0d"
-_DRAIN_TIMEOUT_SECONDS: Final = (
-    5.0  # seconds to wait for the response to _DRAIN_PING, as in grpc-go
-)
+_DRAIN_TIMEOUT_SECONDS: Final = 5.0  # how long to wait for the ack of _DRAIN_PING, as in grpc-go
 
 STREAM_MEMORY_BYTES: Final = 2048
 """The bytes that an open stream needs, with the objects of its handler."""
 _RESET_BATCH_SIZE: Final = 16
 """How many calls of a lost connection are canceled at once. Hundreds of connections can be lost in
-one turn of the event loop."""
+one event loop iteration."""
 _NO_MEMORY_BLOCK: Final = encode_trailers_only(
     MemoryBudgetExhausted.code, MemoryBudgetExhausted.message
 )
 
 _MALFORMED_HEADERS: Final = RequestHeaders((), "")
-"""Passed to the short path instead of malformed headers, after their stream was reset."""
+"""Passed to the fast path instead of malformed headers, after their stream was reset."""
 
 
 class ServerConnection(Http2Endpoint):
@@ -92,7 +90,7 @@ class ServerConnection(Http2Endpoint):
         )
         self.accepting = True
         self._preface_left = PREFACE
-        # Whether the short path may be used, which requires the client's SETTINGS. Tests disable it
+        # Whether the fast path may be used, which requires the client's SETTINGS. Tests disable it
         # to compare both paths.
         self.fast_path_enabled = False
         self._max_size = min(limits.max_receive_message + 5, limits.max_frame_size)
@@ -102,11 +100,11 @@ class ServerConnection(Http2Endpoint):
         # Number of responses so far. Together with ``data_sent``, it shows whether anything was
         # sent since the last PING, because some responses have no DATA.
         self.response_count = 0
-        # Body bytes of plain HTTP requests and responses on this connection, which
+        # Body bytes of non-gRPC HTTP requests and responses on this connection, which
         # ``message_bytes`` excludes.
         self.http_received = 0
         self.http_sent = 0
-        # The total cost of all unanswered unary calls. See ``Limits.max_inflight_bytes``.
+        # The total cost of all in-flight unary calls. See ``Limits.max_inflight_bytes``.
         self.inflight_bytes = 0
         # Their number. The memory of their streams is a part of what they have reserved.
         self.inflight_calls = 0
@@ -149,8 +147,8 @@ class ServerConnection(Http2Endpoint):
             return 0
         pos = 0
         end = len(data)
-        # Frames that end before ``fast_path_end`` may use the short path. This path does not check the
-        # connection window, which must have room for all of ``data`` (section 6.9.1).
+        # Frames that end before ``fast_path_end`` may use the fast path. This path does not check the
+        # connection window, which must be large enough for all of ``data`` (section 6.9.1).
         fast_path_end = (
             end
             if self.fast_path_enabled and self.recv_window >= end and not self._assembler.sid
@@ -168,7 +166,7 @@ class ServerConnection(Http2Endpoint):
             start = pos + 9
             size = length_and_type >> 8
             stop = start + size
-            # The short path: headers in one frame that start a unary call, and a DATA frame that
+            # The fast path: headers in one frame that start a unary call, and a DATA frame that
             # contains the complete message and ends the request.
             if stop <= fast_path_end:
                 frame_type = length_and_type & 0xFF
@@ -219,8 +217,8 @@ class ServerConnection(Http2Endpoint):
         return pos
 
     def should_yield(self) -> bool:
-        """Whether to leave the rest of the input for a later turn, because the connection's time is
-        used up, or because its client has too many unanswered calls."""
+        """Whether to leave the rest of the input for a later iteration, because the connection's time is
+        used up, or because its client has too many in-flight calls."""
         if self._clock() < self._yield_at and not self.has_too_many_requests():
             return False
         self.has_pending_input = not self.closed
@@ -265,15 +263,15 @@ class ServerConnection(Http2Endpoint):
         stream.retained = 0
 
     def deliver_later(self, call: ServerCall) -> None:
-        """Remember a call with complete messages that do not fit into this turn of the event
+        """Remember a call with complete messages that do not fit into this iteration of the event
         loop."""
         self._undelivered[call] = None
         if self.needs_wake:
             self.wake()
 
     def _deliver_pending_messages(self) -> bool:
-        """Deliver messages left over from earlier turns. Return False if there is not enough time
-        in this turn, either."""
+        """Deliver messages left over from earlier iterations. Return False if there is not enough time
+        in this iteration, either."""
         calls = self._undelivered
         while calls:
             call, _ = calls.popitem(last=False)
@@ -287,7 +285,7 @@ class ServerConnection(Http2Endpoint):
         """The bytes of gRPC messages received and sent, including their prefixes of five bytes.
 
         Flow control counts all DATA anyway, so counting messages adds no overhead to calls. Only
-        the bodies of plain HTTP have to be subtracted.
+        the bodies of non-gRPC HTTP have to be subtracted.
         """
         return self.data_received - self.http_received, self.data_sent - self.http_sent
 
@@ -303,7 +301,7 @@ class ServerConnection(Http2Endpoint):
     def last_peer_sid(self) -> int:
         return self.last_sid
 
-    # --- heads ----------------------------------------------------------------------------------
+    # --- headers --------------------------------------------------------------------------------
 
     def on_headers(self, sid: int, block: bytes, end: bool) -> None:
         # A second HEADERS frame on an open stream contains its trailers (section 8.1).
@@ -338,7 +336,7 @@ class ServerConnection(Http2Endpoint):
         return headers
 
     def _parse_fast_path_headers(self, sid: int, block: bytes) -> RequestHeaders:
-        """Process new headers like ``_parse_and_cache_headers``, for the short path. An exception for a single stream
+        """Process new headers like ``_parse_and_cache_headers``, for the fast path. An exception for a single stream
         must not interrupt this path. So if the headers are malformed, the stream is reset here, and
         ``_MALFORMED_HEADERS`` is returned."""
         limits = self.limits
@@ -351,7 +349,7 @@ class ServerConnection(Http2Endpoint):
             return _MALFORMED_HEADERS
 
     def _open_stream_slow_path(self, sid: int, headers: RequestHeaders) -> None:
-        """Open a stream whose headers were decoded by the short path, but need the general one.
+        """Open a stream whose headers were decoded by the fast path, but need the general one.
         They must not be decoded again, because that would change the HPACK table twice."""
         if headers is not _MALFORMED_HEADERS:
             self._accept_sid(sid)
@@ -382,7 +380,7 @@ class ServerConnection(Http2Endpoint):
                 raise Http2StreamError(
                     sid, ErrorCode.PROTOCOL_ERROR, "8.1.1: the body does not match content-length"
                 )
-            # A client that has its share must still be able to unlock, or to revoke a lease.
+            # A client at its memory limit must still be able to unlock, or to revoke a lease.
             retains_memory = headers.extra_memory or (
                 headers.method is not None and headers.method.streaming
             )
@@ -459,7 +457,7 @@ class ServerConnection(Http2Endpoint):
         self.terminate(Http2ConnectionError(ErrorCode.INTERNAL_ERROR, "internal error"))
 
     def run_unary(self, call: ServerCall, message: bytes) -> None:
-        """Run the handler of a unary call, which counts as unanswered until it ends."""
+        """Run the handler of a unary call, which counts as in-flight until it ends."""
         call.cost = cost = len(message) + CALL_OVERHEAD_BYTES
         self.inflight_bytes += cost
         self.inflight_calls += 1
@@ -473,16 +471,16 @@ class ServerConnection(Http2Endpoint):
         assert self.context.http is not None
         self.context.http(stream, request)
 
-    # --- the connection's life ------------------------------------------------------------------
+    # --- connection lifecycle ------------------------------------------------------------------
 
     def on_first_settings(self) -> None:
         self.schedule_timeout_check(self.now)  # so that ``check_timeouts`` starts the keepalive
-        # The short path does not check the stream window, so any frame must fit into a new one.
+        # The fast path does not check the stream window, so any frame must fit into a new one.
         self.fast_path_enabled = self.limits.stream_window >= self.limits.max_frame_size
 
     def on_ping(self) -> None:
         """Enforce grpc-go's rule for pings, which limits their rate while nothing is sent to the
-        client. Raises ConnectionFault at the third early ping."""
+        client. Raises Http2ConnectionError at the third early ping."""
         sent = self.data_sent + self.response_count
         last_ping, self._last_ping = self._last_ping, self.now
         if sent != self._sent_at_ping:

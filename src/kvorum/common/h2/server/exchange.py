@@ -1,4 +1,4 @@
-"""A plain HTTP request over an HTTP/2 stream, and its response."""
+"""A non-gRPC HTTP request over an HTTP/2 stream, and its response."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class HttpRequestStream(Stream):
         # These refer to this object, and a cycle would keep the response in memory.
         self.on_writable = self.on_cancel = None
 
-    # --- the answer -----------------------------------------------------------------------------
+    # --- the response ---------------------------------------------------------------------------
 
     @property
     def is_retransmitting(self) -> bool:
@@ -142,7 +142,7 @@ class HttpRequestStream(Stream):
             super().write(data)
 
     def write_now(self, data: bytes) -> None:
-        """Send without hurry: only clients use HTTP/2, and their responses are not that urgent."""
+        """Do the same as ``write``: only clients use HTTP/2, and their responses are not urgent."""
         self.write(data)
 
     def end(self) -> None:

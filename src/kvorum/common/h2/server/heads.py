@@ -1,8 +1,8 @@
 """Check a request's headers, and find the requested method.
 
 Clients send the same headers repeatedly. They are checked when they are first received, and then
-cached, by their encoded block (``connection``) or by their fields (``service``). So many calls
-share a ``RequestHeaders``, which never changes after its creation.
+cached, by their encoded block (``connection``) or by their fields (``server_context``). Many calls
+therefore share one ``RequestHeaders`` object, which never changes after its creation.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _MAX_TYPICAL_BYTES: Final = 4096
 _CLIENT_VERSION_HEADER: Final = b"client-api-version"
 """The field in which etcd's clients send their version."""
 _UNUSED_COUNTER: Final = CallCounter()
-"""Used in headers that do not start a call, such as those of plain HTTP."""
+"""Used in headers that do not start a call, such as those of non-gRPC HTTP."""
 GRPC_ACCEPT_ENCODING: Final = (b"grpc-accept-encoding", b"gzip")
 _GRPC_CONTENT_TYPE: Final = (b"content-type", b"application/grpc")
 
@@ -84,7 +84,7 @@ class RequestHeaders:
     """The validated headers of a request.
 
     ``method`` is set for a gRPC call, ``rejection`` for one that is rejected, and neither for plain
-    HTTP. ``fast_path_method`` is the method if its calls may use the short path (see ``connection``),
+    HTTP. ``fast_path_method`` is the method if its calls may use the fast path (see ``connection``),
     which means that it is unary. ``timeout`` is in seconds. ``counter`` counts the
     calls with these headers. ``token`` is the client's authentication token, or None.
     """
@@ -161,7 +161,7 @@ def _decode_metadata_field(field: HeaderField) -> tuple[str, str]:
 
 
 def check_trailers(sid: int, fields: list[HeaderField] | None, end: bool) -> None:
-    """Raise StreamFault unless these fields are valid trailers of a request (RFC 9113 section 8.1):
+    """Raise Http2StreamError unless these fields are valid trailers of a request (RFC 9113 section 8.1):
     they must end the stream, and have no pseudo-header fields."""
     if fields is None:
         raise Http2StreamError(sid, ErrorCode.FRAME_SIZE_ERROR, "trailers too large")
@@ -173,10 +173,11 @@ def check_trailers(sid: int, fields: list[HeaderField] | None, end: bool) -> Non
 def parse_request_headers(
     sid: int, fields: list[HeaderField], methods: Mapping[str, GrpcMethod], *, serves_http: bool
 ) -> RequestHeaders:
-    """Validate request headers, and find their method. ``serves_http`` says whether plain HTTP is served.
+    """Validate request headers, and find their method. ``serves_http`` says whether non-gRPC
+    requests are served.
 
-    Raises StreamFault if they violate RFC 9113 section 8.3.1. If only gRPC's rules are violated,
-    the result has a ``rejection``, which the client receives as the status of its call.
+    Raises Http2StreamError if the headers violate RFC 9113 section 8.3.1. If only gRPC's rules are
+    violated, the result has a ``rejection``, which the client receives as the status of its call.
     """
     pseudo = validate_header_fields(sid, fields, _PSEUDO_HEADERS)
     http_method = pseudo.get(b":method")
@@ -275,7 +276,7 @@ def _find_malformed_field(headers: RequestHeaders) -> str:
 
 
 def _describe_unknown_method(path: str, methods: Mapping[str, GrpcMethod]) -> str:
-    """Return why the method does not exist, in grpc-go's words. A path without the leading slash
+    """Return why the method does not exist, with grpc-go's wording. A path without the leading slash
     must not match a method, because the rules of proxies would not match it (CVE-2026-33186)."""
     service, slash, method = path[1:].rpartition("/")
     if path[0] != "/" or not slash:

@@ -1,4 +1,4 @@
-"""Plain HTTP requests and responses, for both HTTP/1.1 and HTTP/2."""
+"""Non-gRPC HTTP requests and responses, for both HTTP/1.1 and HTTP/2."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class RequestBodyBuffer:
             self._last.clear()
 
     def take(self) -> bytes:
-        """Return all of it, and become empty."""
+        """Return the buffered body, and clear the buffer."""
         self._chunks.append(bytes(self._last))
         body = b"".join(self._chunks)
         self.clear()
@@ -128,8 +128,7 @@ class HttpRequest:
     certificate: Certificate | None = None
     """The client's verified TLS certificate, in the form of ``SSLSocket.getpeercert``."""
     body_stream: RequestBodyStream | None = None
-    """The body, for handlers that read it as it arrives (``RequestPredicate``). In this case, ``body``
-    is empty."""
+    """The body, for handlers that read it as it arrives. In this case, ``body`` is empty."""
     half_closed: bool = False
     """Whether the client of an HTTP/1.1 connection has closed its sending side. It may be waiting
     for the response, or have disconnected, which looks the same until something is written. Like
@@ -232,8 +231,8 @@ class DeferredHttpResponse:
 HttpResult = HttpResponse | DeferredHttpResponse | Awaitable[HttpResponse]
 HttpHandler = Callable[[HttpRequest], HttpResult]
 RequestPredicate = Callable[[HttpRequest], bool]
-"""Called when the headers of a request have arrived. Decides whether its handler receives the body
-as a ``RequestBodyStream``."""
+"""Called when the headers of a request have arrived, to decide whether its body is streamed or its
+connection is upgraded."""
 
 
 class ResponseWriter(Protocol):
@@ -259,7 +258,7 @@ class ResponseWriter(Protocol):
     def write_now(self, data: bytes) -> None:
         """Like `write`, but pass the data to the socket before this call returns, if the socket
         accepts any. Use this for urgent data. Data from `write` is sent at the end of the event
-        loop's turn."""
+        loop iteration."""
 
     def end(self) -> None: ...
 
@@ -322,7 +321,7 @@ def text_response(status: int, text: str) -> HttpResponse:
 
 
 def not_found_response() -> HttpResponse:
-    """Return the response for an unknown path, in Go's words."""
+    """Return the response for an unknown path, with Go's wording."""
     return text_response(404, "404 page not found")
 
 

@@ -115,7 +115,8 @@ class Http1Connection:
         self._in_headers = True
         # Whether the next byte is the first of a request.
         self._between_requests = True
-        # All input until the first headers of the connection were parsed (see `handwritten`).
+        # All input until the first headers of the connection were parsed (see
+        # `bare_lf_health_checks`).
         self._initial_input: bytes | None = b""
         # The headers of the current request, if they arrived in one piece. Only these are cached.
         self._raw_headers = b""
@@ -139,7 +140,7 @@ class Http1Connection:
         # Input that was not parsed yet.
         self._unparsed = _EMPTY_VIEW
 
-    # --- what the owner of the socket calls -----------------------------------------------------
+    # --- called by the owner of the socket -----------------------------------------------------
 
     def receive(self, data: bytes, now: float, yield_at: float = _NEVER) -> None:
         if self.closed or self._rejection is not None:
@@ -174,7 +175,7 @@ class Http1Connection:
 
     @property
     def has_pending_input(self) -> bool:
-        """Whether input is left for a later turn of the event loop."""
+        """Whether input is left for a later event loop iteration."""
         return not self.closed and len(self._unparsed) > 0
 
     def _accept_with_cached_headers(self, data: bytes) -> bool:
@@ -342,7 +343,7 @@ class Http1Connection:
 
     def report_memory(self, unsent: int, transferred: int) -> None:
         """See ``ServerConnection.report_memory``."""
-        # Twice, because the memory of a body's pieces is of no use for the joined one.
+        # Count the body twice, because joining its chunks cannot reuse their memory.
         self.account.report_usage(
             2 * self.recv_backlog + self._header_bytes + unsent, 0, transferred
         )
@@ -402,7 +403,7 @@ class Http1Connection:
             if self._try_upgrade(bytes(rest)):
                 return
             # Not inside ``except``, because the upgrade would become the context of an exception
-            # raised here, where ``receive`` looks for a refusal.
+            # raised here, where ``receive`` looks for a rejection.
             raw_headers = self._encode_headers_without_upgrade()
             self._parser = HttpRequestParser(self)
             self._parser.feed_data(raw_headers)
@@ -459,7 +460,7 @@ class Http1Connection:
         if self._parser.get_method() == b"CONNECT":
             raise _RequestRejectedError(405, "Method Not Allowed")
         if self._parser.should_upgrade():
-            return  # ``_feed_parser`` has these headers parsed again
+            return  # ``_feed_parser`` parses these headers again
         fields = dict(self._headers)
         version = self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
@@ -537,11 +538,11 @@ class Http1Connection:
         self._waiting_size += len(request.body)
         self._waiting.append((request, keep_alive))
 
-    # --- answers --------------------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------
 
     def _run_waiting_requests(self) -> None:
         """Run the waiting requests, each after the response to the previous one is complete, and
-        only while the client reads its responses. Finally, send the refusal, if there is one."""
+        only while the client reads its responses. Finally, send the rejection, if there is one."""
         if self._running:
             return  # called by a response that was completed immediately: the loop below continues
         self._running = True

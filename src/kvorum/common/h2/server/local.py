@@ -30,7 +30,7 @@ class ResponseSink(Protocol):
 
 
 class MessageByteCounter:
-    """Counts the bytes of the messages of all local calls. ``report`` receives unexpected
+    """Counts the bytes of the messages of all in-process calls. ``report`` receives unexpected
     exceptions."""
 
     def __init__(self, report: ErrorReporter) -> None:
@@ -40,15 +40,15 @@ class MessageByteCounter:
 
 
 class InProcessCall(ServerCall):
-    """Equivalent to a `ServerCall` for handlers.
+    """A call without a connection, which handlers can use like any `ServerCall`.
 
-    The owner passes the request with `run_unary` or `feed_messages`. It calls `on_reset` when the client has
-    disconnected, and `on_backlog_reduced` when the client has read a part of the response. ``on_resumed`` is
-    called when the handler accepts messages again after a pause.
+    The owner passes the request with `run_unary` or `feed_messages`. It calls `on_reset` when the
+    client has disconnected, and `on_backlog_reduced` when the client has read a part of the
+    response. ``on_resumed`` is called when the handler accepts messages again after a pause.
 
-    There is never a client certificate, even if the connection has one. etcd's gateway is a client
-    of its own server, and the certificate of that connection was once mistaken for the user's
-    (CVE-2018-16886).
+    There is never a client certificate, even if the HTTP connection has one. etcd's gateway is a
+    client of its own server, and the certificate of that connection was once mistaken for the
+    user's (CVE-2018-16886).
     """
 
     def __init__(
@@ -58,8 +58,8 @@ class InProcessCall(ServerCall):
         traffic: MessageByteCounter,
         request: HttpRequest,
     ) -> None:
-        # Call.__init__ is not called, because there is no connection. All attributes used by the
-        # methods of Call must be set here.
+        # `ServerCall.__init__` is not called, because there is no connection. All attributes that
+        # the inherited methods use must be set here.
         assert headers.method is not None
         assert request.account is not None
         self.backlog = 0
@@ -104,7 +104,7 @@ class InProcessCall(ServerCall):
 
     @property
     def is_disconnected(self) -> bool:
-        return False  # ``on_reset`` is called at once
+        return False  # ``on_reset`` is called immediately
 
     @property
     def certificate(self) -> Certificate | None:
@@ -237,7 +237,7 @@ class InProcessCall(ServerCall):
         self._sink = self.on_resumed = self.stop_timer = None
         end_callback, self._end_callback = self._end_callback, None
         sample_callback, self._sample_callback = self._sample_callback, None
-        # Whatever fails there, the client still receives its response.
+        # Even if a callback fails, the client still receives its response.
         if end_callback is not None:
             self._run_callback(end_callback)
         if sample_callback is not None:

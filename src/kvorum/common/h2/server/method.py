@@ -35,7 +35,7 @@ class GrpcMethod:
 
     The counters are plain ints, and are read by /metrics: ``started`` calls, ``handled[code]``
     completed calls by status, and ``received`` and ``sent`` messages. ``versions`` contains the
-    started calls by client version. Each cached request head contains its ``CallCounter``, so that calls
+    started calls by client version. Cached request headers contain their ``CallCounter``, so that calls
     do not need a lookup.
 
     ``observer`` is optional. It is called for each call that starts, and returns a function that is

@@ -29,15 +29,15 @@ _HIGH_WATER_BYTES: Final = (
     256 * 1024
 )  # maximum bytes of a streamed body that may wait for the client
 _TIME_SLICE_SECONDS: Final = 0.002
-"""Maximum time for plain HTTP in one turn of the event loop, although one request always runs. A
+"""Maximum time for non-gRPC HTTP in one event loop iteration, although one request always runs. A
 page such as /metrics takes this long on its own, and a few KB of pipelined requests can ask for
 hundreds."""
 
 
 class HttpDispatcher:
-    """Runs requests and sends their responses. ``report`` receives exceptions raised in the
-    process. The client then gets status 500, or an incomplete response if some of it was already
-    sent. ``too_large_handler`` returns the response to requests whose body is too large."""
+    """Runs requests and sends their responses. ``report`` receives any exceptions that this raises.
+    The client then gets status 500, or an incomplete response if some of it was already sent.
+    ``too_large_handler`` returns the response to requests whose body is too large."""
 
     def __init__(
         self,
@@ -50,11 +50,11 @@ class HttpDispatcher:
         self._report = report
         self._tasks: set[asyncio.Task[None]] = set()
         self._time_left = _TIME_SLICE_SECONDS
-        # Requests that wait for lack of time, and the order in which they run, in which clients
-        # take turns.
+        # Requests that wait because the time slice is used up, and their queue, which is round
+        # robin by client.
         self._waiting: dict[ResponseWriter, HttpRequest] = {}
         self._queue: FairQueue[ResponseWriter] = FairQueue()
-        # Delayed responses that can now be sent.
+        # Deferred responses that can now be sent.
         self._ready: deque[tuple[ResponseWriter, HttpRequest, DeferredHttpResponse]] = deque()
 
     def close(self) -> None:
@@ -62,7 +62,7 @@ class HttpDispatcher:
             task.cancel()
 
     def dispatch(self, writer: ResponseWriter, request: HttpRequest) -> None:
-        """Handle the request now, or in a later turn if there is no time left in this one."""
+        """Handle the request now, or in a later iteration if there is no time left in this one."""
         if self._time_left <= 0:
             self._waiting[writer] = request
             self._queue.put(request.peer, writer)
@@ -72,8 +72,8 @@ class HttpDispatcher:
             asyncio.get_running_loop().call_soon(self._run_waiting_requests)
         # No time is left while the request runs. The end of an HTTP/1.1 response starts the
         # connection's next request, which must wait until this request's time is counted.
-        # Otherwise, each of them would have a full turn: once, 145 of 400 pipelined requests were
-        # handled in a single turn.
+        # Otherwise, each of them would have a full time slice: once, 145 of 400 pipelined requests were
+        # handled in a single iteration.
         time_left, self._time_left = self._time_left, 0.0
         started_at = time.perf_counter()
         self._call_handler(writer, request)
@@ -87,7 +87,7 @@ class HttpDispatcher:
         while self._queue and self._time_left > 0:
             writer = self._queue.pop()
             request = self._waiting.pop(writer, None)
-            if request is not None:  # otherwise, it was cancelled
+            if request is not None:  # otherwise, it was canceled
                 writer.on_cancel = None
                 self.dispatch(writer, request)
 
@@ -117,7 +117,7 @@ class HttpDispatcher:
     def _queue_ready_response(
         self, writer: ResponseWriter, request: HttpRequest, result: DeferredHttpResponse
     ) -> None:
-        """Schedule a delayed response, together with others of this turn of the event loop. It is
+        """Schedule a deferred response, together with others of this event loop iteration. It is
         not sent immediately, because the end of a response may start the connection's next request,
         and this method is called from within the work that has produced the response."""
         if not self._ready:
@@ -125,7 +125,7 @@ class HttpDispatcher:
         self._ready.append((writer, request, result))
 
     def _send_ready_responses(self) -> None:
-        """Send delayed responses until the time of this turn is used up. Building a response can
+        """Send deferred responses until the time of this iteration is used up. Building a response can
         take a millisecond, and a thousand can be ready at the same time."""
         ready, self._ready = self._ready, deque()
         deadline = time.perf_counter() + _TIME_SLICE_SECONDS
@@ -137,7 +137,7 @@ class HttpDispatcher:
             except Exception as error:  # the others must still be sent
                 self._abort_response(writer, request, error)
             if ready and time.perf_counter() >= deadline:
-                # Otherwise, `_queue_ready_response` has already scheduled the next turn.
+                # Otherwise, `_queue_ready_response` has already scheduled the next iteration.
                 if not self._ready:
                     asyncio.get_running_loop().call_soon(self._send_ready_responses)
                 ready.extend(self._ready)
@@ -244,10 +244,10 @@ class HttpDispatcher:
 
 
 def _drop_traceback(task: asyncio.Task[None]) -> None:
-    """A canceled task keeps its traceback, and through it the request, in a reference cycle."""
+    """Free a canceled task's traceback, which would keep the request in a reference cycle."""
     if task.cancelled():
         with suppress(asyncio.CancelledError):
-            task.result()  # which passes the exception on, and forgets it
+            task.result()  # raises the exception, and clears the task's reference to it
 
 
 @lru_cache(maxsize=256)

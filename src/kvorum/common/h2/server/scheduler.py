@@ -1,9 +1,9 @@
-"""Decides when connections continue with input that did not fit into an earlier turn of the loop.
+"""Decides when connections continue with input that did not fit into an earlier event loop iteration.
 
 A request cannot be interrupted, and the time for parsing and checking it grows with its size, to
 tens of milliseconds. In a single queue, a small request would wait for a large one from every other
 connection. So there is a queue for each class of sizes, and all queues get the same time. One that
-has used more than its time skips turns, as in "Efficient Fair Queuing Using Deficit Round Robin"
+has used more than its time skips iterations, as in "Efficient Fair Queuing Using Deficit Round Robin"
 (Shreedhar and Varghese, 1995).
 
 One more queue is for connections that have sent very little, like the sparse flows of RFC 8290. A
@@ -35,7 +35,7 @@ class _SizeClassQueue:
 
 
 class InputScheduler:
-    """The connections that have unprocessed input. Each queue gets ``seconds`` per turn."""
+    """The connections that have unprocessed input. Each queue gets ``seconds`` per iteration."""
 
     def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
         self._seconds = seconds

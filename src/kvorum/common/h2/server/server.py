@@ -43,14 +43,14 @@ from kvorum.common.net.leaving import has_disconnected
 
 _SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
 _SLICES_PER_QUEUE: Final = 3
-"""Time per turn for each of the `InputScheduler`'s queues, as a multiple of ``Limits.time_slice_seconds``.
+"""Time per iteration for each of the `InputScheduler`'s queues, as a multiple of ``Limits.time_slice_seconds``.
 However many connections wait there, new input is handled soon."""
 _NEW_INPUT_SLICES: Final = 15
-"""Time per turn for connections with new input, as a multiple of ``Limits.time_slice_seconds``. For the
+"""Time per iteration for connections with new input, as a multiple of ``Limits.time_slice_seconds``. For the
 same time again, each further connection runs its first request if that is small. All other input
-waits. Otherwise, hundreds of connections could make a turn last for seconds."""
+waits. Otherwise, hundreds of connections could make an iteration last for seconds."""
 _ACCEPTS_PER_ITERATION: Final = 8
-"""Number of connections to accept per turn and address. uvloop accepts one for each listening
+"""Number of connections to accept per iteration and address. uvloop accepts one for each listening
 socket, so there are several copies of each socket. Otherwise, new connections could wait for
 seconds while many clients keep the event loop busy."""
 # Seconds that a peer has to read the last bytes before its connection is closed, as in grpc-go.
@@ -90,7 +90,7 @@ class ServerSocketProtocol(asyncio.Protocol):
         # The memory of the output that the socket has not accepted, and the sizes of its writes.
         self._unsent = 0
         self._unsent_writes: deque[int] = deque()
-        # The connection may use the event loop until ``_yield_at``, in the server's turn ``_iteration``,
+        # The connection may use the event loop until ``_yield_at``, in the server's iteration ``_iteration``,
         # for messages of up to ``_max_bytes``.
         self._iteration = -1
         self._yield_at = 0.0
@@ -98,7 +98,7 @@ class ServerSocketProtocol(asyncio.Protocol):
         # Whether the last read was short, and its input has not been queued before.
         self._is_sparse = False
         # Whether the socket is being read. Reading stops while too much is unsent, while the client
-        # has too many unanswered calls, or while earlier input waits for its turn.
+        # has too many in-flight calls, or while earlier input waits to be processed.
         self._reading = True
         # Whether too many bytes are unsent (``Limits.max_unsent``).
         self._send_buffer_full = False
@@ -106,7 +106,7 @@ class ServerSocketProtocol(asyncio.Protocol):
         self._abort_at: float | None = None
         self.transport: asyncio.Transport
 
-    # --- asyncio's calls ------------------------------------------------------------------------
+    # --- asyncio callbacks ----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -141,13 +141,13 @@ class ServerSocketProtocol(asyncio.Protocol):
         if core.has_pending_input or not self._reading:
             self._update_read_backpressure()
         if core.out:
-            # Written in the next turn, together with the responses on other sockets. The next
-            # requests then also arrive together, so that each turn of the event loop handles more
+            # Written in the next iteration, together with the responses on other sockets. The next
+            # requests then also arrive together, so that each event loop iteration handles more
             # of them.
             server.mark_for_flush(self)
         else:
             self.flush()
-            # Handlers collect work, such as entries for the log, and do it at the end of the turn
+            # Handlers collect work, such as entries for the log, and do it at the end of the iteration
             # with ``call_soon``. This call schedules the flush after that work, so that its
             # responses are sent before the event loop waits for input again.
             server.schedule_flush()
@@ -213,7 +213,7 @@ class ServerSocketProtocol(asyncio.Protocol):
             if not self._reading:
                 self._update_read_backpressure()
 
-    # --- ours -----------------------------------------------------------------------------------
+    # --- connection handling --------------------------------------------------------------------
 
     @property
     def peer(self) -> str:
@@ -332,7 +332,7 @@ class ServerSocketProtocol(asyncio.Protocol):
 
     def _update_read_backpressure(self) -> None:
         """Decide whether to read the socket, and whether to process waiting input in a later
-        turn."""
+        iteration."""
         core = self._core
         if core is None or self.transport.is_closing():
             return
@@ -428,7 +428,7 @@ class ServerSocketProtocol(asyncio.Protocol):
 
 
 def _format_peer_address(peername: object) -> str:
-    """Return ``host:port``, or an empty text for a Unix socket."""
+    """Return ``host:port``, or an empty string for a Unix socket."""
     if not isinstance(peername, tuple):
         return ""
     host, port = peername[:2]
@@ -436,7 +436,7 @@ def _format_peer_address(peername: object) -> str:
 
 
 class GrpcServer:
-    """Serves gRPC methods, and plain HTTP on the same ports.
+    """Serves gRPC methods, and non-gRPC HTTP on the same ports.
 
     ``methods`` maps paths (``/package.Service/Method``) to methods. ``http_handler`` handles
     requests that are not gRPC. They are rejected if there is no handler, or if they use h2c (HTTP/2
@@ -446,13 +446,13 @@ class GrpcServer:
     its connection.
 
     ``wants_body_stream`` selects the HTTP/1.1 requests whose handlers read the body as it arrives
-    (``chunks``). ``accepts_upgrade`` selects those whose handlers use another protocol on the
-    connection, such as WebSocket: the handler responds with status 101, and reads the client's data
-    from the request's ``source``. ``too_large_handler`` returns the response to requests whose body
-    exceeds ``Limits.max_http_body``.
+    (``iter_body_chunks``). ``accepts_upgrade`` selects those whose handlers use another protocol on
+    the connection, such as WebSocket: the handler responds with status 101, and reads the client's
+    data from the request's ``body_stream``. ``too_large_handler`` returns the response to requests
+    whose body exceeds ``Limits.max_http_body``.
 
-    All servers of a member share one memory ``budget``. If it has to close connections, it spares
-    those of a server that ``serves_peers``.
+    All servers of a member share one memory ``budget``. If it has to close connections, those of a
+    server that ``serves_peers`` are closed last.
     """
 
     def __init__(
@@ -476,10 +476,10 @@ class GrpcServer:
         self.connections: set[ServerSocketProtocol] = set()
         self.budget = budget or MemoryBudget()
         self.serves_peers = serves_peers
-        # Counts the turns of the event loop in which connections were served. Each turn has a new
+        # Counts the event loop iterations in which connections were served. Each iteration has a new
         # time limit.
         self.iteration = 0
-        # When the time for new input in this turn ends (``_NEW_INPUT_SLICES``), or 0 if there was none
+        # When the time for new input in this iteration ends (``_NEW_INPUT_SLICES``), or 0 if there was none
         # yet.
         self._new_input_deadline = 0.0
         self.scheduler = InputScheduler(
@@ -576,21 +576,21 @@ class GrpcServer:
     # --- output ---------------------------------------------------------------------------------
 
     def mark_for_flush(self, connection: ServerSocketProtocol) -> None:
-        """Write the connection's output in the next turn of the event loop, together with that of
+        """Write the connection's output in the next event loop iteration, together with that of
         all others."""
         if not self._flush_scheduled:
             self.schedule_flush()
         self._dirty.append(connection)
 
     def schedule_flush(self) -> None:
-        """Call ``flush`` in the next turn of the event loop, after everything that is already
+        """Call ``flush`` in the next event loop iteration, after everything that is already
         scheduled."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Write the output of all marked connections. This starts a new turn for the time
+        """Write the output of all marked connections. This starts a new iteration for the time
         limits."""
         self._flush_scheduled = False
         self.iteration += 1
@@ -615,7 +615,7 @@ class GrpcServer:
         return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_INPUT_SLICES else 0
 
     def _defer(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` in a later turn. All such work together gets the time of one connection."""
+        """Call ``callback`` in a later iteration. All such work together gets the time of one connection."""
         if not self._deferred:
             self.loop.call_soon(self._run_deferred)
         self._deferred.append(callback)
@@ -646,7 +646,7 @@ class GrpcServer:
         connection.transport.abort()
         self._report(f"the connection of {connection.peer}", error)
 
-    # --- the end --------------------------------------------------------------------------------
+    # --- connection lifecycle -------------------------------------------------------------------
 
     def on_connection_made(self, connection: ServerSocketProtocol) -> None:
         self.connections.add(connection)

@@ -28,8 +28,8 @@ class SharedServerContext:
 
     ``http`` handles requests that are not gRPC. ``report`` receives exceptions from handlers,
     except for ``EtcdError``, which is a regular response. ``clock`` returns the current time.
-    Connections use it to check whether their time in a turn is used up. ``defer`` runs a function
-    in a later turn. Without it, all work is done at once.
+    Connections use it to check whether their time in an iteration is used up. ``defer`` runs a function
+    in a later iteration. Without it, all work is done at once.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class SharedServerContext:
         """Return the validated headers for these fields, from the cache if possible.
 
         The cache ignores grpc-timeout, because clients with a deadline send a different value with
-        each call. Raises StreamFault for malformed headers.
+        each call. Raises Http2StreamError for malformed headers.
         """
         index = len(fields) - 1
         while index >= 0 and fields[index][0] != b"grpc-timeout":

@@ -19,7 +19,7 @@ GC_THRESHOLD_BYTES: Final = 64 << 20
 
 
 class MemoryTrimmer:
-    """Call `trim_after_burst` every second."""
+    """Returns freed memory to the system. Call `trim_after_burst` every second."""
 
     def __init__(self, budget: MemoryBudget) -> None:
         self._budget = budget

@@ -33,7 +33,7 @@ MAX_PENDING_HANDSHAKES: Final = 1024
 the longest is dropped. Legitimate clients respond within a round trip, and unresponsive ones must
 not block others."""
 MAX_HANDSHAKES_PER_ITERATION: Final = 4
-"""Maximum number of handshakes to start per turn of the event loop. Each takes OpenSSL one to three
+"""Maximum number of handshakes to start per event loop iteration. Each takes OpenSSL one to three
 milliseconds, while other members wait for heartbeats."""
 
 _TCP_QUICKACK: Final[int] = getattr(sockets, "TCP_QUICKACK", 0)
@@ -163,7 +163,7 @@ class PendingConnection(asyncio.Protocol):
         # Why this server has closed the connection, or None if it has not.
         self._abort_reason: RejectionReason | None = None
 
-    # --- asyncio's calls, until the handshake begins --------------------------------------------
+    # --- asyncio callbacks, until the handshake begins ------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -186,7 +186,7 @@ class PendingConnection(asyncio.Protocol):
             else:
                 self.abort(NOT_TLS)
         elif is_record_complete(hello):
-            # OpenSSL continues reading when this handshake's turn comes. Until then, more data
+            # OpenSSL continues reading when this handshake is started. Until then, more data
             # would only take up memory here.
             self.transport.pause_reading()
             self._acceptor.queue_handshake(self)
@@ -197,7 +197,7 @@ class PendingConnection(asyncio.Protocol):
         if self._timer is not None:
             self._reject(exc)
 
-    # --- from then on ---------------------------------------------------------------------------
+    # --- the handshake --------------------------------------------------------------------------
 
     def abort(self, reason: RejectionReason) -> None:
         self._abort_reason = reason
@@ -227,7 +227,7 @@ class PendingConnection(asyncio.Protocol):
         else:
             self._unregister()
             self.hello = b""
-            # The ClientHello was only kept to log a refusal.
+            # The ClientHello was only kept to log a rejection.
             self._send_tcp_quickack()
             self._hand_off_to_protocol(transport, early_buffer.data)
 
@@ -235,7 +235,7 @@ class PendingConnection(asyncio.Protocol):
         self, context: ServerSslContext, early_buffer: _EarlyDataBuffer
     ) -> asyncio.Transport:
         loop = asyncio.get_running_loop()
-        # asyncio creates the connection object immediately, but uvloop in its next turn, right
+        # asyncio creates the connection object immediately, but uvloop in its next iteration, right
         # after this call. The context must know the handshake at both times, and another one may
         # start in between.
         context.next = self
@@ -246,7 +246,7 @@ class PendingConnection(asyncio.Protocol):
         return transport
 
     def _send_tcp_quickack(self) -> None:
-        """Have TCP acknowledge the end of the handshake immediately. Otherwise, TCP would wait 40
+        """Make TCP acknowledge the end of the handshake immediately. Otherwise, TCP would wait 40
         ms for data to send along with the acknowledgment, but there is none, and a client without
         TCP_NODELAY sends its request only after the acknowledgment."""
         if self._host and _TCP_QUICKACK:

@@ -110,7 +110,7 @@ def set_go_compatible_verify_flags(context: ssl.SSLContext) -> None:
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
-CONNECTING_FD: ContextVar[int] = ContextVar("OPENED", default=-1)
+CONNECTING_FD: ContextVar[int] = ContextVar("CONNECTING_FD", default=-1)
 """The file descriptor of the connection that is being opened, because event loops do not pass it to
 the context. It is a number and not a socket object, because that would close its descriptor when it
 is garbage-collected, and by then the descriptor may belong to another connection."""

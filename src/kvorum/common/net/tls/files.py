@@ -38,7 +38,7 @@ def stat_fingerprint(path: str) -> tuple[int, ...]:
 
 
 def load_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
-    """Make connections of ``context`` present this certificate. Raises BadCredentials."""
+    """Make connections of ``context`` present this certificate. Raises TlsConfigError."""
     if _PEM_MARKER not in _read_file(cert_file):
         raise TlsConfigError(f"{cert_file}: tls: failed to find any PEM data in certificate input")
     key = _read_file(key_file)
@@ -87,7 +87,7 @@ def _get_error_reason(error: Exception) -> str:
 
 
 def _read_pem_blocks(path: str, kind: str, matches_label: Callable[[str], bool]) -> list[PemBlock]:
-    """Return the blocks of one kind in a file. Raises BadCredentials if there are none."""
+    """Return the blocks of one kind in a file. Raises TlsConfigError if there are none."""
     pem = parse_pem(_read_file(path))
     blocks = [block for block in pem.blocks if matches_label(block.label)]
     if pem.is_truncated:
@@ -118,7 +118,7 @@ def _expose_as_pipe_path(text: bytes) -> Iterator[str]:
 
 def load_trusted_cas(context: ssl.SSLContext, ca_file: str) -> None:
     """Make connections of ``context`` accept certificates that are in this file, or signed by a CA
-    in it. Raises BadCredentials."""
+    in it. Raises TlsConfigError."""
     if _PEM_MARKER not in _read_file(ca_file):
         raise TlsConfigError(f"{ca_file}: the file does not contain a certificate in PEM format")
     try:
@@ -141,7 +141,7 @@ def _trust_certificates(
 
 def read_revoked_serials(path: str) -> frozenset[int]:
     """Return the serial numbers in a revocation list in DER format, which etcd requires, or in all
-    lists of a PEM file. Raises BadCredentials.
+    lists of a PEM file. Raises TlsConfigError.
 
     As in etcd, the list's issuer and age are not checked, so that a list that was not renewed in
     time does not lock out everyone.

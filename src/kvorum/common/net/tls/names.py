@@ -61,7 +61,7 @@ def _matches_dns_pattern(pattern: str, host: list[str]) -> bool:
 
 
 def _normalize_ip(text: str) -> str:
-    """Return an IP address in canonical form, or an empty text if it is not valid. An IPv4-mapped
+    """Return an IP address in canonical form, or an empty string if it is not valid. An IPv4-mapped
     IPv6 address (``::ffff:1.2.3.4``) is the same as the IPv4 address."""
     try:
         address = ipaddress.ip_address(text.strip("[]").partition("%")[0])
@@ -72,7 +72,7 @@ def _normalize_ip(text: str) -> str:
 
 
 async def verify_peer_address(certificate: Certificate, address: str) -> None:
-    """Raise WrongAddress unless the certificate is valid for the address: it must contain the
+    """Raise AddressMismatchError unless the certificate is valid for the address: it must contain the
     address, or a host name that has this address. A certificate without addresses and host names is
     valid everywhere.
 

@@ -1,4 +1,4 @@
-"""Why TLS connections were rejected: the text that etcd logs, and a hint how to fix the problem."""
+"""Why TLS connections were rejected: the text that etcd logs, and a hint on how to fix the problem."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.common.net.tls.names import AddressMismatchError, get_dns_names, get
 from kvorum.common.types import Certificate
 
 MAX_LINES_PER_SECOND: Final = 10
-"""Maximum number of refusals to log per second. Further ones are only counted, so that a flood does
+"""Maximum number of rejections to log per second. Further ones are only counted, so that a flood does
 not fill the disk."""
 
 lg = get_logger()
@@ -85,7 +85,7 @@ _CERTIFICATE_ERRORS: Final = {
         f"{_VERIFY_ERROR_PREFIX}: too many intermediates for path length constraint"
     ),
 }
-"""By OpenSSL's numbers for certificate errors (``X509_V_ERR_...``)."""
+"""Rejection reasons by OpenSSL's certificate error number (``X509_V_ERR_...``)."""
 
 _OPENSSL_ERRORS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": RejectionReason(
@@ -102,7 +102,7 @@ _OPENSSL_ERRORS: Final = {
         " this member's key",
     ),
 }
-"""By OpenSSL's names for errors."""
+"""Rejection reasons by OpenSSL's error name."""
 
 _ALERTS: Final = {
     "BAD_CERTIFICATE": ("bad certificate", _LOCAL_CERT_HINT),

@@ -111,7 +111,7 @@ def to_openssl_cipher_list(names: tuple[str, ...]) -> str:
     """Return the TLS 1.2 cipher suites by OpenSSL's names, joined for ``set_ciphers``. TLS 1.3
     suites are left out, because they cannot be chosen.
 
-    Raises BadCredentials for unknown and insecure suites.
+    Raises TlsConfigError for unknown and insecure suites.
     """
     openssl_names = []
     for name in names:

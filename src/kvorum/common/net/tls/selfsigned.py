@@ -48,7 +48,7 @@ def ensure_self_signed_certificate(pair: KeyPairPaths, hosts: Iterable[str], yea
     """Create a certificate for these names and addresses, valid for ``years``, unless one exists.
     An expired certificate is replaced, which etcd leaves to the operator.
 
-    Raises BadCredentials if the certificate cannot be created or read.
+    Raises TlsConfigError if the certificate cannot be created or read.
     """
     try:
         if not all(map(os.path.exists, pair)):

@@ -1,5 +1,5 @@
 """Check whether a trusted CA has signed a certificate, for the few cases in which OpenSSL does not.
-See `lookalikes`, which also explains what OpenSSL checks afterwards.
+See `same_subject_certs`, which also explains what OpenSSL checks afterwards.
 
 Unusual certificates are rejected: those with name constraints, policies, or unknown critical
 extensions.

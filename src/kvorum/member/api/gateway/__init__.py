@@ -1,6 +1,6 @@
 """The JSON gateway, for clients without gRPC. It serves every method that has a path in
-`api.methods`.
+`api.method_table`.
 
 `jsonpb` converts messages to JSON and back. `gateway` turns an HTTP request into a call of the same
-handler that gRPC uses, and `answers` turns the handler's response into an HTTP response.
+handler that gRPC uses, and `responses` turns the handler's response into an HTTP response.
 """

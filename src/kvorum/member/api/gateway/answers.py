@@ -87,7 +87,7 @@ class UnaryResponse(DeferredHttpResponse):
 
     def send(self, message: bytes) -> int:
         self._message = message
-        # A large message may wait here for several turns of the event loop.
+        # A large message may wait here for several event loop iterations.
         if len(message) > BYTES_PER_STEP:
             self._request.add_buffered_bytes(len(message))
         return 0

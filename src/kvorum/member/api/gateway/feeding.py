@@ -1,5 +1,4 @@
-"""Pass the messages in a client's JSON to the handler of a stream, a few per turn of the event
-loop."""
+"""Pass the messages in a client's JSON to a stream handler, a few per event loop iteration."""
 
 from __future__ import annotations
 
@@ -19,8 +18,8 @@ from kvorum.member.api.gateway.websocket import WebSocketReader
 from kvorum.member.api.shares import FairScheduler
 
 _MAX_INLINE_MESSAGES: Final = 16
-"""Number of messages to pass on in the same turn in which the body arrived. Most bodies have
-one."""
+"""Number of messages to deliver in the event loop iteration in which the body arrived. Most bodies
+have one."""
 
 
 class FirstMessageReader:

@@ -186,7 +186,7 @@ class JsonGateway:
         return headers
 
     def _make_request_decoder(self, rpc: MethodSpec, request: HttpRequest) -> JsonMessageDecoder:
-        """Raises JsonError, MemoryBudgetExhausted."""
+        """Return a decoder for the request body. Raises JsonError, MemoryBudgetExhausted."""
         size, account = estimate_decode_memory(request.body), request.account
         if size and account is not None:
             if not account.can_buffer(size):

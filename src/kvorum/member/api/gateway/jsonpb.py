@@ -169,7 +169,7 @@ def read_json_value(text: str, offset: int) -> tuple[Any, int]:
         return END_OF_INPUT, offset
     value, end = raw_decode_json(text, offset)
     # For megabytes of escapes, the second pattern takes a second. So it is not used for strings,
-    # and objects and lists are only passed here if they are short (see `reading`).
+    # and objects and lists are only passed here if they are short (see `incremental_decode`).
     if isinstance(value, str):
         is_valid = value.isascii() or not _SURROGATE_PATTERN.search(value)
     else:

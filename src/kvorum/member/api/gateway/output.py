@@ -13,7 +13,7 @@ from kvorum.member.api.shares import FairScheduler
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024
 """While more bytes than this wait for the client, no more JSON is created."""
-_MESSAGE_OVERHEAD_BYTES: Final = 1024  # the bytes of the iterators for a waiting message
+_MESSAGE_OVERHEAD_BYTES: Final = 1024  # the size of a queued message's iterators
 
 
 class ResponseBodyWriter:

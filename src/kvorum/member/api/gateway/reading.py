@@ -35,20 +35,20 @@ VALUES_PER_STEP: Final = 500
 """Number of values of a long text to read before other clients are served. This takes less than a
 millisecond."""
 MAX_MESSAGES_PER_OP: Final = 5
-"""Number of messages that a request may contain for each step of the largest transaction. An
+"""Number of messages that a request may contain for each operation of the largest transaction. An
 operation has two, and there may be as many compares."""
 STRING_CHUNK_CHARS: Final = 64 * 1024
 """Characters of a long text to read at once. With escapes, this takes half a millisecond."""
 MAX_VALUES_PER_OP: Final = 50
-"""Number of values that a request may contain for each step, including names and unknown fields."""
+"""Number of values that a request may contain per operation, including names and unknown fields."""
 MAX_DEPTH: Final = 400
 """Maximum nesting depth of objects and lists in a long text. It is slightly more than needed for
 transactions that are nested 128 times, which is etcd's default limit."""
 
 
 class RequestLimits(NamedTuple):
-    """The limits of a request: the bytes of its message and of its ``json_bytes``, and the ``txn_ops`` of
-    its transaction (see `refusals.get_max_txn_steps`)."""
+    """The limits of a request: the size of its message and of its JSON, and the number of
+    operations in its transaction (see `get_max_txn_steps`)."""
 
     message_bytes: int
     json_bytes: int
@@ -56,9 +56,8 @@ class RequestLimits(NamedTuple):
 
 
 def estimate_decode_memory(body: bytes) -> int:
-    """Return the bytes that reading a body needs for its text and the values in it. A single emoji
-    makes every character of a text take four bytes, and such a string is
-    copied more often."""
+    """Return the memory needed to decode a body, in bytes. A single emoji makes every character of
+    a string take four bytes, and such a string is copied more often."""
     if len(body) <= MAX_SHORT_TEXT_CHARS:
         return 0
     return len(body) * (2 if body.isascii() else 16)
@@ -149,14 +148,14 @@ def _strip_incomplete_escape(text: str) -> str:
     last = text.rfind("\\", len(text) - len("\\u0000"))
     if last < 0:
         return text
-    # In a row of backslashes, every second one is escaped by the one before it.
+    # In a run of backslashes, every second one is escaped by the one before it.
     prefix = text[: last + 1]
     backslashes = len(prefix) - len(prefix.rstrip("\\"))
     return text[:last] if backslashes % 2 else text
 
 
 def _join_string_chunks(parts: list[str]) -> str:
-    """Join the parts of a string. The cuts may have separated surrogate pairs."""
+    """Join the parts of a string. Splitting it may have separated surrogate pairs."""
     text = "".join(parts)
     if text.isascii():
         return text
@@ -167,7 +166,7 @@ def _join_string_chunks(parts: list[str]) -> str:
 
 
 class _IncrementalJsonParser:
-    """Reads nested objects and lists, and leaves plain values to `jsonpb`. ``offset`` is the position
+    """Reads nested objects and lists, and leaves scalars to `jsonpb`. ``offset`` is the position
     in the text. ``step_budget`` is the number of values until the next pause, for which the reader
     yields."""
 
@@ -261,7 +260,7 @@ class _IncrementalJsonParser:
         except (ValueError, ArithmeticError):
             raise make_invalid_value_error(name, [value]) from None
 
-    # The text
+    # Tokenizing
 
     def _enter_container(self, *, is_known: bool) -> None:
         self.offset += 1
@@ -272,7 +271,7 @@ class _IncrementalJsonParser:
             raise errors.TooManyOps if is_known else JsonError("exceeded max depth")
 
     def _peek(self) -> str:
-        """Return the next character that is not whitespace, or an empty text at the end."""
+        """Return the next character that is not whitespace, or an empty string at the end."""
         char = self._json[self.offset : self.offset + 1]
         if char > " ":
             return char

@@ -37,7 +37,7 @@ _VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
 JsonParts = Iterator[Any]
 """Yields pieces of JSON, and nested iterators for the parts that come next in the text."""
 Span = tuple[int, int]
-"""The start and end of consecutive values of one field. A chunk of more than `BYTES_PER_STEP` bytes
+"""The start and end of consecutive values of one field. A span of more than `BYTES_PER_STEP` bytes
 contains only one value."""
 
 

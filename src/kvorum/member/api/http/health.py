@@ -86,7 +86,7 @@ class HealthCheckHandler:
         return HttpResponse(200, body.encode(), [TEXT_CONTENT_TYPE])
 
     async def _get_unhealthy_reason(self, excluded: Sequence[str], serializable: bool) -> str:
-        """Return the first reason why the member is unhealthy, or an empty text if it is
+        """Return the first reason why the member is unhealthy, or an empty string if it is
         healthy."""
         for alarm in self._server.state.alarms.get():
             name = get_alarm_name(alarm.alarm)
@@ -130,7 +130,7 @@ class HealthCheckHandler:
         return HttpResponse(200, body.encode(), [TEXT_CONTENT_TYPE, NO_SNIFF])
 
     async def _run_check(self, group: str, name: str) -> str:
-        """Return why the check failed, or an empty text if it passed."""
+        """Return why the check failed, or an empty string if it passed."""
         reason = ""
         try:
             await self._groups[group][name]()

@@ -1,4 +1,4 @@
-"""Functions shared by the plain HTTP handlers."""
+"""Functions shared by the HTTP handlers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Serve metrics in Prometheus' text format, and provide a collector for programs that embed a
+"""Serve metrics in Prometheus' text format, and provide a collector for applications that embed a
 member.
 
 The text is created here instead of by prometheus-client, because scrapes run on the event loop that
@@ -186,11 +186,11 @@ class MetricsHandler:
 
 
 class PrometheusCollector:
-    """Adds a member's metrics to the prometheus-client registry of the program that embeds it.
+    """Adds a member's metrics to the prometheus-client registry of the application that embeds it.
 
     Example::
 
-        prometheus_client.REGISTRY.register(TelemetryCollector(member.telemetry.registry))
+        prometheus_client.REGISTRY.register(PrometheusCollector(member.telemetry.registry))
     """
 
     def __init__(self, registry: MetricRegistry) -> None:

@@ -1,4 +1,4 @@
-"""Plain HTTP on the client port. The service checks the host name and the origin of each request,
+"""Non-gRPC HTTP on the client port. The service checks the host name and the origin of each request,
 and passes it to the handler of its path.
 
 The JSON gateway is added with `HttpService.mount`, so that this module does not depend on gRPC.
@@ -72,7 +72,7 @@ class HttpService:
         """Handle a request on a client listener."""
         # An attacker can load a page from a host name, and then let this name point to this member,
         # so that the browser allows the page to send requests here (DNS rebinding). These requests
-        # still contain the attacker's host name. TLS prevents this attack in itself.
+        # still contain the attacker's host name. TLS prevents this attack by itself.
         if self._access.checks_hosts and not request.secure:
             host = parse_host_header(request.header("host"))
             if not self._access.is_host_allowed(host):
@@ -184,7 +184,7 @@ class HostOriginPolicy:
         return self._hosts is None or host in self._hosts
 
     def is_origin_allowed(self, request: HttpRequest) -> bool:
-        """Whether the page that sent a request is allowed to."""
+        """Whether the origin of a request may access this member."""
         is_listed = request.header("origin") in self._listed_origins or "*" in self._listed_origins
         return is_listed or self._same_origin.is_trusted_same_origin(request)
 

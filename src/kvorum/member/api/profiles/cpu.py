@@ -1,7 +1,7 @@
 """Measure CPU time, by sampling the stack of each thread a hundred times per second.
 
 The CPU time that a thread has used since the last sample is attributed to its current stack. So
-waiting threads count for nothing, as in Go's profiles. `sys.setprofile`, which cProfile uses, would
+waiting threads are not counted, as in Go's profiles. `sys.setprofile`, which cProfile uses, would
 halve the speed of the event loop.
 """
 

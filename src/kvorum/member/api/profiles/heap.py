@@ -21,7 +21,7 @@ MAX_SAMPLED_REFERENTS: Final = 1_000
 """Maximum number of referents to measure for each object."""
 BATCH_SIZE: Final = 500
 BATCH_DELAY_SECONDS: Final = 0.001
-"""Seconds to sleep after each ``BATCH_SIZE`` of objects, so that other threads can run."""
+"""Seconds to sleep after each batch of objects, so that other threads can run."""
 
 
 def record_heap_profile() -> Profile:

@@ -36,7 +36,7 @@ class Profile:
     period: int = 0
     """The interval between two samples in ``unit``, if they were taken regularly."""
     comments: list[str] = field(default_factory=list)
-    """Notes for the reader, one sentence each. ``go tool pprof -comments`` shows them."""
+    """Comments for the reader, one sentence each. ``go tool pprof -comments`` shows them."""
 
     def add(self, stack: Stack, count: int, amount: int) -> None:
         """Add samples of a stack."""

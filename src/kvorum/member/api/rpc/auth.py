@@ -151,7 +151,8 @@ class AuthService:
     def _serve_authorized_read(
         self, kind: str, build_response: Callable[[Any], Message], request: Any, call: ServerCall
     ) -> None:
-        """Reply with the result of ``build_response``, if the caller may make a request of this kind."""
+        """Reply with the result of ``build_response``, if the caller may make a request of this
+        kind."""
 
         def authorize_and_reply(request: Any, call: Any) -> None:
             try:

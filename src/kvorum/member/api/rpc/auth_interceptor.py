@@ -62,12 +62,12 @@ class AuthInterceptor:
         )
 
     def _wrap_with_authentication(self, handler: Handler, *, is_proposed: bool) -> Handler:
-        """Wrap a handler so that ``call.principal`` is set. ``is_proposed`` means that the method's
-        request may go into the log without further checks of the caller."""
+        """Wrap a handler so that ``call.principal`` is set. ``is_proposed`` means that the request
+        may be proposed to Raft without further checks on the caller."""
 
         def authenticate(call: ServerCall, *message: bytes) -> None:
             call.principal = principal = self._authenticator.identify_caller(call)
-            # Negative: this member does not know the caller.
+            # A negative revision means that this member could not authenticate the caller.
             if principal.auth_revision < 0:
                 catch_up = self._choose_catch_up_wait(call, is_proposed)
                 size = len(message[0]) if message else 0

@@ -31,7 +31,7 @@ ByteCountSource = Callable[[], tuple[int, int]]
 HOT_METHODS: Final = tuple(
     f"/etcdserverpb.KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn")
 )
-"""Methods with so many calls that each is measured only if a flag requires it."""
+"""Methods that are called so often that they are timed only if a flag requires it."""
 
 
 def register_call_metrics(
@@ -40,8 +40,8 @@ def register_call_metrics(
     sources: Sequence[ByteCountSource],
     operations: OperationCounters,
 ) -> None:
-    """Connect the metrics of calls to the counters of the methods. ``sources`` provide the bytes of
-    messages. ``operations`` counts the ranges in transactions, which are added."""
+    """Connect the call metrics to the per-method counters. ``sources`` provide the message byte
+    counts. ``operations`` counts the ranges inside transactions, which are added to the total."""
     labels = {path: METHODS[path].labels for path in methods}
     client = telemetry.client
     register_grpc_metrics(telemetry.grpc, methods)

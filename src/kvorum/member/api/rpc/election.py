@@ -153,8 +153,8 @@ class ElectionService:
             call.finish()
 
     async def _send_leader(self, call: ServerCall, prefix: bytes) -> tuple[bytes, int]:
-        """Send the current leader once there is room for it. Return its key, which is empty if
-        there is no leader, and the revision of the read."""
+        """Send the current leader once the call is writable. Return the leader's key (empty if
+        there is no leader) and the revision of the read."""
         while True:
             response = await self._queues.read_range(call, build_oldest_key_request(prefix))
             if not response.kvs:

@@ -28,17 +28,17 @@ class RegularLoginRequiredError(
     code=Code.FAILED_PRECONDITION,
     message="kvorum: the cluster has a leader, so log in with Authenticate instead",
 ):
-    """Raised when a visit is requested although a normal login is possible."""
+    """Raised when Visit is called although a regular login is possible."""
 
 
 class InsightService:
-    """Forwards all requests to the sidecar, except visits.
+    """Forwards all requests except Visit to the sidecar.
 
-    A visit replaces a login while there is no quorum, and the log cannot accept logins. The member
-    checks the password against its own state, which may be outdated. So the visit's token does not
-    give access to any keys, is not valid on other members, and is revoked as soon as there is a
-    leader. Until then, its owner can see the state of the cluster, which helps to repair it.
-    `Authenticator` recognizes these tokens.
+    Visit issues a guest token while there is no quorum and logins cannot be committed. The member
+    checks the password against its own state, which may be stale. A guest token therefore gives no
+    access to keys, is not valid on other members, and is revoked as soon as there is a leader.
+    Until then, its owner can inspect the cluster in order to repair it. `Authenticator` recognizes
+    these tokens.
     """
 
     def __init__(self, server: Server) -> None:
@@ -47,7 +47,7 @@ class InsightService:
         server.events.leader_listeners.append(self._revoke_guest_tokens_if_leader_known)
 
     def forward_to_sidecar(self, call: ServerCall, request: Message) -> None:
-        """Handle a method that the sidecar answers (`sidecar.insight.insight`)."""
+        """Forward a request that the sidecar handles (`sidecar.insight.insight`)."""
         call.retain_request()
         spawn_cancelable_handler(self._server.tasks, call, self._query_sidecar(call, request))
 
@@ -59,8 +59,8 @@ class InsightService:
         self._server.state.reply(call, response)
 
     def visit(self, call: ServerCall, request: pb.VisitRequest) -> None:
-        """Checking a password is slow by design, so it is skipped if the client has
-        disconnected."""
+        """Issue a guest token. The password check is slow by design, so it is skipped if the client
+        has disconnected."""
         call.retain_request()
         spawn_cancelable_handler(self._server.tasks, call, self._issue_guest_token(call, request))
 

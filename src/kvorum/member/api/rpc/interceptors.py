@@ -58,7 +58,7 @@ class InterceptorChain:
                 self._base_handlers[path] = self._wrap_with_stream_tracking(method.handler)
 
     def start(self) -> None:
-        """Start following the state."""
+        """Subscribe to changes of the member's state."""
         self._server.events.leader_listeners.append(self.update_handlers)
         self._server.repair.listeners.append(self._on_repair_state_change)
         self._server.events.feed.subscribe_to_non_kv_changes(self)
@@ -80,7 +80,7 @@ class InterceptorChain:
     def _on_repair_state_change(self) -> None:
         self.update_handlers()
         if self._server.repair.rejection_error is not None:
-            self._server.state.hub.abort_all_streams()  # so that clients watch at another member
+            self._server.state.hub.abort_all_streams()  # so that clients move to another member
 
     def update_handlers(self) -> None:
         """Set the handler of each method as the current state requires."""

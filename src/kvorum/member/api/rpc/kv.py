@@ -85,8 +85,8 @@ def _find_first_txn_key(steps: TxnSteps) -> bytes:
 
 
 def _fits_memory_budget(caller: Caller, size: int) -> bool:
-    """Whether the memory budget has room for a response now. Otherwise, it must be read again as a
-    long one, which waits."""
+    """Whether the response fits in the memory budget now. If not, it must be repeated as a chunked
+    read, which waits for memory."""
     return (
         size <= GUARANTEED_BYTES
         or not isinstance(caller, ServerCall)
@@ -97,7 +97,7 @@ def _fits_memory_budget(caller: Caller, size: int) -> bool:
 def _retry_after_repair(
     server: Server, corruption: CorruptRecordError, call: ServerCall, retry: Callable[[], None]
 ) -> None:
-    """Call ``retry`` once the damaged records can be read, or fail the call."""
+    """Call ``retry`` once the corrupt records can be read, or fail the call."""
     server.state.record_repairer.call_when_repaired(
         corruption,
         lambda is_repaired: retry() if is_repaired else send_error(call, errors.CorruptRecord),
@@ -170,8 +170,8 @@ class KVService:
                 latency.record_failure(started_at, waited)
                 send_error(call, error)
                 return
-            # The size of the values becomes known only while reading. Nothing was sent yet, so
-            # start again, in parts. Reads in parts also wait for the repair of damaged records.
+            # The size of the values is known only while reading. Nothing has been sent yet, so
+            # start over with a chunked read, which also waits for corrupt records to be repaired.
             except (ReadTooLargeError, CorruptRecordError):
                 self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
                 return
@@ -250,8 +250,9 @@ class KVService:
         self._authorize_and_execute("delete_range", request, call)
 
     def _authorize_and_execute(self, kind: str, request: Any, call: ServerCall) -> None:
-        """Call `_check_limits_and_execute` if the caller has permission. Its errors and delays depend on the stored
-        keys, so anybody else could find out their names by bisection."""
+        """Call `_check_limits_and_execute` if the caller has permission. Its errors and delays
+        depend on the stored keys, so an unauthorized caller could discover key names by bisection.
+        """
         try:
             self._authenticator.check_permission(kind, request, call)
         except EtcdError:
@@ -339,7 +340,7 @@ class KVService:
         call.charge_extra_cost(size)
 
     def check_lease_capacity(self, lease: int, key: bytes) -> None:
-        """Raise TooManyAttached if the lease has no room for this key."""
+        """Raise `TooManyLeaseKeysError` if attaching this key would exceed the lease's limits."""
         if not self._lessor.can_attach(
             LeaseID(lease), key, MAX_KEYS_PER_LEASE, MAX_PROCESSED_BYTES
         ):
@@ -461,7 +462,7 @@ class _RangeStream:
         self._request = request
         self._max_pairs = request.limit if request.limit > 0 else 1 << 62
         self._sent_pairs = 0
-        self._chunk_size = 0  # of the next chunk, as far as it is known
+        self._chunk_size = 0  # estimated size of the next chunk
         self._revision = Revision(0)
         # The auth revision at which the caller was checked, or 0 if authentication is disabled.
         self._auth_revision = 0
@@ -495,7 +496,7 @@ class _RangeStream:
             _retry_after_repair(self._server, corruption, self._call, self._schedule_next_chunk)
 
     def _schedule_next_chunk(self) -> None:
-        """Send the next chunk when it is this client's turn."""
+        """Queue the next chunk with the fair scheduler."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._service.scheduler.add(identify_client(self._call), self)

@@ -1,5 +1,5 @@
-"""Paces and prepares large deletes before they are proposed, while other writes can still overtake
-them."""
+"""Throttles and prepares large deletes before they are proposed, while other writes can still
+overtake them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ THROTTLE_MIN_KEYS: Final = 15_000
 THROTTLE_KEYS_PER_SECOND: Final = 16_000
 """At this rate, such deletes block the member for about 4% of the time."""
 MAX_THROTTLE_SECONDS: Final = 3.0
-"""Seconds for which a delete is paced at most, and never for more than half of its timeout."""
+"""Maximum throttling delay for a delete. The delay is also capped at half of the call's timeout."""
 PREPARE_TIMEOUT_SECONDS: Final = 1.0
 """After this long, a delete is proposed anyway. Others may keep writing to its range."""
 APPLY_TIMEOUT_SECONDS: Final = 2.0
@@ -88,17 +88,17 @@ class LargeDeleteQueue:
         throttle_deadline: float,
         propose: Callable[[], None],
     ) -> Iterator[float]:
-        """Yield the seconds to wait between the steps. Pacing ends at the time ``throttle_deadline``."""
+        """Yield the seconds to wait between steps. Throttling ends at ``throttle_deadline``."""
         now, revision = self._loop.time, self._store.rev
         self._range = bounds
         yield from self._prefetch_keys()
         if key_count >= THROTTLE_MIN_KEYS:
-            # If nobody has written meanwhile, a delay is unlikely to help anybody.
+            # Without concurrent writes, a delay is unlikely to help.
             while self._store.rev != revision and now() < min(
                 throttle_deadline, self._next_allowed_at
             ):
                 if self._has_waiting_calls():
-                    break  # the connections of the others are not being read
+                    break  # reading is paused on the waiting calls' connections
                 yield POLL_SECONDS
             yield from self._prefetch_keys()
             self._next_allowed_at = now() + key_count / THROTTLE_KEYS_PER_SECOND
@@ -116,7 +116,7 @@ class LargeDeleteQueue:
         call, steps = self._queue[0]
         is_running = not call.done or call.cost > 0  # see `ServerCall.pin_as_running`
         try:
-            # After the proposer, the store is closed, too.
+            # The store is closed right after the proposer.
             if self._proposer.closed is not None:
                 send_error(call, self._proposer.closed)
             elif is_running and (delay := next(steps, None)) is not None:

@@ -22,7 +22,7 @@ from kvorum.member.server.kv.ranges import KEYS_PER_STEP, ReadSteps, ResponsePar
 from kvorum.member.server.server import Server
 
 LEASES_PER_STEP = 250
-"""How many leases are listed without a pause, which takes about a millisecond."""
+"""How many leases are listed per step. A step takes about a millisecond."""
 _POSITIVE_ID_MASK = (
     1 << 63
 ) - 1  # a mask, because members generate only positive lease ids, like etcd

@@ -1,7 +1,7 @@
 """Queues of keys, which implement locks and elections in the same way as etcd's clients.
 
 To join the queue ``<name>``, a client creates the key ``<name>/<lease in hex>``, which is deleted
-when the lease expires. The owner of the oldest key below ``<name>/`` has its turn. Each of the
+when the lease expires. The owner of the oldest key below ``<name>/`` holds the lock. Each of the
 others waits until the key before its own is deleted. So clients of this member, clients of other
 members, and clients that write such keys themselves share one queue.
 """
@@ -36,8 +36,8 @@ _POSITIVE_ID_MASK: Final = (1 << 63) - 1
 
 
 class LockQueueEntry(NamedTuple):
-    """A key in a queue. ``revision`` is its creation revision. ``has_stale_value`` means that the key
-    already existed, with another value."""
+    """A key in a queue. ``revision`` is its creation revision. ``has_stale_value`` means that the
+    key already existed with a different value."""
 
     prefix: bytes
     key: bytes
@@ -58,9 +58,9 @@ class LockQueueManager:
     async def enqueue(
         self, call: ServerCall, name: bytes, lease: int, value: bytes = b""
     ) -> LockQueueEntry:
-        """Join the end of the queue. If the lease already has a place, that one is returned.
+        """Join the end of the queue. If the lease already has an entry, return that entry.
 
-        If the call ends in the meantime, the new place is given up again.
+        If the call ends in the meantime, the new entry is deleted.
         """
         lease = lease or await self._grant_lease(call)
         prefix = name + b"/"
@@ -100,14 +100,15 @@ class LockQueueManager:
     async def wait_until_first(
         self, call: ServerCall, entry: LockQueueEntry
     ) -> pb.ResponseHeader | None:
-        """Wait until the place is the first. Return None if its key was deleted, for example
-        because its lease expired. If the call ends in the meantime, the place is given up."""
+        """Wait until the entry is first in the queue. Return None if its key was deleted, for
+        example because its lease expired. If the call ends in the meantime, the entry is deleted.
+        """
         try:
             header = (
                 entry.header if entry.is_first else await self._wait_for_predecessors(call, entry)
             )
             if call.is_disconnected:
-                raise asyncio.CancelledError  # as it would be in a later turn
+                raise asyncio.CancelledError  # it would be raised in a later loop iteration anyway
             return header
         except BaseException:
             self.delete_entry(call, entry.key)
@@ -164,7 +165,7 @@ class LockQueueManager:
     async def read_range(self, call: ServerCall, request: pb.RangeRequest) -> pb.RangeResponse:
         """Read a range with a linearizable read and the caller's permissions."""
         pending = _PendingResponse(call.principal, peer=call.peer)
-        # It runs among the other reads, which have a limited time in each turn of the event loop.
+        # This shares the time budget for reads in each event loop iteration.
         self._server.consensus.reads.read(partial(self._authorize_and_read, call), request, pending)
         return pb.RangeResponse.FromString(await pending)
 
@@ -208,8 +209,8 @@ class WatchAbortedError(Exception):
 
 
 class KeyChangeWaiter:
-    """Watches keys for a call, and lets a coroutine wait for their changes. These arrive only while
-    the call could send them on. Otherwise, they are read from the history later."""
+    """Watches keys for a call, and lets a coroutine wait for changes. Changes are delivered only
+    while the call is writable. Otherwise, they are read from the history later."""
 
     def __init__(self, server: Server, call: ServerCall) -> None:
         self._call = call
@@ -338,7 +339,7 @@ def compare_create_revision(key: bytes, revision: int) -> pb.Compare:
 
 
 def build_oldest_key_request(prefix: bytes, *, keys_only: bool = False) -> pb.RangeRequest:
-    """Return a request for the oldest key below a prefix, whose owner has its turn."""
+    """Return a request for the oldest key under a prefix, which is the head of the queue."""
     return pb.RangeRequest(
         key=prefix,
         range_end=get_prefix_range_end(prefix),
@@ -350,7 +351,7 @@ def build_oldest_key_request(prefix: bytes, *, keys_only: bool = False) -> pb.Ra
 
 
 def _build_predecessor_request(entry: LockQueueEntry) -> pb.RangeRequest:
-    """Return a request for the key that a place has to wait for: the newest one before it."""
+    """Return a request for an entry's predecessor: the newest key created before it."""
     request = build_oldest_key_request(entry.prefix, keys_only=True)
     request.sort_order = pb.RangeRequest.DESCEND
     request.max_create_revision = entry.revision - 1

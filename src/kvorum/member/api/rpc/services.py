@@ -35,7 +35,7 @@ _EAGER_SERVICES: Final = frozenset(
 
 class ServiceRegistry:
     """The objects whose methods handle calls. Many members never use the services that are
-    properties, so these are loaded by their first call, which shortens the start."""
+    properties, so these are loaded by their first call, which speeds up startup."""
 
     def __init__(self, server: Server, health: HealthService) -> None:
         self._server = server

@@ -138,8 +138,7 @@ class _SnapshotStreamer:
         digest = hashlib.sha256()
         remaining = database.size
         async for blocks in _split_into_blocks(database.chunks):
-            # hashlib releases Python's global lock, so the event loop can serve others in the
-            # meantime.
+            # hashlib releases the GIL, so the event loop keeps running in the meantime.
             await self._backend.run_in_thread(lambda blocks=blocks: _update_digest(digest, blocks))  # type: ignore[misc]
             for block in blocks:
                 remaining -= len(block)

@@ -89,8 +89,8 @@ def _is_read_only_txn(request: pb.TxnRequest) -> bool:
 
 
 class _ChildSpanSpec(NamedTuple):
-    """A span within that of the call, for the work that the request causes. etcd has such a span
-    for these methods."""
+    """Describes a child of the call's span, which covers the execution of the request. etcd creates
+    the same spans."""
 
     name: str
     get_attributes: Callable[[Any], SpanAttributes]
@@ -188,8 +188,8 @@ class RpcTracer:
     def _make_span_hook(
         self, path: str, previous_hook: Callable[[ServerCall], Callable[[], None]] | None
     ) -> Callable[[ServerCall], Callable[[], None]]:
-        """Return the function that starts the span of each call. A method has only one watch
-        function, so this one also calls the previous one, ``previous_hook``."""
+        """Return the hook that starts the span of each call. A method has only one hook, so the new
+        hook also calls ``previous_hook``."""
         name = path[1:]
         attributes = {"rpc.system.name": "grpc", "rpc.method": name, **self._common_attributes}
 
@@ -266,7 +266,7 @@ def _forward_otel_warnings() -> None:
             lg.warn("failed to send traces", error=record.getMessage())
 
     logger = logging.getLogger("opentelemetry")
-    # The ``kvorum`` program has a handler for all libraries, which would write each line a second
+    # The ``kvorum`` command has a handler for all libraries, which would write each line a second
     # time.
     logger.propagate = False
     logger.handlers = [ForwardingLogHandler(logging.WARNING)]

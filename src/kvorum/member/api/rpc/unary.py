@@ -29,11 +29,11 @@ _CARDINALITY_ERROR_PREFIX: Final = "cardinality violation: "
 MAX_FIELDS: Final = 2_000
 """Maximum number of fields in a request other than a transaction. Each element of a list is one."""
 MAX_FIELDS_PER_TXN_STEP: Final = 10
-"""How many fields a transaction may have, on average, for each of the steps that it may have."""
+"""The field limit of a transaction is this number times the maximum number of steps."""
 FIELD_MEMORY_BYTES: Final = 256
-"""The bytes for a parsed field, including its share of a transaction's steps."""
+"""Memory used by a parsed field, including its share of a transaction's steps."""
 TASK_MEMORY_BYTES: Final = 12288
-"""The bytes for a task that serves a call, with its coroutines and futures."""
+"""Memory used by a task that serves a call, including its coroutines and futures."""
 _SMALL_REQUEST_BYTES: Final = 512
 """The fields of a request of this size are not worth counting."""
 
@@ -141,8 +141,8 @@ def spawn_cancelable_handler(
 def expect_single_request(
     call: ServerCall, request_type: type[RequestT], handler: Callable[[RequestT], None]
 ) -> None:
-    """Set the callbacks of a call that takes one request and returns a stream. ``handler`` may raise an
-    `EtcdError`."""
+    """Set the callbacks of a call that takes one request and returns a stream. ``handler`` may
+    raise an `EtcdError`."""
     received = False
 
     def on_message(message: bytes) -> None:

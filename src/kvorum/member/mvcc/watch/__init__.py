@@ -1,7 +1,7 @@
 """Watches: clients specify keys and a revision, and receive all changes from that revision on.
 
 The modules, in reading order: ``types.py``, ``hub.py`` (all watches of a member), ``stream.py``
-(the requests of one client), ``group.py`` (finds the watchers for a change), ``batch.py`` and
-``wire.py`` (encode changes as responses), ``sync.py`` (watchers that catch up from history),
-``progress.py``.
+(the requests of one client), ``watcher_group.py`` (finds the watchers for a change),
+``event_batch.py`` and ``response_encoding.py`` (encode changes as responses),
+``unsynced_watchers.py`` (watchers that catch up from history), ``progress_scheduler.py``.
 """

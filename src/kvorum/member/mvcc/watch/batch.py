@@ -46,7 +46,7 @@ class EventBatch:
     """The changes of consecutive revisions up to ``last_rev``, in order.
 
     An event is encoded when it is first needed, and at most twice: with and without the previous
-    value. Responses are cached by the kind of watcher and the changes that they contain.
+    value. Responses are cached by the watcher's flags and the changes that they contain.
     ``encoded_bytes`` counts the bytes that were encoded.
     """
 
@@ -76,7 +76,7 @@ class EventBatch:
         return int.from_bytes(self._changes[i][0][:8], "big")
 
     def get_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedResponse]:
-        """Return the responses for watchers of ``flags`` to the changes at the positions ``positions``.
+        """Return the responses to the changes at ``positions``, for watchers with these ``flags``.
 
         The result is empty if all changes are filtered out, and contains several responses if one
         would be too large. There must be at least one position.
@@ -93,7 +93,8 @@ class EventBatch:
         return responses
 
     def _build_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedResponse]:
-        """Create the responses for one kind of watchers and the changes at ``positions``."""
+        """Create the responses to the changes at ``positions``, for watchers with these
+        ``flags``."""
         if flags & (NO_PUT | NO_DELETE):
             positions = [i for i in positions if not flags & self._filter_flag_for(i)]
             if not positions:
@@ -144,7 +145,7 @@ class EventBatch:
     def _pack_responses(
         self, events: list[bytes], positions: Sequence[int], header: bytes
     ) -> list[EncodedResponse]:
-        """Return the responses with these events. The last one gets the header ``header``."""
+        """Return the responses with these events. The last response gets ``header``."""
         if sum(map(len, events)) <= self._max_response_bytes:
             return [EncodedResponse(header, events, self.revision_at(positions[0]))]
         return self._split_into_responses(events, [self.revision_at(i) for i in positions], header)

@@ -23,8 +23,8 @@ class WatchedRange:
         self.pending: list[int] = []
 
     def get_or_create_bucket(self, flags: int) -> IdenticalWatchers:
-        """Return the crowd of watchers of ``flags``, creating it if necessary."""
-        # A list is sufficient, because few spots have more than one crowd.
+        """Return the bucket of watchers with these ``flags``, creating it if necessary."""
+        # A list is sufficient, because few ranges have more than one bucket.
         for bucket in self.buckets:
             if bucket.flags == flags:
                 return bucket
@@ -34,7 +34,7 @@ class WatchedRange:
 
 
 class IdenticalWatchers:
-    """The watchers of one spot with the same options, which therefore receive the same bytes.
+    """A bucket of watchers with the same range and options, which receive the same bytes.
 
     ``sent_rev`` is the hub's revision when they last received events.
     """
@@ -42,7 +42,7 @@ class IdenticalWatchers:
     def __init__(self, watched: WatchedRange, flags: int) -> None:
         self.watched_range = watched
         self.flags = flags
-        # This is stored once per crowd, because there may be thousands of watchers.
+        # This is stored once per bucket, because there may be thousands of watchers.
         self.sent_rev = 0
         # The dict serves as an ordered set, so that watchers are served in the order in which they
         # were created.
@@ -72,7 +72,7 @@ class WatcherGroup:
         self.size += 1
 
     def _get_or_create_range(self, key: bytes, end: bytes | None) -> WatchedRange:
-        """Return the spot of a key (``end`` is None) or range, creating it if necessary."""
+        """Return the entry for a key (``end`` is None) or range, creating it if necessary."""
         watched = self._keys.get(key) if end is None else self._ranges.get((key, end))
         if watched is None:
             watched = WatchedRange(key, end)
@@ -90,7 +90,7 @@ class WatcherGroup:
         del bucket.watchers[watcher]
         watcher.bucket = None
         self.size -= 1
-        # Crowds and spots are removed with their last watcher. Otherwise, clients could fill the
+        # Buckets and ranges are removed with their last watcher. Otherwise, clients could exhaust
         # memory with keys.
         if not bucket.watchers:
             bucket.watched_range.buckets.remove(bucket)
@@ -98,7 +98,7 @@ class WatcherGroup:
                 self._remove_range(bucket.watched_range)
 
     def _remove_range(self, watched: WatchedRange) -> None:
-        """Remove a spot that nobody watches any more."""
+        """Remove a key or range that has no watchers left."""
         if watched.end is None:
             del self._keys[watched.key]
         else:
@@ -107,12 +107,12 @@ class WatcherGroup:
 
     def watchers(self) -> list[Watcher]:
         """Return all watchers, starting with those of single keys, in the order in which their
-        spots were created."""
+        keys and ranges were first watched."""
         ranges = (*self._keys.values(), *self._ranges.values())
         return [w for watched in ranges for bucket in watched.buckets for w in bucket.watchers]
 
     def match_changes(self, changes: Sequence[KeyChange]) -> list[WatchedRange]:
-        """Set ``pending`` in every spot that is affected by ``changes``, and return these spots.
+        """Set ``pending`` in every watched range that ``changes`` affects, and return these ranges.
 
         They are in the order of their first change. The caller must clear ``pending``.
         """

@@ -69,7 +69,7 @@ class WatchHub:
 
     Args:
         store: provides the history.
-        header: encodes the header field for a given revision.
+        encode_header: encodes the header field for a given revision.
         wake: called when there is work for `sync_step`, which must then be called until it returns
         False.
         now: the initial time, on the same clock as for `send_due_progress`, in seconds.
@@ -95,7 +95,7 @@ class WatchHub:
         self._wake = wake
         self._now = now
         self._rng = random.Random(seed)
-        self._step_bytes_left = 0  # how many more may be sent from the current batch
+        self._step_bytes_left = 0  # how many more bytes may be sent from the current batch
         self._reset()
         self._metrics = metrics or MvccMetrics(MetricRegistry())
         self._metrics.watch_streams.set_function(lambda: len(self.streams))
@@ -150,7 +150,7 @@ class WatchHub:
             self._activate_future_watchers()
 
     def _notify_synced(self, changes: Sequence[KeyChange], last: Revision) -> None:
-        """Send ``changes`` to the synced watchers, and set aside those whose sink is full."""
+        """Send ``changes`` to the synced watchers, and block those whose sink is full."""
         ranges = self._synced.match_changes(changes)
         if not ranges:
             return
@@ -217,7 +217,7 @@ class WatchHub:
         responses: list[EncodedResponse],
         blocked: list[tuple[Watcher, int]],
     ) -> None:
-        """Send responses to a whole crowd.
+        """Send responses to all watchers in a bucket.
 
         Watchers whose sink is full are added to ``blocked``, with the first revision that they did
         not receive.
@@ -309,7 +309,7 @@ class WatchHub:
             self._progress.add(watcher, self._now)
 
     def _assign_to_group(self, watcher: Watcher) -> None:
-        """Add a watcher to the synced, future or lagging ones, depending on its ``next_rev``.
+        """Add a watcher to the synced, future or unsynced group, depending on its ``next_rev``.
 
         It must not be in any of these groups yet.
         """
@@ -333,7 +333,8 @@ class WatchHub:
         stream = watcher.stream
         stream.blocked[watcher] = None
         self.blocked_total += 1
-        # If the hub has stopped and not the sink, nobody else would resume the stream.
+        # If the hub's own limit stopped the send, the sink will never call back to resume the
+        # stream.
         if not (stream.ready or stream.is_delayed_by_failpoint) and stream.writable(0):
             self.resume_stream(stream)
 
@@ -522,7 +523,7 @@ class WatchHub:
         return self._store.kv_at(change[1], prev_rev)
 
     def _catch_up_watcher(self, watcher: Watcher, batch: EventBatch) -> None:
-        """Send a lagging watcher its events from a slice of history.
+        """Send an unsynced watcher its events from a slice of history.
 
         It continues after the slice.
         """

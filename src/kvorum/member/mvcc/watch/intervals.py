@@ -130,7 +130,7 @@ def _treap_merge(before: _TreapNode[T] | None, after: _TreapNode[T] | None) -> _
 def _update_max_end(node: _TreapNode[T]) -> _TreapNode[T]:
     """Recalculate ``max_end`` from the node's own range and its children, and return the node."""
     max_end = node.end
-    # An empty reach means no upper limit, which is higher than anything else.
+    # An empty end means no upper limit, which is higher than anything else.
     for child in (node.left, node.right):
         if child is not None and max_end and (not child.max_end or child.max_end > max_end):
             max_end = child.max_end

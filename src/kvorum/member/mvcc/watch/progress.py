@@ -17,7 +17,7 @@ class ProgressNotifyScheduler:
 
     As in etcd, the interval is extended by up to 10% at random, so that watches created at the same
     time are not notified at the same time. Here it can have one of `QUEUE_COUNT` lengths. All watchers in
-    a lane have the same interval, and are therefore in the order in which their notifications are
+    a queue have the same interval, and are therefore in the order in which their notifications are
     due. This makes adding, removing and finding watchers equally fast, however many there are.
     Times are in seconds on a monotonic clock.
     """
@@ -56,7 +56,7 @@ class ProgressNotifyScheduler:
                 watcher = next(iter(queue))
                 if queue[watcher] > now:
                     break
-                # All watchers in a lane have the same interval, so the last one notified will be
+                # All watchers in a queue have the same interval, so the last one notified will be
                 # the last one due.
                 queue.move_to_end(watcher)
                 queue[watcher] = now + period

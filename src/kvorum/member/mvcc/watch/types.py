@@ -38,18 +38,18 @@ NO_DELETE: Final = 4
 FRAGMENT: Final = 8
 """These four are the bits of `Watcher.flags`, which represent the options chosen by the client.
 
-Watchers of the same key or range and the same kind receive the same bytes.
+Watchers of the same key or range and the same flags receive the same bytes.
 """
 
 WATCHER_OVERHEAD_BYTES: Final = 768
-"""The bytes for a watcher that is the only one of its key."""
+"""The memory used by a watcher that is the only one on its key, excluding the key itself."""
 
 
 class WatchSink(Protocol):
     """The part of the transport that accepts the responses of one Watch call.
 
     ``send`` never blocks, refuses a message or raises an exception. ``writable`` says whether to
-    send a message of this size now. Once it was false, it stays so for all sizes until the
+    send a message of this size now. Once false, it stays false for all sizes until the
     transport calls the stream's ``on_writable``. If ``send`` finds that the connection is broken or
     its buffer is too full, it can immediately close this stream and others. It must not call
     anything else.
@@ -151,7 +151,7 @@ class WatcherState(Enum):
 
     SYNCED = "in the hub's synced group; has everything up to the hub's revision"
     FUTURE = "in the hub's future; starts above the hub's revision"
-    UNSYNCED = "among the laggards; reads history from next_rev on"
+    UNSYNCED = "in the hub's unsynced group; reads history from next_rev on"
     BLOCKED = "in its stream's blocked; waits for a writable sink, then reads from next_rev on"
     COMPACTED = "nowhere but under its id; the history that it needs is compacted"
     CLOSED = "nowhere"

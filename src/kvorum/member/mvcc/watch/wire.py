@@ -1,7 +1,7 @@
 """Builds WatchResponse messages as bytes.
 
-A response consists of its header field, its watch_id field, and a tail with all other fields, in
-field order. Watchers that receive the same events share the header and the tail.
+A response consists of its header field, its watch_id field, and a body with all other fields, in
+field order. Watchers that receive the same events share the header and the body.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def _encode_prev_kv_parts(prev: bytes) -> tuple[bytes, bytes, bytes]:
 def encode_cancel_body(
     *, created: bool = False, compact_rev: Revision | None = None, reason: str = ""
 ) -> bytes:
-    """Return the tail of a response that ends a watch or refuses to create one.
+    """Return the body of a response that ends a watch or refuses to create one.
 
     As in etcd, ``created`` is also set in the latter case.
     """

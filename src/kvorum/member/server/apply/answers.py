@@ -70,8 +70,8 @@ class Responder:
                 )
 
     def _send_error_or_deferred_response(self, caller: Caller, outcome: ProposalOutcome) -> None:
-        """Send a response that is not a plain reply: an error, or a reply that takes long to
-        read."""
+        """Send an outcome that is not an encoded response: an error, or a response that takes a
+        long time to read."""
         if isinstance(outcome, DeferredResponse) and isinstance(caller, TimedCaller):
             self.long_reads.submit_deferred_response(caller.caller, outcome, on_done=caller.on_done)
         elif isinstance(outcome, DeferredResponse):

@@ -1,6 +1,6 @@
 """Applies committed entries one by one, in log order.
 
-`entries` defines what each kind of request does, and nothing else changes the replicated state.
+`state_machine` defines what each kind of request does, and nothing else changes the replicated state.
 `Applier.apply` returns the effects of the batch (`AppliedBatch`). Responses, watches and all other
 consequences are left to the subscribers of that value.
 """
@@ -82,12 +82,12 @@ class Applier:
         apply_to_raft: Callable[[ConfChange], ConfState],
         deadline: float = inf,
     ) -> AppliedBatch:
-        """Apply a batch of entries, and return their effects. ``apply_to_raft`` applies a membership
-        change to Raft. After ``deadline`` (perf_counter), the remaining entries are left out. So is
-        an entry that needs a damaged record, with all after it (`AppliedBatch.blocked_by`). A request
-        with an `DeferredResponse` response also ends the batch.
+        """Apply a batch of entries, and return their effects. ``apply_to_raft`` applies a
+        membership change to Raft. The batch ends early at ``deadline`` (perf_counter), before an
+        entry that needs a corrupt record (`AppliedBatch.blocked_by`), or after a request whose
+        response is `DeferredResponse`.
 
-        If this raises an exception, the state may be half changed, and the member must stop.
+        If this raises an exception, the state may be partially updated, and the member must stop.
         """
         started_at = perf_counter()
         # Local names for speed: this loop runs for every request in the cluster.
@@ -124,13 +124,14 @@ class Applier:
                         break
                     proposal.outcome = handlers[kind](proposal.request)
                 except EtcdError as error:
-                    # A refusal is an outcome like any other: every member refuses the same entry
+                    # A rejection is an outcome like any other: every member rejects the same entry
                     # for the same reason.
                     proposal.outcome = self._error_to_outcome(error)
                     kind = _get_failure_metric_label(kind, error)
                 except CorruptRecordError as corruption:
-                    # Only this member sees the damage, so it must not decide the outcome. Handlers
-                    # read what they depend on before they write, so the entry can be repeated.
+                    # Only this member sees the corruption, so it must not decide the outcome.
+                    # Handlers read what they depend on before they write, so the entry can be
+                    # retried.
                     if store.in_write_txn:
                         raise
                     entry.local, batch.blocked_by = proposal, corruption
@@ -140,7 +141,7 @@ class Applier:
                 counts[kind] = counts.get(kind, 0) + 1
             self.index = entry.index
             self.term = entry.term
-            # A plain put is always fast. Others may copy megabytes, or scan all keys.
+            # A simple put is always fast. Others may copy megabytes, or scan all keys.
             if proposal is None or isinstance(proposal.request, SimplePutRequest):
                 continue
             # Compactions wait for an unfinished response only once its batch has been published.
@@ -166,8 +167,8 @@ class Applier:
     def skip_applied_entry(
         self, entry: Entry, apply_to_raft: Callable[[ConfChange], ConfState]
     ) -> None:
-        """Pass a membership change to Raft if its result came with the leader's database. For all
-        other entries, there is nothing left to do."""
+        """Skip an entry whose result came with the leader's database. A membership change must
+        still be passed to Raft."""
         if entry.type is EntryType.CONF_CHANGE:
             self.conf_state = replay_conf_change(entry, self._cluster, apply_to_raft)
             self.conf_changed = True
@@ -189,7 +190,7 @@ class Applier:
             self._apply_conf_change(entry, apply_to_raft)
         elif entry.data:
             # A request of the v2 API may set the cluster version, like its counterpart in
-            # `entries`.
+            # `state_machine`.
             old_version = self._cluster.version
             apply_v2_request(entry.data, self._cluster)
             self._machine.record_version_change(old_version)
@@ -200,7 +201,7 @@ class Applier:
         return None
 
     def _error_to_outcome(self, error: EtcdError) -> Any:
-        """Return the outcome of a request that was refused. `errors.NoSpace` is special: if no
+        """Return the outcome of a request that was rejected. `errors.NoSpace` is special: if no
         NOSPACE alarm is active, the request was applied, and only its response is an error."""
         if isinstance(error, errors.NoSpace) and not self._machine.no_space:
             return OVER_QUOTA

@@ -50,7 +50,7 @@ def apply_conf_change(
     try:
         plan = _plan_conf_change(change, cluster)
     except EtcdError as error:
-        # All members have the same member list at this entry, so they refuse the same changes. The
+        # All members have the same member list at this entry, so they reject the same changes. The
         # only exception is ``--max-learners``: each member uses its own value, as in etcd.
         lg.warn("refused a membership change", index=entry.index, error=str(error))
         state = apply_to_raft(ConfChange(change.type, NONE, b"", change.id))
@@ -69,10 +69,10 @@ def apply_conf_change(
 def replay_conf_change(
     entry: Entry, cluster: RaftCluster, apply_to_raft: Callable[[ConfChange], ConfState]
 ) -> ConfState:
-    """Apply a change to Raft that the member list already contains.
+    """Pass a change to Raft after the member list has already been updated.
 
-    The list is that of a later entry. If it does not match the change, the change was refused, or
-    later undone.
+    The list reflects a later entry. If it does not match the change, the change was rejected, or
+    later reverted.
     """
     change = decode_conf_change(entry.data)
     is_removal = change.type is ConfChangeType.REMOVE_NODE

@@ -45,7 +45,7 @@ from kvorum.member.server.kv.txn import (
 )
 
 EntryHandler = Callable[[Any], bytes | DeferredResponse]
-"""Applies a request, and returns the body of the reply, without the header.
+"""Applies a request, and returns the body of the response, without the header.
 
 If it raises an `EtcdError`, that is the response, and nothing was changed. The only exception is
 `errors.NoSpace` without an active NOSPACE alarm, which means that the request was fully applied.
@@ -161,7 +161,7 @@ class StateMachine:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # Like etcd, also apply the request that exceeds the quota, and raise the alarm afterwards.
-        # The alarm is an entry in the log, so all members refuse the same requests from that point
+        # The alarm is an entry in the log, so all members reject the same requests from that point
         # on. The size of the database differs between members, so it must not decide what is
         # written.
         within_quota = self.quota.has_headroom or self.quota.allows(put_quota_cost(request))
@@ -186,8 +186,9 @@ class StateMachine:
         return body
 
     def prepare_delete_range(self, request: pb.DeleteRangeRequest, deadline: float) -> bool:
-        """Prepare a delete, and return False if that is incomplete at ``deadline`` (perf_counter).
-        Between the calls, the member answers its peers, so that other members need not wait."""
+        """Prepare a range deletion, and return False if it is not ready by ``deadline``
+        (perf_counter). Between calls, the member responds to its peers, so that they need not wait.
+        """
         if request.range_end and not self.corrupt:
             while not self.store.index.prepare_delete(request.key, request.range_end):
                 if perf_counter() >= deadline:
@@ -268,7 +269,7 @@ class StateMachine:
         if request.action == pb.AlarmRequest.GET:
             changed = self.alarms.get(request.alarm)
         elif request.action == pb.AlarmRequest.ACTIVATE and request.alarm != pb.NONE:
-            # Activating no kind of alarm does nothing, as in etcd.
+            # Activating the alarm type NONE does nothing, as in etcd.
             changed = [self.alarms.activate(member, request.alarm)]
             assert self.alarms.is_active(request.alarm), request.alarm
             lg.warn("alarm raised", alarm=get_alarm_name(request.alarm), member_id=f"{member:x}")

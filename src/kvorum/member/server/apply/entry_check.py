@@ -1,9 +1,9 @@
 """Checks whether a log entry can be applied. This is done before an entry from another member
-enters this member's log, and for the entries that are in the log at the start.
+enters this member's log, and for the entries that are in the log at startup.
 
 An entry that cannot be applied stops the member, and does so again at each start, because it stays
 in the log. Entries that only etcd's members write are accepted if etcd intends them for all
-members: `entries` has a handler for them.
+members: `state_machine` has a handler for them.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _validate_conf_change(entry: Entry) -> None:
         return
     member = changes.parse_change_member(change)
     if change.type is ConfChangeType.UPDATE_NODE or changes.is_promotion(change):
-        return  # if the member does not exist, the change is refused when it is applied
+        return  # if the member does not exist, the change is rejected when it is applied
     # Raft uses id 0 for "no member".
     if member.id == NONE:
         raise ValueError("it adds member 0")
@@ -72,7 +72,7 @@ def _validate_txn_ops(steps: TxnSteps) -> None:
     """Raise ValueError for a transaction with an empty operation, or with a range that is sorted by
     an unknown field. These also crash etcd's members."""
     for kind, request, _ in steps:
-        # This member would refuse such a request from a client, but another member may have
+        # This member would reject such a request from a client, but another member may have
         # accepted it.
         if kind == EMPTY_OP or (kind == RANGE and request.sort_target not in _SORT_TARGETS):
             raise ValueError("a transaction has an invalid operation, on which etcd would crash")

@@ -59,7 +59,7 @@ def read_conf_state(backend: MetaBackend) -> ConfState:
     none, so the result is an empty one.
 
     Raises:
-        ValueError: the record is damaged.
+        ValueError: the record is corrupt.
     """
     fields = parse_json(backend.get("meta", b"confState") or b"{}")
     if not isinstance(fields, dict):

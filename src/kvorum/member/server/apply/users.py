@@ -20,7 +20,7 @@ lg = get_logger()
 
 @dataclass(eq=False, repr=False)
 class AuthApplier:
-    """The handlers for these entries. Each returns the body of the reply, without the header.
+    """The handlers for auth entries. Each returns the body of the response, without the header.
 
     ``get_applied_index`` returns the index of the last applied entry, which is the one before the entry being
     applied. ``clock`` returns the time for ``tokens``. ``on_auth_toggled`` is called when

@@ -1,7 +1,7 @@
 """Reads the two kinds of requests that etcd 3.5 still logs in the format of its v2 API.
 
 With these entries, a member that runs etcd 3.5 publishes its name and client URLs, and the leader
-sets the cluster version. Entries with any other v2 request are refused.
+sets the cluster version. Entries with any other v2 request are rejected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def parse_v2_request(data: bytes) -> MemberAttributes | str:
     """Return what a v2 request sets: the attributes of a member, or the cluster version.
 
     Raises:
-        ValueError: the data is damaged, or contains a different request.
+        ValueError: the data is corrupt, or contains a different request.
     """
     fields = _parse_bytes_fields(data)
     method, path = fields.get(_METHOD_FIELD, b"").decode(), fields.get(_PATH_FIELD, b"").decode()

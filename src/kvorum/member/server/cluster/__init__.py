@@ -1,15 +1,15 @@
-"""What members do for each other beyond exchanging Raft's messages.
+"""Cooperation between members, other than the exchange of Raft messages.
 
-`coordinator` holds most of these parts, and connects them to the rest of the server.
+`coordinator` holds most of these components, and connects them to the rest of the server.
 
-- Members and versions: `members` changes the membership, and `peerlist` passes it to the transport.
-  `versions`, `storage_version` and `downgrade` determine which release of etcd the cluster is
-  compatible with.
-- The leader: `leadership` knows the current leader, and `handover` transfers leadership.
-  `heartbeats` warns about late heartbeats. `firstticks` shortens the first election, and `blame`
-  determines the cause of timeouts.
-- Requests between members, over HTTP: `forwarder` and `lease_forward` send them to the leader, and
+- Members and versions: `membership_changes` changes the membership, and `transport_peers` passes it
+  to the transport. `cluster_version`, `storage_version` and `downgrade` determine which release of
+  etcd the cluster is compatible with.
+- The leader: `leader_tracker` knows the current leader, and `leader_transfer` transfers leadership.
+  `late_heartbeats` warns about late heartbeats. `election_tick_advance` shortens the first
+  election, and `timeout_cause` determines the cause of timeouts.
+- HTTP requests between members: `leader_forward` and `lease_forward` send them to the leader, and
   `get_peer_routes` serves them.
-- `host` gives the transport access to this member.
+- `transport_callbacks` gives the transport access to this member.
 - Data corruption: `corruption` compares the members' data, using `peer_hashes`.
 """

@@ -1,5 +1,4 @@
-"""Finds out why a request has timed out, as far as this member can tell. etcd has four errors for
-this."""
+"""Determines the likely cause of a request timeout, and picks one of etcd's four timeout errors."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 class TimeoutClassifier:
     """Chooses the error for a proposal that got no response in time.
 
-    ``election_timeout`` is in seconds. All moments are loop times.
+    ``election_timeout`` is in seconds. All timestamps use the event loop's clock.
     """
 
     def __init__(self, raft: RaftNode, cluster: RaftCluster, election_timeout: float) -> None:
@@ -33,8 +32,8 @@ class TimeoutClassifier:
         self._leader_lost_at = now
 
     def classify(self, started_at: float) -> type[EtcdError]:
-        """Return the error for a proposal that was made at the moment ``started_at``. Its code tells
-        clients whether there has been a leader since then."""
+        """Return the error for a proposal that was made at ``started_at``. Its code tells clients
+        whether there has been a leader since then."""
         if self._raft.leader == NONE and started_at > self._leader_lost_at:
             return errors.ContextDeadlineExceeded
         # The previous leader may have been down for up to two election timeouts before this member

@@ -1,6 +1,6 @@
-"""Holds the parts that serve other members, and does the work that involves several of them.
+"""Coordinates the components for membership, leadership, leases and versions.
 
-The server reports events to `ClusterCoordinator`, and calls its periodic functions.
+The server reports events to `ClusterCoordinator`, and runs its periodic tasks.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ lg = get_logger()
 
 @dataclass(eq=False, repr=False)
 class ClusterCoordinator:
-    """The parts are attributes. The server reports events through `on_leader_changed`, `on_applied` and
-    `reload_state`."""
+    """Holds the cluster-level components. The server reports events through `on_leader_changed`,
+    `on_applied` and `reload_state`."""
 
     config: ServerConfig
     cluster: RaftCluster
@@ -73,8 +73,8 @@ class ClusterCoordinator:
             self._snapshot_if_log_has_v2_requests()  # the member may have stopped just after the upgrade
 
     def get_periodic_tasks(self) -> list[tuple[float, Callable[[], None]]]:
-        """Return what the server must call periodically, as pairs of the interval in seconds and
-        the function."""
+        """Return the tasks that the server must run periodically, as (interval in seconds,
+        function) pairs."""
         tasks: list[tuple[float, Callable[[], None]]] = [
             (VERSION_CHECK_INTERVAL_SECONDS, self._check_versions),
             # Twice per election timeout, which is in milliseconds.
@@ -84,7 +84,7 @@ class ClusterCoordinator:
             tasks.append((self.config.downgrade_check_time, self._check_downgrade))
         return tasks
 
-    # What the server reports
+    # Server events
 
     def on_leader_changed(self, *, is_leader: bool) -> None:
         """Handle a new leader, the loss of the leader, or a new term. ``is_leader`` says whether
@@ -106,8 +106,8 @@ class ClusterCoordinator:
             self._on_cluster_version_changed()
 
     def reload_state(self) -> None:
-        """Update what depends on the members and the version, because a leader's snapshot has
-        replaced the state."""
+        """Refresh everything that depends on the membership or the version, after a leader's
+        snapshot has replaced the state."""
         self.leadership.on_leader_or_members_changed()
         self._on_cluster_version_changed()
 
@@ -145,7 +145,7 @@ class ClusterCoordinator:
         if entries is None or any(map(is_v2_request, requests)):
             self.snapshots.force_snapshot(self.applier.index)
 
-    # The storage
+    # Storage version
 
     def storage_version(self) -> str:
         """Return the storage version, or an empty string if it is unknown."""
@@ -192,7 +192,7 @@ class ClusterCoordinator:
     ) -> Iterable[Entry]:
         """Return the log entries that the release of the target version must be able to read. For a
         lower version, these are the entries since the last snapshot. A higher version can read all
-        entries. Raises CannotMigrate."""
+        entries. Raises `StorageMigrationError`."""
         if current is None or current < target:
             return ()
         entries = self.snapshots.get_entries_since_snapshot()
@@ -202,7 +202,7 @@ class ClusterCoordinator:
             raise StorageMigrationError("the log is still too long; waiting for a snapshot")
         return entries
 
-    # Periodic work
+    # Periodic tasks
 
     def _check_versions(self) -> None:
         if self.raft.is_leader:

@@ -58,8 +58,8 @@ lg = get_logger()
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class CorruptionCheckDependencies:
-    """What the checks need from this member: its data, the other members, and the log. Tests
-    replace it with a fake."""
+    """The member's store, peers and Raft components, as used by the checks. Tests replace this with
+    a fake."""
 
     cluster: RaftCluster
     store: Store
@@ -69,7 +69,7 @@ class CorruptionCheckDependencies:
     peers: PeerHashClient
 
     async def wait_for_read_index(self) -> None:
-        """Return once all entries have been applied that were committed at the time of the call.
+        """Wait until all entries that were committed at the time of the call have been applied.
         Raises EtcdError."""
         await wait_for_read_index(self.reads)
 
@@ -129,13 +129,13 @@ class CorruptionChecker:
                 # next interval.
                 lg.warn("failed to check hash KV", error=str(error) or type(error).__name__)
 
-    # Before the start
+    # Initial check
 
     async def initial_check(self) -> None:
         """Compare this member's data with that of all running members.
 
         Raises:
-            CorruptMember: another member has different data.
+            CorruptMemberError: another member has different data.
         """
         member = self._member
         timeout = timedelta(seconds=member.peers.timeout)
@@ -184,7 +184,7 @@ class CorruptionChecker:
         lg.warn("found different compact revision values from remote peer", **fields)
         return False
 
-    # Periodically, on the leader
+    # Periodic check
 
     async def periodic_check(self) -> None:
         """Compare the data of all members, and raise the alarm for the first one that is corrupt.
@@ -195,7 +195,7 @@ class CorruptionChecker:
         committed by the time of the responses. No follower can have a newer state than that.
 
         Raises:
-            EtcdError, RequestFailed: the check could not be completed, and has no result.
+            EtcdError, RequestFailedError: the check could not be completed, and has no result.
         """
         member = self._member
         first, _ = await member.store.hash_kv()
@@ -301,7 +301,7 @@ class CorruptionChecker:
             return True
         return False
 
-    # The hashes of compactions
+    # Compact hash check
 
     async def compact_hash_check(self) -> None:
         """Compare the hashes that all members compute when they apply a compaction.
@@ -329,8 +329,8 @@ class CorruptionChecker:
     def _check_compaction_hashes(
         self, local_hash: KeyValueHash, peers: list[PeerHashResult]
     ) -> bool:
-        """Whether older compactions need not be checked, because all members agree on this one, or
-        because the alarm was raised."""
+        """Compare the hashes of one compaction. Return True if older compactions need not be
+        checked, because all members agree or a mismatch was found."""
         groups, response_count = self._group_members_by_hash(local_hash, peers)
         if len(groups) > 1:
             quorum = (len(peers) + 1) // 2 + 1

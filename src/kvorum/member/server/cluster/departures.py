@@ -1,7 +1,7 @@
-"""Keeps the last words of other members until those members run again.
+"""Stores the exit reports of other members until those members restart.
 
-The server keeps them, and not the sidecar: a member that is stopping cannot wait for a sidecar to
-start, and only the server sees every new connection.
+The server stores them rather than the sidecar: a member that is stopping cannot wait for a sidecar
+to start, and only the server sees every new connection.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from kvorum.member.ipc.lastwords import ExitReport, decode_exit_report
 from kvorum.member.membership import RaftCluster
 
 EXIT_GRACE_SECONDS: Final = 5.0
-"""A member that is still connected this many seconds after its last words has not stopped."""
+"""A member that is still connected this many seconds after its exit report has not stopped."""
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
 class PeerExitReportStore:
-    """The latest last words of each member. ``active_since`` is `Transport.active_since`, and
+    """The latest exit report of each member. ``active_since`` is `Transport.active_since`, and
     ``clock`` returns the event loop's time.
 
-    Withdrawn words are kept, so that they can overrule a member that missed the restart.
+    Withdrawn reports are kept, so that they can overrule a member that missed the restart.
     """
 
     cluster: RaftCluster
@@ -41,7 +41,7 @@ class PeerExitReportStore:
     _reports: dict[MemberID, tuple[ExitReport, float]] = field(default_factory=dict)
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
-        """Handle a request of another member."""
+        """Store an exit report that another member has posted."""
         if request.method != "POST":
             return method_not_allowed_response("POST")
         try:
@@ -57,7 +57,7 @@ class PeerExitReportStore:
         return HttpResponse(204, b"", [])
 
     def withdraw_stale_reports(self) -> None:
-        """Withdraw the words of members that are connected again. Call this periodically."""
+        """Withdraw the reports of members that are connected again. Call this periodically."""
         for member, (report, received_at) in list(self._reports.items()):
             since = self.active_since(member)
             if member not in self.cluster.members:
@@ -68,6 +68,6 @@ class PeerExitReportStore:
                 self._reports[member] = (report._replace(withdrawn=True), received_at)
 
     def encode_reports(self) -> list[bytes]:
-        """Return all last words, for the sidecar."""
+        """Return all exit reports, encoded for the sidecar."""
         self.withdraw_stale_reports()
         return [report.encode() for report, _ in self._reports.values()]

@@ -86,7 +86,7 @@ class LeaderTransfer:
         campaign now.
 
         `run` would need Raft, which must stay stopped: after a failed write, this member can
-        neither vote nor acknowledge anything. The message sent here promises nothing. It only ends
+        neither vote nor acknowledge anything. The message sent here is always safe. It only ends
         the follower's election timeout early, and the others vote by the usual rules.
         """
         raft, local = self.raft, self.cluster.local
@@ -105,12 +105,12 @@ class LeaderTransfer:
         await asyncio.sleep(self.tick / 2)
         lg.info("handing over leadership after a failure", transferee_member_id=f"{target:x}")
         raft.transport.send([Message(MsgType.TIMEOUT_NOW, target, local, term=raft.term)])
-        await asyncio.sleep(0)  # the event loop writes to its sockets at the end of a turn
+        await asyncio.sleep(0)  # the event loop flushes its sockets at the end of an iteration
 
     def transfer_if_stalled(self) -> None:
-        """Start a transfer if this member leads and its log or the application of entries hangs.
-        If the transfer has not succeeded after ``timeout`` seconds, start another one. This must
-        be called periodically."""
+        """Start a transfer if this member is the leader and its WAL writes or applies are stalled.
+        Retry if the transfer has not succeeded after ``timeout`` seconds. This must be called
+        periodically."""
         raft, now = self.raft, self.loop.time()
         if (
             not (raft.is_leader and (raft.is_wal_stalled or raft.is_apply_stalled))

@@ -36,7 +36,7 @@ class ServerTransportHost:
     on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
 
     def receive(self, message: Message) -> None:
-        """Accept a Raft message. It is handled in this turn of the event loop or the next one.
+        """Accept a Raft message. It is handled in this event loop iteration or the next one.
         Raises RemovedMember, WrongMember."""
         self._check_sender_and_recipient(message)
         if message.type is MsgType.SNAP:

@@ -38,7 +38,8 @@ lg = get_logger(__name__)
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class LeaderTracker:
-    """The server calls `on_leader_or_members_changed` and `on_tick`. ``tick`` is the length of a Raft tick in seconds."""
+    """Tracks the leader and detects process pauses. The server calls `on_leader_or_members_changed`
+    and `on_tick`. ``tick`` is the length of a Raft tick in seconds."""
 
     raft: RaftNode
     cluster: RaftCluster
@@ -57,7 +58,7 @@ class LeaderTracker:
         self._leader = self.raft.leader
         self._stable_at = self._last_tick
 
-    # What the server reports
+    # Server events
 
     def on_leader_or_members_changed(self) -> None:
         """Handle a change of the leader, or a member that was added, removed, promoted or
@@ -124,13 +125,13 @@ class LeaderTracker:
         assert self._confirmed_pauses <= self._pauses, (self._confirmed_pauses, self._pauses)
         return True
 
-    # Waiting for others
+    # Waiting for changes
 
     async def wait_for_leader(self, deadline: float) -> ClusterMember:
-        """Return the member that leads. Wait until there is one.
+        """Return the leader, waiting until there is one.
 
         Raises:
-            errors.NoLeader: there was none until ``deadline`` (loop time), or it has no peer URLs.
+            errors.NoLeader: there was none by ``deadline`` (loop time), or it has no peer URLs.
         """
         # A member that lags behind may know the leader's id before it knows the leader's URLs.
         await self.wait_until(lambda: self.raft.leader in self.cluster.members, deadline)

@@ -60,7 +60,7 @@ class LeaseForwarder:
 
         Raises:
             EtcdError: the leader could not be reached.
-            RequestFailed: this member was the leader, and cannot determine whether it still is.
+            RequestFailedError: this member was the leader, and cannot determine whether it still is.
         """
         return await self.forwarder.serve_or_forward(
             lambda: self.renew_as_leader(lease),
@@ -73,7 +73,7 @@ class LeaseForwarder:
 
         Raises:
             NotPrimary: this member is not the leader, or has only just become the leader.
-            RequestFailed: this member cannot determine whether it is the leader.
+            RequestFailedError: this member cannot determine whether it is the leader.
             EtcdError: too many committed entries have not been applied yet.
         """
         if not self.leadership.raft.is_leader:
@@ -82,7 +82,7 @@ class LeaseForwarder:
         transferring = self.leadership.raft.is_transferring_leadership
         if not await self.leadership.ensure_leadership():
             if transferring and not self.leadership.raft.is_leader:
-                raise NotPrimaryError  # the transfer has succeeded, so the new leader can be asked
+                raise NotPrimaryError  # the transfer has succeeded, so forward to the new leader
             # etcd's error message for this case.
             raise RequestFailedError(str(NotPrimaryError()))
         # The lease may have been granted by an entry that has not been applied here yet.
@@ -94,7 +94,8 @@ class LeaseForwarder:
             return 0
 
     async def _renew_in_lessor(self, lease: LeaseID) -> int:
-        """Renew a lease in this member's lessor. Wait for whatever must happen first."""
+        """Renew a lease in this member's lessor. If necessary, first wait for its revocation, or
+        for its checkpoint to be cleared."""
         while True:
             try:
                 return self.lessor.renew(lease, self.clock())
@@ -175,8 +176,8 @@ class LeaseForwarder:
         return pb.LeaseTimeToLiveResponse(ID=lease, TTL=remaining.ttl, grantedTTL=remaining.granted)
 
     async def add_attached_keys(self, response: pb.LeaseTimeToLiveResponse) -> None:
-        """Add the keys of a lease to the result of `get_local_ttl`, a limited number in each turn of the
-        event loop."""
+        """Add the keys of a lease to the result of `get_local_ttl`, a limited number per event loop
+        iteration."""
         for keys in self.lessor.iter_key_batches(LeaseID(response.ID), KEYS_PER_STEP):
             response.keys.extend(keys)
             # A lease may have a million keys.

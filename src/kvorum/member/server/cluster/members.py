@@ -31,9 +31,9 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 
 PROMOTE_PATH: Final = "/members/promote/"
 MIN_LEARNER_PROGRESS: Final = 0.9
-"""The share of the leader's log that a learner must have before it can be promoted, as in etcd."""
+"""The fraction of the leader's log that a learner must have before it can be promoted, as in etcd."""
 RESPONSE_TIMEOUT_TICKS: Final = 5
-"""Number of heartbeats to wait for a member's response. A member that works responds sooner."""
+"""Number of heartbeats to wait for a member's response. A healthy member responds sooner."""
 
 TRANSFER_TIMEOUT_TEXT: Final = "etcdserver: request timed out, leader transfer took too long"
 NOT_FOUND_TEXT: Final = "membership: ID not found"
@@ -51,7 +51,7 @@ class NoPeerAddressError(
     message="this embedded member has no peer address: start it with listen_peer_urls, and set "
     "the same URL with `kvorumctl member update`",
 ):
-    """Raised when a member is added to one that serves only its own program."""
+    """Raised when adding a member to a cluster whose embedded member has no peer address."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -85,7 +85,7 @@ class MembershipManager:
             errors.MemberBadURLs: one of the URLs is malformed, or there are none.
             errors.MemberNotEnoughStarted, errors.Unhealthy: the cluster might lose its quorum.
             errors.MemberExist, errors.PeerURLExist, errors.TooManyLearners: see `RaftCluster`.
-            NoPeerPort: the new member could never connect to this one.
+            NoPeerAddressError: the new member could never connect to this one.
         """
         urls = normalize_peer_urls(peer_urls)
         local = self.cluster.members.get(self.cluster.local)
@@ -247,7 +247,7 @@ class MembershipManager:
         """Whether a member accepts what the leader sends.
 
         After each election timeout and each lost connection, the leader no longer knows which
-        members are active, and probes them again. A member that works responds within a few ticks.
+        members are active, and probes them again. A healthy member responds within a few ticks.
         A member that has lost its log rejects all appends, so Raft keeps probing it for a common
         entry and never changes its state.
         """
@@ -288,7 +288,7 @@ class MembershipManager:
             raise errors.MemberNotLearner
         raise RetryableForwardError(text)
 
-    # The leader
+    # Leadership transfer
 
     async def move_leader(self, target: MemberID) -> None:
         """Transfer leadership to ``target``. Return once that member leads.
@@ -296,7 +296,7 @@ class MembershipManager:
         Raises:
             errors.NotLeader: this member is not the leader.
             errors.BadLeaderTransferee: the target is not a voter of this cluster.
-            RequestFailed: the target did not become the leader before the request timed out.
+            RequestFailedError: the target did not become the leader before the request timed out.
         """
         if not self.raft.is_leader:
             raise errors.NotLeader
@@ -332,7 +332,7 @@ def members_to_json(members: Sequence[ClusterMember]) -> bytes:
 
 
 def members_from_json(data: bytes) -> list[ClusterMember]:
-    """Read a member list. Raise TryAgain if the data is invalid."""
+    """Parse a member list. Raise `RetryableForwardError` if the data is invalid."""
     try:
         records: Any = parse_json(data)
         return [ClusterMember.from_json(json.dumps(record).encode()) for record in records]

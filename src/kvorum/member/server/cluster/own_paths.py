@@ -16,9 +16,9 @@ from kvorum.member.server.cluster.peer_hashes import CLUSTER_ID_MISMATCH_TEXT
 def require_peer_host_and_cluster_id(
     config: ServerConfig, cluster: RaftCluster, handler: HttpHandler
 ) -> HttpHandler:
-    """Return a handler that requires what members send: the cluster's ID, and a ``TransportHost`` from this
-    member's peer URLs. A web page can set the first, but after DNS rebinding, the second is the
-    attacker's domain. With TLS, the certificate rules that out."""
+    """Wrap a handler to require the cluster ID header, and a ``TransportHost`` that matches one of
+    this member's peer URLs. A web page can set the former, but after DNS rebinding, the latter is
+    the attacker's domain. With TLS, the certificate already prevents this attack."""
 
     def iter_local_hostnames() -> Iterator[str]:
         yield "localhost"

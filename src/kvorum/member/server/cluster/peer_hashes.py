@@ -195,7 +195,7 @@ def _decode_hash_response(response: ClientResponse) -> tuple[KeyValueHash, int]:
     """Return the hash and the latest revision in a response.
 
     Raises:
-        errors.Compacted, errors.FutureRev, ClusterMismatch: the member refused.
+        errors.Compacted, errors.FutureRev, ClusterIDMismatchError: the member refused.
         ValueError: the response is invalid.
     """
     if response.status != 200:

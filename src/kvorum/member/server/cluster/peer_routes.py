@@ -1,5 +1,5 @@
-"""Serves the plain HTTP requests of other members. Paths, responses and status codes are the same
-as in etcd."""
+"""Serves the non-gRPC HTTP requests of other members. Paths, responses and status codes are the
+same as in etcd."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ lg = get_logger()
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class PeerRoutes:
-    """The handlers, and the parts of the member that they need. ``check_root`` raises an
+    """The handlers, and the components that they need. ``check_root`` raises an
     `EtcdError` unless a token belongs to a user with the role root, or authentication is
     disabled."""
 
@@ -130,7 +130,7 @@ class PeerRoutes:
             return self._make_error_response(404, format_error_for_peer(error))
         if isinstance(error, errors.MemberNotLearner | errors.LearnerNotReady):
             return self._make_error_response(412, format_error_for_peer(error))
-        # etcd does not reveal the reason of any other error. It is in this member's log.
+        # etcd does not reveal the reason for any other error. It is in this member's log.
         body = b'{"message":"Internal Server Error"}'
         return HttpResponse(500, body, [_JSON_HEADER, *self._cluster_id_headers])
 
@@ -155,7 +155,7 @@ class PeerRoutes:
             # The lease may be granted by a committed entry that has not been applied yet.
             await self.leases.apply_waiter.wait_until_caught_up()
         except errors.TimeoutWaitAppliedIndex:
-            # The requesting member tries again, see `to_leader.RetryableForwardError`.
+            # The requesting member retries, see `RetryableForwardError`.
             return text_response(408, _APPLY_TIMEOUT_TEXT)
         return await handle(message)
 
@@ -193,7 +193,7 @@ class PeerRoutes:
     def _handle_version(self, request: HttpRequest) -> HttpResponse:
         del request
         # From this response, the leader determines the lowest release among the members
-        # (`versions`).
+        # (`cluster_version`).
         body = encode_version_response(self.cluster.version, self.storage_version())
         return HttpResponse(200, body, [_JSON_HEADER])
 

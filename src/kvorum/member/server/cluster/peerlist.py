@@ -24,7 +24,7 @@ class TransportPeerUpdater:
         self._transport = transport
 
     def add_peers(self, members: Iterable[ClusterMember]) -> None:
-        """Connect to these members, except to this one itself."""
+        """Connect to these members, skipping the local one."""
         for member in members:
             if member.id != self._cluster.local:
                 self._add_peer(member.id, member.peer_urls)

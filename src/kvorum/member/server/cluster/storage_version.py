@@ -71,7 +71,7 @@ def migrate_storage_schema(
     release would have to read them.
 
     Raises:
-        CannotMigrate: one of the versions is not supported, or ``target`` cannot read an entry in
+        StorageMigrationError: one of the versions is not supported, or ``target`` cannot read an entry in
             the log.
     """
     if current is None:
@@ -103,7 +103,7 @@ def migrate_storage_schema(
 
 
 def _check_log_readable_by_version(log: Iterable[Entry], target: Version) -> None:
-    """Raise CannotMigrate if the log has an entry that ``target`` cannot read."""
+    """Raise `StorageMigrationError` if the log has an entry that ``target`` cannot read."""
     required = max(
         (_get_min_version_for_entry(entry) for entry in log), default=MIN_STORAGE_VERSION
     )

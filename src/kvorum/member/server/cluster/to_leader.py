@@ -20,7 +20,7 @@ from kvorum.member.server.cluster.leadership import LeaderTracker
 from kvorum.member.server.places import JobLimiter
 
 RETRY_INTERVAL_SECONDS: Final = 0.05
-"""Seconds between two rounds of attempts at the leader's URLs, as in etcd."""
+"""Seconds to wait after all of the leader's URLs have failed, as in etcd."""
 
 MAX_CONCURRENT_REQUESTS: Final = 32
 """Number of client requests that are sent to the leader at the same time. This member's own
@@ -40,9 +40,9 @@ class LocalMemberIsLeaderError(Exception):
 
 
 ForwardAttempt = Callable[[str], Awaitable[T]]
-"""Sends one request to a URL of the leader. It does not have to implement a timeout. If it raises
-OSError or TryAgain, there will be another attempt. Any other exception is the leader's response,
-and is passed to the caller."""
+"""Sends one request to a URL of the leader. It does not have to implement a timeout. It is retried
+if it raises OSError or `RetryableForwardError`. Any other exception is the leader's response, and
+is passed to the caller."""
 
 
 @dataclass(eq=False, repr=False)
@@ -63,7 +63,7 @@ class LeaderForwarder:
     def on_leader_changed(self) -> None:
         """Abandon the requests to the previous leader, and send them to the next one. The previous
         leader may be cut off and never respond."""
-        # A copy, because a cancelled attempt removes itself.
+        # A copy, because a canceled attempt removes itself.
         for attempt, target in list(self._in_flight.items()):
             if self.leadership.raft.leader != target:
                 attempt.cancel()
@@ -75,14 +75,14 @@ class LeaderForwarder:
     async def serve_or_forward(
         self, serve: Callable[[], Awaitable[T]], forward: ForwardAttempt[T], client: object = None
     ) -> T:
-        """Serve a request as the leader, or send it to the leader. ``serve`` is tried first, and
-        raises NotPrimary or errors.NotLeader if this member does not lead. Return what one of the
-        two functions returns, or raise what it raises. ``client`` is the client that made the
-        request.
+        """Serve a request as the leader, or forward it to the leader. ``serve`` is tried first, and
+        raises `NotPrimaryError` or errors.NotLeader if this member is not the leader. The result or
+        exception of either function is passed on. ``client`` identifies who made the request.
 
-            Raises: errors.NoLeader, errors.Timeout: the leader could not be reached in time.
-            errors.RequestTooManyRequests: too many requests from this client are waiting for the
-            leader."""
+        Raises:
+            errors.NoLeader, errors.Timeout: the leader could not be reached in time.
+            errors.RequestTooManyRequests: this client has too many queued requests.
+        """
         deadline = self.new_deadline()
         while True:
             with suppress(NotPrimaryError, errors.NotLeader):
@@ -105,7 +105,7 @@ class LeaderForwarder:
     async def _forward_with_retries(self, attempt: ForwardAttempt[T], deadline: float) -> T:
         while True:
             leader = await self.leadership.wait_for_leader(deadline)
-            # The leader may have changed while the request waited for its place.
+            # The leader may have changed while the request waited for a slot.
             if leader.id == self.leadership.cluster.local:
                 raise LocalMemberIsLeaderError
             for url in leader.peer_urls:
@@ -122,12 +122,12 @@ class LeaderForwarder:
 
     async def _run_cancelable_attempt(self, request: Awaitable[T], target: MemberID) -> T:
         """Run one attempt in a separate task, so that `on_leader_changed` can cancel it without
-        cancelling the caller."""
+        canceling the caller."""
         attempt = asyncio.ensure_future(request)
         self._in_flight[attempt] = target
         try:
             # Unlike awaiting the task itself, this does not raise an exception if only the attempt
-            # was cancelled.
+            # was canceled.
             await asyncio.wait((attempt,))
         finally:
             del self._in_flight[attempt]

@@ -1,4 +1,4 @@
-"""The cluster version. The leader asks all members for their releases, and proposes the lowest
+"""The cluster version. The leader queries all members for their releases, and proposes the lowest
 one."""
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ lg = get_logger()
 
 
 class MemberVersionFetcher:
-    """Asks the members for their releases. ``timeout`` applies to each URL of a member, in
+    """Queries the members for their releases. ``timeout`` applies to each URL of a member, in
     seconds."""
 
     def __init__(self, cluster: RaftCluster, http: HttpClient, timeout: float) -> None:
@@ -96,7 +96,7 @@ class ClusterVersionMonitor:
         try:
             releases = await self.member_versions.fetch_all()
         except BaseException:
-            # Otherwise, no later call would ask the members again.
+            # Otherwise, no later call would query the members again.
             self._busy = False
             raise
         self._decide_and_propose_version(releases)
@@ -149,7 +149,7 @@ def encode_version_response(cluster_version: str, storage_version: str) -> bytes
     empty string if that version is not known yet."""
     versions = {
         "etcdserver": ETCD_VERSION,
-        # These are etcd's words for versions that are not known yet.
+        # These are etcd's placeholders for versions that are not known yet.
         "etcdcluster": cluster_version or "not_decided",
         "storage": storage_version or "unknown",
     }

@@ -1,4 +1,4 @@
-"""The effects of a batch of committed entries, and the parts that are notified of them.
+"""The effects of a batch of committed entries, and the components that are notified of them.
 
 Applying entries changes the replicated state, in the same way on every member, and does nothing
 else. Responses, watches, metrics and all other consequences are left to subscribers, which are
@@ -43,7 +43,7 @@ class AppliedBatch:
     ``version_changed`` means that the cluster version has changed, and ``auth_toggled`` that
     authentication was enabled or disabled.
 
-    ``blocked_by`` is set if the batch ends early, because the next entry needs damaged records.
+    ``blocked_by`` is set if the batch ends early, because the next entry needs corrupt records.
     """
 
     def __init__(self) -> None:
@@ -64,8 +64,8 @@ class AppliedBatch:
     def finalize(self, index: Index, term: Term, revision: Revision) -> None:
         """Complete the batch, after its last entry."""
         self.index, self.term, self.revision = index, term, revision
-        # Few subscribers need more than requests on keys. They are called only for the batches that
-        # concern them, so that they do not slow down puts.
+        # Some subscribers ignore KV requests. They are called only for batches with other changes,
+        # so that they do not slow down puts.
         self.has_non_kv_changes = bool(
             self.member_changes
             or self.new_terms

@@ -27,11 +27,11 @@ class AwaitableCaller:
 
     @property
     def abandoned(self) -> bool:
-        """Whether the coroutine that awaited the response was cancelled."""
+        """Whether the coroutine that awaited the response was canceled."""
         return self._future.cancelled()
 
     def reply(self, message: bytes) -> None:
-        # The waiting coroutine may have been cancelled.
+        # The waiting coroutine may have been canceled.
         if not self._future.done():
             self._future.set_result(message)
 
@@ -50,7 +50,7 @@ class AwaitableCaller:
 
 async def propose_and_wait(proposer: Proposer, kind: str, request: Any) -> bytes:
     """Propose a request, and return the body of its response once it has been applied. Raises
-    EtcdError or RequestFailed."""
+    EtcdError or RequestFailedError."""
     caller = AwaitableCaller()
     proposer.propose(kind, request, caller)
     return await caller

@@ -15,8 +15,9 @@ APPLY_TIMEOUT_SECONDS: Final = 1.0
 
 
 class ApplyWaiter:
-    """Waits until entries are applied. First call `is_caught_up`, which is cheap, and await `wait_until_caught_up`
-    only if it returns false. Applied batches are followed only while a coroutine is waiting."""
+    """Waits until entries are applied. First call `is_caught_up`, which is cheap, and await
+    `wait_until_caught_up` only if it returns false. It subscribes to applied batches only while a
+    coroutine is waiting."""
 
     def __init__(self, raft: RaftNode, applier: LogApplier, feed: AppliedBatchFeed) -> None:
         self._feed = feed

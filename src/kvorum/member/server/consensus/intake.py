@@ -1,6 +1,6 @@
-"""Holds back what should enter the Raft state machine until the right moment.
+"""Queues incoming messages and proposals, and passes them to Raft in batches.
 
-Messages from other members are collected for one turn of the event loop, so that Raft can respond
+Messages from other members are collected for one event loop iteration, so that Raft can respond
 to them together. Proposals may wait longer. On the leader they wait while the log is being written,
 and then form a larger batch for the next write, together with the proposals that other members have
 forwarded. Without a leader they wait until there is one, or until they time out.
@@ -20,20 +20,21 @@ from kvorum.member.server.consensus.message_filter import EntryValidator, Messag
 from kvorum.member.server.consensus.proposer import Proposer
 
 MAX_QUEUED_MESSAGES: Final = 16_384
-"""Number of messages that may wait for the next turn. Further ones are dropped, as on a network,
-and Raft resends what it needs. Another member has at most 512 appends in flight to this one."""
+"""Number of messages that may wait for the next event loop iteration. Further ones are dropped, as
+on a network, and Raft resends what it needs. Another member has at most 512 appends in flight to
+this one."""
 
 MAX_FORWARDED_PROPOSALS: Final = 100_000
 """Number of forwarded proposals that may wait. Further ones are dropped, and time out at the
 members that forwarded them."""
 
 MAX_CONF_CHANGES: Final = 1_000
-"""Number of proposed membership changes that may wait for each other."""
+"""Number of proposed membership changes that may be queued."""
 
 _REPLICATION_TYPES: Final = frozenset(
     (MsgType.HEARTBEAT, MsgType.HEARTBEAT_RESP, MsgType.APP, MsgType.APP_RESP)
 )
-"""The messages that show that a leader and its follower work together."""
+"""The message types that show that a leader and its follower are in contact."""
 
 lg = get_logger(__name__)
 
@@ -41,10 +42,10 @@ lg = get_logger(__name__)
 class Inbox:
     """Feeds one Raft state machine.
 
-    ``wake`` is called when the first message of a turn arrives; the owner then calls
-    `step_messages` and `flush_proposals`. ``on_message`` is called with each valid message. ``is_connected`` returns
-    whether there is a connection to a member. ``dropped`` counts what was dropped because of the
-    limits above.
+    ``wake`` is called for the first message in an event loop iteration; the owner then calls
+    `step_messages` and `flush_proposals`. ``on_message`` is called with each valid message.
+    ``is_connected`` returns whether there is a connection to a member. ``dropped`` counts the
+    messages and proposals that exceeded the limits above.
     """
 
     def __init__(
@@ -164,7 +165,7 @@ class Inbox:
                 # This comes first, because the code below could forward what only a leader may
                 # propose.
                 self._proposer.on_leadership_lost()
-        # A leader that is handing over would drop proposals, so they wait for the next leader.
+        # Raft drops proposals during a leadership transfer, so they wait for the next leader.
         if raft.lead == NONE or raft.lead_transferee:
             return
         if is_leader and writing:

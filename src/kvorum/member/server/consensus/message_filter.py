@@ -27,7 +27,7 @@ from kvorum.member.server.errors import ApplyError, LogLossError
 
 EntryValidator = Callable[[Entry], Proposal | None]
 """Return the decoded request of an entry, which is then kept with the entry, or None if the entry
-contains no request. Raise CannotApply if the entry cannot be applied."""
+contains no request. Raise ApplyError if the entry cannot be applied."""
 
 MAX_DECODED_ENTRIES: Final = 10_000
 """If the log is ahead of the last applied entry by more entries than this, decoded requests are no
@@ -66,9 +66,9 @@ class MessageFilter:
         """Whether Raft may receive a message. If not, the message is counted and logged.
 
         Raises:
-            CannotApply: the leader's log contains an entry that this member cannot apply. The
+            ApplyError: the leader's log contains an entry that this member cannot apply. The
                 member must stop, because it could only skip the entry.
-            LostLog: this member's log has lost entries that it had acknowledged.
+            LogLossError: this member's log has lost entries that it had acknowledged.
         """
         reason = validate_message(self._raft, m)
         kind = m.type
@@ -162,8 +162,8 @@ class MessageFilter:
 
 
 class _RepetitionDetector:
-    """A claim that is believed only if it is repeated for ``timeout_ticks`` ticks, without a pause of
-    more than half that time."""
+    """Detects a claim that is repeated for ``timeout_ticks``, with no gap longer than half that
+    time."""
 
     def __init__(self, timeout_ticks: int) -> None:
         self._timeout_ticks = timeout_ticks
@@ -172,7 +172,7 @@ class _RepetitionDetector:
         self._last_tick = 0
 
     def observe(self, claim: tuple[int, int, int], now: int) -> bool:
-        """Record that a claim was heard at tick ``now``. Return whether it has been repeated long
+        """Record that a claim was received at tick ``now``. Return whether it has been repeated long
         enough."""
         if claim != self._claim or now - self._last_tick > self._timeout_ticks // 2:
             # A different claim, or a repetition after a pause: start counting from zero.

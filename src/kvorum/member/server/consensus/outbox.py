@@ -1,8 +1,9 @@
 """Drops messages to other members that a later message makes redundant.
 
-In one turn, Raft may send several messages to the same member: it acknowledges every append, and
-announces every new commit index. Only the last of these matters, and Raft tolerates lost messages,
-so the others are not sent. On a busy leader, this saves every second message.
+In one event loop iteration, Raft may send several messages to the same member: it acknowledges
+every append, and announces every new commit index. Only the last of these matters, and Raft
+tolerates lost messages, so the others are not sent. On a busy leader, this halves the number of
+messages.
 
 In addition, an idle leader briefly delays a new commit index, and a follower does not repeat its
 last acknowledgement: see `Outbox`.
@@ -32,12 +33,12 @@ class Outbox:
     When a client's only put is committed, the followers must learn the new commit index. The next
     append also contains it, and follows soon if the client sends one put after another. So a
     message that contains only a new commit index waits for `COMMIT_UPDATE_DELAY_SECONDS`. In such a case, this
-    saves each follower one message, one response and two turns of its event loop, and the leader
+    saves each follower one message, one response and two event loop iterations, and the leader
     twice as much.
 
     A follower responds to such a message by repeating its last acknowledgement. That would only
     wake the leader and delay the follower's own client, so it is dropped. If the first
-    acknowledgement was lost, the leader asks again after the next heartbeat, and gets a response.
+    acknowledgement was lost, the leader retries after the next heartbeat, and gets a response.
     """
 
     def __init__(
@@ -137,8 +138,8 @@ def _is_commit_only_append(message: Message) -> bool:
 
 def drop_redundant_messages(messages: Sequence[Message]) -> list[Message]:
     """Return the messages in order, without those that a later message to the same member
-    covers."""
-    # In most turns, no member receives two messages.
+    supersedes."""
+    # Usually, no member receives two messages.
     if len(messages) == 1 or len({message.to for message in messages}) == len(messages):
         return list(messages)
     result: list[Message] = []

@@ -1,6 +1,6 @@
 """Collects requests for the log, and keeps track of the callers that wait for responses.
 
-All requests that arrive in one turn of the event loop are proposed to Raft as one batch. A request
+All requests that arrive in one event loop iteration are proposed to Raft as one batch. A request
 is forgotten once its response has been sent, when it times out, or when the member stops.
 """
 
@@ -45,7 +45,7 @@ _NORMAL: Final = EntryType.NORMAL
 
 
 class Caller(Protocol):
-    """The receiver of a response: a gRPC call, or a part of the server itself. Exactly one of
+    """The receiver of a response: a gRPC call, or a component of the server itself. Exactly one of
     `reply` and `fail` is called, once."""
 
     @property
@@ -192,7 +192,7 @@ class Proposer:
         ):
             self._reject_request(caller)
             return
-        # The module `request` explains why a client's bytes are not simply passed on.
+        # The module `request_codec` explains why a client's bytes are not simply passed on.
         if isinstance(request, SimplePutRequest):
             message = request.encoded
         elif is_auth_name_within_limit(request):
@@ -359,9 +359,8 @@ class Proposer:
         for proposal in list(self.pending.values()):
             self._fail_proposal(proposal, error)
         assert not self.pending, len(self.pending)
-        assert self._pending_bytes == 0, (
-            self._pending_bytes
-        )  # every proposal was counted in and out
+        # Every byte that was added has been subtracted.
+        assert self._pending_bytes == 0, self._pending_bytes
 
     def _fail_proposal(self, proposal: Proposal, error: type[EtcdError]) -> None:
         self.pop_pending(proposal.id)

@@ -6,7 +6,7 @@ the same time. Once a majority has them on disk, they are committed and applied,
 receive their responses. While the log is being synced, the next batch is collected, and its write
 starts before the previous batch is applied.
 
-Messages from other members are also collected. All messages of one turn of the event loop are
+Messages from other members are also collected. All messages in one event loop iteration are
 passed to the state machine before its results are processed, so that one response covers them all.
 """
 
@@ -55,7 +55,7 @@ MAX_UNAPPLIED_BYTES: Final = 256 * 1024 * 1024
 """Size of the log that may be held in memory while nothing can be applied, in bytes. Above this,
 requests from clients and entries from the leader are refused."""
 APPLY_TIME_SLICE_SECONDS: Final = 0.005
-"""Seconds for applying entries in one turn of the event loop."""
+"""Time limit for applying entries in one event loop iteration, in seconds."""
 BATCH_ALIGNMENT: Final = 1024
 """A batch of applied entries ends at each index that is a multiple of this, so that busy members
 pass through the same states, and can compare them."""
@@ -72,7 +72,7 @@ lg = get_logger(__name__)
 
 
 class RaftObserver(Protocol):
-    """Is notified of events in consensus."""
+    """Receives consensus events from `RaftNode`."""
 
     def on_leader_changed(self, leader: MemberID, *, is_leader: bool, term: Term) -> None: ...
     def on_applied(self, batch: AppliedBatch) -> None: ...
@@ -155,8 +155,8 @@ class RaftNode:
         applied until a commit has freed memory, so clients have to wait."""
         self.transport = transport
         self.wake_listeners: list[Callable[[], None]] = []
-        """Called when a turn is scheduled. A listener then schedules itself after it, so that the
-        responses of a turn are sent without waiting for another turn of the event loop."""
+        """Called when `wake` schedules processing. A listener then schedules itself right after it,
+        so that responses are sent in the same event loop iteration."""
         self._node = node
         self._storage = storage
         self._wal = wal
@@ -193,14 +193,14 @@ class RaftNode:
         self._installing_index: Index | None = None
         self._apply_seconds = apply_seconds
         self._apply_deadline = inf
-        """The time (perf_counter) when applying must pause in this turn, so that clients are
-        served. There is no limit at the start, when there are no clients yet."""
+        """The time (perf_counter) when applying must pause in this event loop iteration, so that
+        clients are served. There is no limit at startup, when there are no clients yet."""
         self._batch: list[Entry] = []  # committed entries that Raft has handed over
         self._unapplied_bytes = 0  # bytes written to the log while `_batch` has been waiting
         self._consensus_delay = failpoint.FailpointDelay(self.wake)
         self._apply_delay = failpoint.FailpointDelay(self.wake)
 
-    # Calls from outside
+    # Public interface
 
     def start(self) -> None:
         """Apply the committed entries that the backend lacks. If this member is the only voter, it
@@ -212,7 +212,7 @@ class RaftNode:
             self._process_ready()
 
     def wake(self) -> None:
-        """Schedule `_on_wakeup` for the end of this turn of the event loop, at most once."""
+        """Schedule `_on_wakeup` on the event loop, unless it is already scheduled."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._on_wakeup)
@@ -234,7 +234,7 @@ class RaftNode:
 
     def advance_ticks(self, ticks: int) -> None:
         """Advance several ticks at once. A starting member does this to shorten its first election
-        timeout (`cluster.firstticks`)."""
+        timeout (`cluster.election_tick_advance`)."""
         if self._stopped:
             return
         for _ in range(ticks):
@@ -278,7 +278,7 @@ class RaftNode:
 
     @property
     def is_transfer_campaign(self) -> bool:
-        """Whether this member's last campaign was due to a leader that handed over to it."""
+        """Whether this member's last campaign was triggered by a leadership transfer."""
         return self._node.raft.is_transfer_campaign
 
     @property
@@ -296,7 +296,7 @@ class RaftNode:
         return self._node.progress()
 
     def receive(self, message: Message) -> None:
-        """Accept a message for the next turn of the event loop. While too many entries wait to be
+        """Accept a message for the next event loop iteration. While too many entries wait to be
         applied, messages with more entries are dropped, as if the network had lost them."""
         if not self._proposer.apply_backlog_full or message.type not in _TYPES_WITH_ENTRIES:
             self.inbox.receive(message)
@@ -322,7 +322,7 @@ class RaftNode:
     def _is_connected(self, member: MemberID) -> bool:
         return self.transport.active_since(member) is not None
 
-    # One turn
+    # Processing
 
     def _on_wakeup(self) -> None:
         self._is_scheduled = False
@@ -398,15 +398,15 @@ class RaftNode:
         if write is not None:
             self._persist(write)
         elif failpoint.active and not self._writes_in_flight:
-            # etcd passes the failpoints around a write in every turn of consensus, and tests use
-            # them to stop a leader that only sends heartbeats.
+            # etcd evaluates the failpoints around a write in every iteration of its Raft loop, and
+            # tests use them to stop a leader that only sends heartbeats.
             self._start_wal_write([], self._encode_wal_batch([]))
 
     def _send_to_transport(self, messages: list[Message]) -> None:
         self._observer.on_send_messages(messages)
         self.transport.send(messages)
 
-    # The log
+    # Writing the WAL
 
     def _persist(self, write: PendingWrite) -> None:
         """Write a hard state, entries or a snapshot, in the cheapest way that is safe."""
@@ -570,7 +570,7 @@ class RaftNode:
         return True
 
     def resume_applying(self) -> None:
-        """Try again to apply the entry that was waiting for damaged records."""
+        """Retry the entry that was waiting for corrupt records to be repaired."""
         self.blocked_by = None
         if not self._stopped:
             self._step_and_process_ready()

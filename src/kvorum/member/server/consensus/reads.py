@@ -5,8 +5,8 @@ entries up to that index have been applied here, the reads see everything that w
 they were made. In a cluster, the leader must first contact the other members, so this takes a round
 trip. Reads that arrive in the meantime form the next batch.
 
-In each turn of the event loop, reads are served for only a few milliseconds. If more reads are
-waiting, clients take turns, so that a client with one read does not wait for a thousand reads of
+In each event loop iteration, reads are served for only a few milliseconds. If more reads are
+waiting, they run round robin, so a client with one read does not wait for a thousand reads of
 another.
 """
 
@@ -38,7 +38,7 @@ RETRY_INTERVAL_SECONDS: Final = 0.5
 """Seconds after which a read index is requested again, because messages to the leader may get
 lost."""
 TIME_SLICE_SECONDS: Final = 0.002
-"""Seconds for serving reads in one turn of the event loop. At least one read is served."""
+"""Time limit for serving reads in one event loop iteration. At least one read is served."""
 
 lg = get_logger(__name__)
 
@@ -88,7 +88,7 @@ class LinearizableReadQueue:
         self._batches: deque[_ReadIndexBatch] = deque()
         self._pending_count = 0
         self._time_slice = time_slice
-        self._now = 0.0  # when this turn started to serve reads
+        self._now = 0.0  # when the current time slice started
         # Reads that were confirmed, but could not be served yet for lack of time.
         self._backlog: FairQueue[PendingRead] = FairQueue()
 
@@ -114,8 +114,8 @@ class LinearizableReadQueue:
         self._next_batch.append((handler, request, caller, self._next_batch_started_at))
 
     def maybe_send_read_index(self) -> None:
-        """Request a read index for all reads that were collected, unless a request is still
-        unanswered. Reads that arrive in the meantime share the next one."""
+        """Request a read index for all reads that were collected, unless a request is still in
+        flight. Reads that arrive in the meantime share the next one."""
         if self._next_batch and not self.is_awaiting_read_index:
             self._send_read_index()
 
@@ -145,7 +145,7 @@ class LinearizableReadQueue:
     def on_read_index_response(self, context: bytes, index: Index) -> None:
         """Handle Raft's response: the reads of this batch, and of all earlier ones, may see the
         state at ``index``. A response for an unknown context is ignored, because its batch was
-        given up, or confirmed by another response."""
+        abandoned, or confirmed by another response."""
         if not any(batch.context == context for batch in self._batches):
             return
         # An index that is new enough for this batch is also new enough for all earlier ones.
@@ -156,8 +156,8 @@ class LinearizableReadQueue:
                 break
 
     def serve_ready_reads(self, applied: Index) -> None:
-        """Serve the reads whose index has been applied, as far as the time in this turn allows. If
-        any are left, the owner is woken again."""
+        """Serve the reads whose index has been applied, until the time slice ends. If any are left,
+        the owner is woken again."""
         if not self._pending_count:
             return
         batches = self._batches
@@ -171,8 +171,8 @@ class LinearizableReadQueue:
         # The owner's clock may be simulated. This limits the real time for which the event loop is
         # blocked.
         deadline = perf_counter() + self._time_slice
-        # Reads left over from an earlier turn come before the new ones. Otherwise, they might never
-        # be served.
+        # Reads left over from an earlier time slice come before the new ones. Otherwise, they might
+        # starve.
         must_serve_backlog = must_defer = len(backlog) > 0
         for read in ready:
             if must_defer:
@@ -228,7 +228,8 @@ class LinearizableReadQueue:
             self._fail_reads(self._batches.popleft().reads, error)
         while self._backlog:
             self._fail_reads([self._backlog.pop()], error)
-        assert self._pending_count == 0, self._pending_count  # every read was counted in and out
+        # Every read that was added has been removed.
+        assert self._pending_count == 0, self._pending_count
 
     def _fail_reads(self, reads: Sequence[PendingRead], error: type[EtcdError]) -> None:
         self._pending_count -= len(reads)

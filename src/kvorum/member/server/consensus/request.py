@@ -100,8 +100,8 @@ def encode_without_unknown_fields(request: Message | TxnSteps) -> bytes:
     else:
         message = request[0][1]
         if _may_be_deeply_nested(request):
-            # Each nested transaction separately, because the library reaches 64 levels from each of
-            # them.
+            # Handle each nested transaction separately, because the library descends only 64 levels
+            # per call.
             for kind, nested, _ in request:
                 if kind == TXN:
                     nested.DiscardUnknownFields()

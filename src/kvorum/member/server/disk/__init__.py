@@ -1,3 +1,3 @@
-"""Writes the log to disk. `logwriter` decides how each batch is written, and keeps the batches in
-order. `kernelsync` lets the kernel sync a file while the event loop continues. `diskthread` runs
+"""Writes the WAL to disk. `wal_writer` decides how each batch is written, and keeps the batches in
+order. `aio_fsync` lets the kernel sync a file while the event loop continues. `disk_thread` runs
 calls that may block for a long time."""

@@ -50,9 +50,10 @@ class DiskThread:
             try:
                 result = job()
             except BaseException as error:
-                # Without a result, the job and all later writes would be waited for forever.
+                # Without a result, the callers of this job and of all later writes would wait
+                # forever.
                 result = error
-            # A test or a program may close the loop without stopping the member.
+            # A test or an application may close the loop without stopping the member.
             if self._loop.is_closed():
                 return
             self._loop.call_soon_threadsafe(on_done, result)

@@ -2,7 +2,7 @@
 
 Linux's native asynchronous I/O can run an fdatasync (io_submit with IOCB_CMD_FDSYNC, since 4.18). A
 kernel thread does the work, and wakes the event loop through an eventfd. A Python thread would need
-the interpreter's lock before it could report that its sync has finished. While the event loop is
+the GIL before it could report that its sync has finished. While the event loop is
 busy, that takes longer than the sync: 0.8 ms instead of 0.3.
 """
 
@@ -53,7 +53,7 @@ class AioFileSyncer:
             return None
 
     def start_call(self, fd: int, on_done: SyncCallback) -> None:
-        """Start an fdatasync of the file ``fd``. In a later turn of the event loop, ``on_done`` is
+        """Start an fdatasync of the file ``fd``. In a later event loop iteration, ``on_done`` is
         called with None, or with the error.
 
         Raise BlockingIOError if the kernel's queue is currently full, and another OSError if it

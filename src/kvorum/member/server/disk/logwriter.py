@@ -46,7 +46,7 @@ most half of this before it waits for an acknowledgement."""
 
 
 class AsyncFileSyncer(Protocol):
-    """See `kernelsync.AioFileSyncer`."""
+    """See `AioFileSyncer`."""
 
     def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None: ...
     def wait_for_data(self) -> None: ...
@@ -118,10 +118,10 @@ class WALWriter:
         return self._last_times
 
     def write(self, batch: WriteBatch, on_done: DoneCallback) -> None:
-        """Write a batch, and sync it if ``batch.sync`` is set. ``on_done`` is called in a later turn
-        of the event loop, with the duration of the write or with the exception. If several batches
-        were written together, only the last callback receives the duration, and the others receive
-        None."""
+        """Write a batch, and sync it if ``batch.sync`` is set. ``on_done`` is called in a later
+        event loop iteration, with the duration of the write or with the exception. If several
+        batches were written together, only the last callback receives the duration, and the others
+        receive None."""
         if self._busy:
             self._queue.append(QueuedDiskJob(batch, None, on_done))
         else:
@@ -141,7 +141,7 @@ class WALWriter:
             self._run_in_thread(job, [on_done])
 
     def write_and_sync_blocking(self, batches: Sequence[WriteBatch]) -> WriteSyncDurations:
-        """Write and sync batches, passing etcd's failpoints before and after. Called in the log's
+        """Write and sync batches, hitting etcd's failpoints before and after. Called in the log's
         thread. Raises WALError."""
         if failpoint.active:
             failpoint.hit("raftBeforeSave")
@@ -193,7 +193,7 @@ class WALWriter:
 
     def _can_write_on_event_loop(self, batches: list[WriteBatch]) -> bool:
         """Whether the event loop may write these batches. Usually, this only copies them into the
-        system's memory. But if that is full of data for a slow disk, a write takes as long as the
+        page cache. But if that is full of data for a slow disk, a write takes as long as the
         disk. The duration of the last write shows this."""
         if (
             self._last_times.write >= MAX_INLINE_SECONDS or failpoint.active
@@ -219,7 +219,7 @@ class WALWriter:
             fd = self._wal.begin_external_sync(batches)
         except WALError as error:
             failure = error
-            # The callers expect their callbacks in a later turn of the event loop.
+            # The callers expect their callbacks in a later event loop iteration.
             self._loop.call_soon(lambda: self._on_job_done(callbacks, failure))
             return
         self._sync_started_at = perf_counter()

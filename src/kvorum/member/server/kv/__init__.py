@@ -1,3 +1,2 @@
-"""Implements the requests on keys: which are valid, what they cost, how they change the store, and
-how responses are encoded. Nothing here depends on Raft, and only `longreads` uses the event
-loop."""
+"""Implements KV requests: validation, quota costs, execution against the store, and response
+encoding. Nothing here depends on Raft, and only `chunked_reads` uses the event loop."""

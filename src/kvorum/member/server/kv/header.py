@@ -1,4 +1,4 @@
-"""The ResponseHeader at the start of every reply, already encoded."""
+"""Encodes the ResponseHeader at the start of every response."""
 
 from __future__ import annotations
 

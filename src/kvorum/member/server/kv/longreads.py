@@ -1,12 +1,12 @@
 """Builds large responses in small steps, while other requests are served.
 
-A response shows the store as it was at one moment. Writes in the meantime do not affect it, because
-they add new revisions and never change old ones. Only compactions delete revisions, and they wait
-for reads that started before them.
+A response shows a snapshot of the store. Concurrent writes do not affect it, because they add new
+revisions and never change old ones. Only compactions delete revisions, and they wait for reads that
+started before them.
 
-gRPC needs the size of a response before its content. Records for which the memory budget has no
-spare room are therefore read twice: once for their size, and again when the client is ready for
-them. So a response can be much larger than the budget.
+gRPC needs the size of a response before its content. Records that do not fit in the memory budget
+are therefore read twice: once for their size, and again when the client is ready for them. So a
+response can be much larger than the budget.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from kvorum.member.server.kv.times import ResponseCallback
 from kvorum.member.server.kv.txn import DeferredResponse
 
 TIME_SLICE_SECONDS: Final = 0.0005
-"""Seconds that all large responses together may take in one turn of the event loop. A single step
+"""Seconds that all large responses together may take in one event loop iteration. A single step
 may take longer."""
 MAX_CONCURRENT_READS: Final = 8
 """Number of large responses that are built at the same time. Each keeps in memory what it has read
@@ -73,7 +73,8 @@ def _ignore_response(response: object) -> None:
 
 
 class _PendingResponse:
-    """One response in progress. The object itself serves as its mark in `Store.active_reads`."""
+    """One response in progress. It is registered in `Store.active_reads`, which makes compactions
+    wait."""
 
     def __init__(
         self,
@@ -87,14 +88,14 @@ class _PendingResponse:
         self.make_steps: ReadStepsFactory | None = make_steps
         self.on_done = on_done
         self.is_snapshot_fixed = snapshot is not None
-        """Whether the response must show the given moment. This is true for the results of a write,
-        and once a part was sent. A plain read may start again at a later moment."""
+        """Whether the response must use its current snapshot. This is true for the results of a
+        write, and once a part was sent. Any other read may restart with a later snapshot."""
         self.snapshot = snapshot
         self.reads: set[object] | None = None
-        """The set `Store.active_reads` that contains the mark of this response. When the store's content
-        is replaced, it gets a new set, which is how the response detects this."""
+        """The set `Store.active_reads` in which this response is registered. The store creates a
+        new set when its content is replaced, which is how the response detects this."""
         self.compact_rev = 0
-        """The store's compaction revision when the mark was set."""
+        """The store's compaction revision when this response was registered."""
         self.deadline = inf
         """When a compaction stops waiting for the client."""
         self.read_steps: ReadSteps | None = None
@@ -107,7 +108,7 @@ class _PendingResponse:
         """Whether it responds to a write, whose errors must say that it has taken effect."""
 
     def reserve_memory(self, size: int) -> None:
-        """Like `adjust_memory_usage`, but `raise_over_budget` the response if it gets too large."""
+        """Like `adjust_memory_usage`, but raise an error if the response gets too large."""
         call = self.call
         if call is not None and size > 0 and self.memory + size > call.account.budget.limit // 2:
             self.raise_over_budget(call)
@@ -119,13 +120,13 @@ class _PendingResponse:
         raise errors.ResponseDropped if self.was_applied else errors.ResponseExceedsBudget
 
     def adjust_memory_usage(self, size: int) -> None:
-        """Add bytes to those in the memory budget, or with a negative size, remove them."""
+        """Charge bytes to the memory budget, or release them if ``size`` is negative."""
         if self.call is not None and size:
             self.memory += size
             self.call.account.add_buffered(size)
 
     def add_records(self, records: ReloadableRecordChunk) -> None:
-        """Keep the data of records if there is spare room, or if dropping it saves nothing."""
+        """Keep the records' data if the budget allows it, or if dropping it saves nothing."""
         size, call = len(records), self.call
         self.size += size
         if (
@@ -153,8 +154,8 @@ RepairRequester = Callable[[CorruptRecordError, Callable[[bool], None]], None]
 
 
 class ChunkedReadScheduler:
-    """Builds large responses, at most `MAX_CONCURRENT_READS` at once. Clients take turns, no matter how many
-    responses each of them is waiting for."""
+    """Builds large responses, at most `MAX_CONCURRENT_READS` at once. Clients are served round
+    robin, no matter how many responses each of them is waiting for."""
 
     def __init__(
         self, store: Store, header: ResponseHeaderEncoder, loop: asyncio.AbstractEventLoop
@@ -166,7 +167,7 @@ class ChunkedReadScheduler:
         """See `kvorum.member.server.repair.records.RecordRepairer.call_when_repaired`."""
         self._repairing: set[_PendingResponse] = set()
         self._waiting: dict[object, deque[_PendingResponse]] = {}
-        """Responses that have not been started, by client. Clients take turns in this order."""
+        """Responses that have not been started, by client. Clients are served in this order."""
         self._active: deque[tuple[object, _PendingResponse]] = deque()
         self._paused: dict[_PendingResponse, None] = {}
         """Responses that wait for their client, or for memory."""
@@ -179,16 +180,16 @@ class ChunkedReadScheduler:
         *,
         on_done: ResponseCallback = _ignore_response,
     ) -> None:
-        """Reply to a caller with what ``make_steps`` reads at the moment when the response's turn comes.
-        If ``make_steps`` or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
-        when the response was read, or has failed."""
+        """Queue a read. When it starts, ``make_steps`` is called with a snapshot of the store. If
+        that call or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
+        when the response has been read, or has failed."""
         self._enqueue(_PendingResponse(caller, make_steps, None, on_done))
 
     def _enqueue(self, response: _PendingResponse) -> None:
         client = identify_client(response.caller)
         if response.call is not None:
             response.call.retain_request(may_refuse=False)
-        # If a turn is already scheduled, it will include the new response.
+        # If a time slice is already scheduled, it will include the new response.
         idle = not self._active
         self._waiting.setdefault(client, deque()).append(response)
         self._activate_queued_reads()
@@ -208,8 +209,8 @@ class ChunkedReadScheduler:
             caller, lambda snapshot: deferred.steps, deferred.snapshot, on_done
         )
         response.was_applied = was_applied
-        # The moment belongs to the current turn. If the mark were set later, a compaction could
-        # delete revisions that the response has yet to read.
+        # Pin the snapshot in the event loop iteration in which it was taken. Otherwise, a
+        # compaction could delete revisions that the response has yet to read.
         self._pin_against_compaction(response)
         response.read_steps = deferred.steps
         response.adjust_memory_usage(deferred.memory)
@@ -225,7 +226,7 @@ class ChunkedReadScheduler:
             self._timer.cancel()
 
     def _pause(self, response: _PendingResponse) -> None:
-        """Continue a response when its call is writable or canceled. Others go on meanwhile."""
+        """Pause a response until its call is writable or canceled. Other responses continue."""
         assert response.call is not None
         self._paused[response] = None
         response.call.exclude_from_inflight(may_refuse=False)
@@ -260,7 +261,7 @@ class ChunkedReadScheduler:
             )
 
     def _wait_for_repair(self, response: _PendingResponse, error: CorruptRecordError) -> None:
-        """Continue a response after a repair. It keeps its mark, but makes room for others."""
+        """Pause a response until a record is repaired. It stays pinned, but frees its slot."""
         self._repairing.add(response)
         self.call_when_repaired(error, partial(self._on_repair_done, response))
 
@@ -292,7 +293,7 @@ class ChunkedReadScheduler:
                 self._waiting[client] = responses  # after the other clients
 
     def _run_time_slice(self) -> None:
-        """Take one step of each response in turn, until `TIME_SLICE_SECONDS` have passed."""
+        """Step the active responses round robin until `TIME_SLICE_SECONDS` have passed."""
         deadline = perf_counter() + TIME_SLICE_SECONDS
         while self._active:
             client, response = self._active.popleft()
@@ -308,8 +309,8 @@ class ChunkedReadScheduler:
             self._loop.call_soon(self._run_time_slice)
 
     def _must_wait_for_memory(self, response: _PendingResponse) -> bool:
-        """Whether to leave the memory that is left to a response that has more, so that one of them
-        can be completed."""
+        """Whether to leave the remaining memory to a response that already uses more, so that at
+        least one of them can complete."""
         call = response.call
         if (
             call is None
@@ -358,7 +359,7 @@ class ChunkedReadScheduler:
         return True
 
     def _run_read_step(self, response: _PendingResponse) -> CorruptRecordError | None:
-        """Take one step of reading a response. Return the damage if it has to wait for a repair."""
+        """Take one step of reading a response. Return the error if a record needs repair."""
         assert response.read_steps is not None
         try:
             step = next(response.read_steps)
@@ -415,13 +416,14 @@ def _send_response_in_steps(
         return
     if call is not None and unloaded_bytes:
         budget = call.account.budget
-        # What it keeps counts twice against its room, so it could wait for itself.
+        # Memory that this response already holds counts against the budget too, so it could end up
+        # waiting for itself.
         if size > min(budget.limit // 2, budget.soft_limit - budget.retained - response.memory):
             response.raise_over_budget(call)
         while not call.can_write(unloaded_bytes):
             yield True
     buffer = BytesIO()
-    # Counted at once, so that nobody else takes the room while the records are read.
+    # Reserve it all now, so that no other call takes the memory while the records are read.
     response.reserve_memory(unloaded_bytes)
 
     def append_to_buffer(data: bytes) -> None:
@@ -458,7 +460,7 @@ def _write_response_parts(
             response.adjust_memory_usage(-min(freed, response.memory))
         write(data)
         step_bytes += len(data) + _PART_COST_BYTES
-        data = part = b""  # not needed while this waits
+        data = part = b""  # free the data before yielding
         if step_bytes > MAX_JOIN_BYTES:
             step_bytes = 0
             yield False

@@ -1,7 +1,7 @@
 """Checks whether a user may make a request.
 
 For writes, every member checks this when it applies the log entry. For reads, watches and leases,
-the member that serves the request checks it. `get_key_accesses` determines which keys a request reads and
+the member that serves the request checks it. `key_access` determines which keys a request reads and
 writes.
 """
 

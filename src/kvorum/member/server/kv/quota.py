@@ -14,7 +14,7 @@ KEY_OVERHEAD_BYTES: Final = 256
 """Bytes that etcd adds to the size of each key and value."""
 LEASE_COST_BYTES: Final = 64
 
-# More than one batch of requests can write.
+# This exceeds what a single batch of requests can write.
 _HEADROOM_BYTES: Final = 64 * 1024 * 1024
 
 

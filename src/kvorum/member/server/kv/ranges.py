@@ -55,8 +55,8 @@ _SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
 RecordLoader = Callable[[Sequence[bytes]], list[bytes]]
 """Returns the records of some revisions, in the same order."""
 KEY_MEMORY_BYTES: Final = 64
-"""The bytes for the revision of a key in a list."""
-_TUPLE_MEMORY_BYTES: Final = 96  # for sorting, with a number or the overhead of a value
+"""Memory used by one key's revision in a list, in bytes."""
+_TUPLE_MEMORY_BYTES: Final = 96  # one sort tuple, including its number or the overhead of its value
 
 
 class ReloadableRecordChunk:
@@ -67,7 +67,7 @@ class ReloadableRecordChunk:
         self._load = load
         self._prefix = prefix
         self._count = len(revs)
-        self._revs = b"".join(revs)  # only puts have records to show, so all are equally long
+        self._revs = b"".join(revs)  # responses contain no tombstones, so all have the same length
         self.data = encode_kvs(load(revs), prefix)
         self._size = len(self.data)
 
@@ -76,14 +76,15 @@ class ReloadableRecordChunk:
 
     @property
     def overhead_bytes(self) -> int:
-        """The bytes that it needs without its data."""
+        """The memory used by this chunk without its data, in bytes."""
         return len(self._revs) + 4 * KEY_MEMORY_BYTES
 
     def drop_data(self) -> None:
         self.data = b""
 
     def reload(self) -> bytes:
-        """Return the data. Raises CorruptRecord."""
+        """Read the records from the store again, and return them encoded. Raises
+        `CorruptRecordError`."""
         revs, size = self._revs, len(self._revs) // self._count
         data = encode_kvs(
             self._load([revs[offset : offset + size] for offset in range(0, len(revs), size)]),
@@ -103,12 +104,13 @@ yields a `CorruptRecordError`, the next step must wait for the repair."""
 
 
 def join_response_parts(parts: ResponseParts) -> bytes:
-    """Return a whole response. Raises CorruptRecord."""
+    """Join the parts into a complete response. Raises `CorruptRecordError`."""
     return b"".join([part if isinstance(part, bytes) else part.reload() for part in parts])
 
 
 def retry_after_repair(read: Callable[[], Any]) -> Generator[CorruptRecordError, None, Any]:
-    """Return the result of ``read`` as a part of a `ReadSteps`, which an exception would end."""
+    """Call ``read`` until it succeeds, and return its result. A `CorruptRecordError` is yielded
+    instead of raised, because an exception would end the enclosing `ReadSteps` generator."""
     while True:
         try:
             return read()
@@ -232,7 +234,7 @@ def _execute_range_without_yielding(
 def execute_range_in_steps(
     snapshot: StoreSnapshot, request: pb.RangeRequest, load: RecordLoader, max_record_size: int
 ) -> ReadSteps:
-    """Execute any range at a given moment, in steps of a millisecond or two. ``max_record_size`` is the
+    """Execute any range on a snapshot, in steps of a millisecond or two. ``max_record_size`` is the
     size of the largest record in the store, in bytes."""
     slices = snapshot.iter_revision_batches(request.key, request.range_end, KEYS_PER_STEP)
     return _iter_range_steps(request, slices, load, compute_records_per_step(max_record_size))

@@ -1,4 +1,4 @@
-"""Limits for requests on keys that etcd does not have, and the errors for requests that exceed
+"""Kvorum-specific limits on KV requests, and the errors for requests that exceed
 them.
 
 The error classes are not in `validate`, because mypyc cannot compile a class with keyword arguments
@@ -18,7 +18,7 @@ MAX_COMPARED_KEYS: Final = 10_000
 """Maximum number of keys that a transaction may compare if its compares contain ranges. This takes
 about 30 ms."""
 MIN_RANGE_COST_KEYS: Final = 10
-"""Minimum number of these keys that a range counts as, because it has to be looked up."""
+"""A compared range counts as at least this many keys, because it has to be looked up."""
 MAX_PROCESSED_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of the values that a transaction may compare with, counted once for every key that a
 value is compared with. This is also the maximum size of the values that its puts with
@@ -34,7 +34,7 @@ once."""
 
 
 def get_max_txn_steps(max_txn_ops: int) -> int:
-    """Return the maximum number of steps that a transaction may consist of (`operations`)."""
+    """Return the maximum number of steps that a transaction may consist of (`txn_flatten`)."""
     return max(MAX_TOTAL_TXN_OPS, 4 * max_txn_ops)
 
 
@@ -87,7 +87,7 @@ class TooManyLeaseKeysError(
     message=f"kvorum: a lease may have at most {MAX_KEYS_PER_LEASE} keys, with {MAX_PROCESSED_BYTES} bytes in"
     " total; use several leases",
 ):
-    """Raised when a request attaches another key to a lease that already has this many."""
+    """Raised when a request attaches a key to a lease that is already at its limit."""
 
 
 class RangeStreamSortUnsupportedError(

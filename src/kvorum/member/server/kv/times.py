@@ -60,7 +60,7 @@ class WriteLatencyRecorder:
         histogram.observe(self._now - started_at)
 
     def record_failure(self, kind: str, seconds: float) -> None:
-        """Record a request that got no response within ``seconds``, and was given up."""
+        """Record a request that was abandoned after ``seconds`` without a response."""
         self._request_seconds.with_labels(get_operation_metric_label(kind), "false").observe(
             seconds
         )

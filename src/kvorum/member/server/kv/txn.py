@@ -3,7 +3,7 @@ chosen operations.
 
 All compares and checks, including those of nested transactions, use the state before the
 transaction, and are completed before the first write. Once writing has started, nothing may fail,
-because a member that stopped in the middle would differ from the others. So if a damaged record is
+because a member that stopped in the middle would differ from the others. So if a corrupt record is
 only needed for the response, that part is read later, after the repair.
 """
 
@@ -52,7 +52,7 @@ LeaseCheck = Callable[[LeaseID], bool]
 
 class DeferredOpResponse(NamedTuple):
     """The response to an operation that has too much data to read at once. ``steps`` read it after
-    the transaction, at the moment to which it belongs. ``field`` is the number of the operation's
+    the transaction, from the operation's snapshot. ``field`` is the number of the operation's
     response in ResponseOp, ``prefix`` is the part of the response that is already known, and ``rev``
     is the revision for its header."""
 
@@ -95,8 +95,8 @@ class ReadBudget:
 
 
 class DeferredResponse(NamedTuple):
-    """The reply to a request that was applied, but whose response must still be read. ``steps``
-    return the body of the reply. ``memory`` is the bytes that they hold before the first one."""
+    """The response to an applied request, parts of which must still be read. ``steps`` return the
+    response body. ``memory`` is the number of bytes that they hold before the first step."""
 
     steps: ReadSteps
     snapshot: StoreSnapshot
@@ -182,7 +182,7 @@ def check_put_preconditions(store: Store, put: pb.PutRequest, has_lease: LeaseCh
     current_rev = store.index.current_revision(put.key)
     if current_rev is None:
         raise errors.KeyNotFound
-    # Read now, because a damaged record must be noticed before the write.
+    # Read now, because a corrupt record must be noticed before the write.
     current_lease = store.read_truncated_kvs([current_rev], 0)[0].lease
     # In a database that etcd has repaired, a key may refer to a lease that no longer exists.
     # Without this check, that would be noticed only during the write, in the middle of the
@@ -370,8 +370,8 @@ def _apply_delete_range(
                     encode_int64_field(2, write.delete_range(delete.key, delete.range_end))
                     + prev_kvs
                 )
-        budget.consume(0, MAX_READ_BYTES)  # it has read this much in vain
-    # The moment before the deletion, when the pairs still exist.
+        budget.consume(0, MAX_READ_BYTES)  # charge for the wasted read
+    # Take the snapshot before the deletion, while the pairs still exist.
     snapshot = write.snapshot()
     deleted = write.delete_range(delete.key, delete.range_end)
     steps = _read_deleted_kvs_in_steps(store, snapshot, delete)
@@ -381,7 +381,7 @@ def _apply_delete_range(
 def _read_deleted_kvs_in_steps(
     store: Store, snapshot: StoreSnapshot, delete: pb.DeleteRangeRequest
 ) -> ReadSteps:
-    # The keys have been deleted, but still exist at that moment.
+    # The keys have been deleted, but still exist in the snapshot.
     slices = snapshot.iter_revision_batches(
         delete.key, delete.range_end, compute_records_per_step(store.max_record_size)
     )
@@ -478,7 +478,7 @@ def _build_range_op_response(
                 body, revision = execute_range(store, request)
                 if budget.try_retain(key_count, len(body)):
                     return _encode_response_op(_RANGE_FIELD, body, revision)
-            budget.consume(0, MAX_READ_BYTES)  # it has read this much in vain
+            budget.consume(0, MAX_READ_BYTES)  # charge for the wasted read
     # Within a write, this includes the operations before the range, and none after it.
     snapshot = get_snapshot(request.revision)
     steps = execute_range_in_steps(

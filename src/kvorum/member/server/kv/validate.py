@@ -107,7 +107,7 @@ def check_txn_cost_limits(
     live_size: Callable[[bytes, bytes], tuple[int, int]],
 ) -> int:
     """Return how many keys the transaction compares or deletes. Raise one of the errors in
-    `refusals` if it would keep all other clients waiting for too long, because writes cannot be
+    `request_limits` if it would keep all other clients waiting for too long, because writes cannot be
     interrupted. ``count_keys`` returns the number of keys in a range, and ``record_size`` the size of a key's
     current record in bytes. ``live_size`` is the index's method of that name."""
     compared = compared_bytes = deleted = deleted_bytes = tombstones = rewritten_bytes = 0
@@ -119,7 +119,7 @@ def check_txn_cost_limits(
             if request.range_end and keys and deleted <= 2 * MAX_DELETED_KEYS:
                 live, long_bytes = live_size(request.key, request.range_end)
                 deleted_bytes += long_bytes
-                # Those of one range are free, so that a range can be deleted in parts.
+                # The tombstones of one range do not count, so that a range can be deleted in parts.
                 tombstones = max(tombstones, min(keys - live, MAX_DELETED_KEYS))
             if deleted - tombstones > MAX_DELETED_KEYS:
                 raise TooManyDeletedKeysError

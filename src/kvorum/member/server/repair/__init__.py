@@ -1,8 +1,8 @@
-"""Detects damage to a member's files, and repairs it. docs/damage.md has the fault model.
+"""Detects corruption in a member's files, and repairs it. docs/damage.md has the fault model.
 
 All modules here keep these invariants:
 
-1. **The result of an entry depends only on the log.** Damage raises `CorruptRecordError` or
+1. **The result of an entry depends only on the log.** Corruption raises `CorruptRecordError` or
    `CorruptDatabaseError`, which are not `EtcdError`s, so they can delay an entry or stop the member, but
    never become a response.
 2. **A database has one of two sources:** another member, whose copy is verified first, or this
@@ -14,7 +14,7 @@ All modules here keep these invariants:
 There are three repairs:
 
 =======================  ==========================  ==============================================
-damage                   found by                    repair
+corruption               found by                    repair
 =======================  ==========================  ==============================================
 single records           any read, `scrubber`        `records` fetches them while the member runs
 the rest of a database   `startup_check`,            `replace_db` at the next start, with the help
@@ -25,5 +25,5 @@ the log                  reading it, `log_loss`,     `rejoin` at the next start,
 
 A running member never replaces a file. It records what it has found in the `manifest` and stops.
 `startup` then chooses the repair, or refuses to start and gives the operator `advice`. `service`
-connects the parts of a running member.
+connects the components of a running member.
 """

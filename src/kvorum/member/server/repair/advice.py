@@ -1,4 +1,4 @@
-"""What a member that cannot repair itself tells the operator: what is lost, and what to run."""
+"""Advice for the operator of a member that cannot repair itself: what is lost, and what to run."""
 
 from __future__ import annotations
 
@@ -28,20 +28,21 @@ class SurvivingData(Enum):
     DATABASE = auto()
     """The database is intact, but the log is not."""
     OLD_DATABASE = auto()
-    """The database is intact, but older than the member's last writes, and the log is damaged."""
+    """The database is intact, but older than the member's last writes, and the log is corrupt."""
     OLD_LOG = auto()
     """The log is intact, but older than the member's last writes, and the database lacks them."""
     UNTRUSTED_DATABASE = auto()
-    """The database may have wrong records, and the log is damaged."""
+    """The database may have wrong records, and the log is corrupt."""
     MOST_RECORDS = auto()
-    """Only some records of the database are damaged."""
+    """Only some records of the database are corrupt."""
     SUSPECT_RECORDS = auto()
     """The database is intact, but some of its records may be wrong."""
     NOTHING = auto()
 
 
 def advise_replace_member(config: ServerConfig, view: ClusterView) -> str:
-    """Return the advice for a member whose data a majority of the voters still has."""
+    """Return the advice to remove and re-add a member, if a majority of the voters still has the
+    data."""
     voters = [
         member for member in view.members if member != view.local_member and not member.is_learner
     ]
@@ -102,7 +103,7 @@ def _format_member_command(voters: list[ClusterMember], *arguments: str) -> str:
 
 
 def advise_salvage_from_peer(config: ServerConfig) -> str:
-    """Return the advice for members that wait for each other, because each has damaged records."""
+    """Return the advice for members that wait for each other, because each has corrupt records."""
     return (
         f"If they cannot start either, copy member/snap/{DB_FILE_NAME} from one of them to this"
         f" machine, and run `{_format_salvage_command(config, '--from=COPY')}`, which loses nothing."
@@ -110,8 +111,8 @@ def advise_salvage_from_peer(config: ServerConfig) -> str:
 
 
 def advise_salvage_on_peer(config: ServerConfig) -> str:
-    """Return the advice for a member that has records which a running one needs, and the other way
-    around, if that member cannot send them yet."""
+    """Return the advice for when this member and a running peer each need records from the other,
+    and the peer cannot send its records yet."""
     return (
         f"Stop a member whose database is damaged, too, copy {config.snap_dir}/{DB_FILE_NAME} to its"
         " machine, and run `kvorumutl salvage --data-dir=DIRECTORY --from=COPY` there, which loses"

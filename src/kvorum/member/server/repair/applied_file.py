@@ -28,7 +28,7 @@ FILE_NAME: Final = "applied-index"
 
 
 class AppliedIndexFile:
-    """The file in a member's directory."""
+    """Reads and writes the ``applied-index`` file in a member's directory."""
 
     def __init__(self, member_dir: str) -> None:
         self.path = Path(member_dir, FILE_NAME)
@@ -38,7 +38,7 @@ class AppliedIndexFile:
         index = dict(batches).get(Bucket.META, {}).get(CONSISTENT_INDEX_KEY)
         if index is None:
             return
-        with suppress(OSError):  # an older index is still true
+        with suppress(OSError):  # an older index is still a valid lower bound
             fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
             try:
                 os.pwrite(fd, _encode_index(int.from_bytes(index, "big")), 0)
@@ -58,8 +58,8 @@ class AppliedIndexFile:
 def check_log_not_truncated(
     last_index: int, manifest: DataDirManifest, file: AppliedIndexFile
 ) -> None:
-    """Raise LostLog if these files show that an entry after ``last_index``, the end of the log, was
-    applied."""
+    """Raise `LogLossError` if these files show that an entry after ``last_index``, the end of the
+    log, was applied."""
     baseline = manifest.data.baseline
     if baseline is not None and baseline[0] > last_index:  # a rebuild could never be verified
         raise LogLossError(

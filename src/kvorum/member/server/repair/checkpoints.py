@@ -1,4 +1,4 @@
-"""Remembers what the state was after recent batches of entries, so that members can compare it.
+"""Keeps checksums of the state after recent batches of entries, so that members can compare them.
 
 This runs for every batch, and costs one CRC-32C for each record that was written.
 """
@@ -26,10 +26,11 @@ _get_record: Final = itemgetter(2)
 
 
 class ChecksumCheckpoint(NamedTuple):
-    """The state after the entry with this ``applied_index`` index.
+    """Checksums of the state after the entry at ``applied_index``.
 
-    ``tables_digest`` and ``details_digest`` come from the `TableDigest`. ``records_checksum`` is the sum of the checksums
-    of all records that were ever written after the revision `ChecksumCheckpointTracker.base`.
+    ``tables_digest`` and ``details_digest`` come from the `TableDigest`. ``records_checksum`` is
+    the sum of the checksums of all records that were ever written after the revision
+    `ChecksumCheckpointTracker.base`.
     """
 
     applied_index: int
@@ -44,16 +45,17 @@ _CheckpointTuple = tuple[int, int, int, int, int]
 
 
 class ChecksumCheckpointTracker:
-    """A subscriber of applied batches. ``epoch`` is a number from ``new_epoch``, and changes
-    whenever the state is loaded from a database. ``get_revision`` returns the revision of that state.
+    """Records a checkpoint after each applied batch. ``epoch`` is a number from ``new_epoch``, and
+    changes whenever the state is loaded from a database. ``get_revision`` returns the revision of
+    that state.
 
-    The sum of the records is stored in the database, so that a comparison also covers the entries
-    that a member applies right after a start. ``base`` is the revision at which the sum began,
-    which is 1 unless the data came from etcd or from a backup. The sums of members with different
-    bases differ, but always by the same amount.
+    The sum of the record checksums is stored in the database, so that a comparison also covers the
+    entries that a member applies right after startup. ``base`` is the revision at which the sum
+    began, which is 1 unless the data came from etcd or from a backup. The sums of members with
+    different bases differ, but always by the same amount.
 
-    Members apply different batches. But all of them end one at each multiple of `BATCH_ALIGNMENT`,
-    and at the last entry when the cluster is idle.
+    Batch boundaries differ between members, but every member ends a batch at each multiple of
+    `BATCH_ALIGNMENT`, and at the last entry when the cluster is idle.
     """
 
     def __init__(
@@ -125,7 +127,7 @@ class ChecksumCheckpointTracker:
         return ChecksumCheckpoint._make(self._recent[-1])
 
     def find_by_indexes(self, indexes: set[int]) -> list[ChecksumCheckpoint]:
-        """Return the checkpoints at these indexes, as far as they are known."""
+        """Return the checkpoints at these indexes, skipping any that are not retained."""
         rows = [*self._aligned, *self._recent]
         return [ChecksumCheckpoint._make(row) for row in rows if row[0] in indexes]
 

@@ -34,10 +34,10 @@ from kvorum.member.server.repair.peer_requests import (
 )
 
 CHECKPOINTS_PATH: Final = "/kvorum/checkpoints/"
-"""Followed by the applied index of the member that asks, and optionally by a slash and the first
+"""Followed by the applied index of the requesting member, and optionally by a slash and the first
 entry of the logs to compare. By default, only the last common entry is compared."""
 MAX_COMPARED_ENTRIES: Final = 10_000
-"""How many entries of two logs are compared at most, which takes about 10 ms."""
+"""Maximum number of log entries to compare. This many take about 10 ms."""
 GRACE_SECONDS: Final = 0.05
 """How long to wait for the remaining members once a majority agrees."""
 
@@ -64,13 +64,14 @@ class _PairComparison(NamedTuple):
 
 
 class PeerStateComparator:
-    """Both sides of the comparison. ``cloned_members`` are the members that have reported `ManifestData.is_copy`.
-    ``forked`` are the voters that have committed other entries. They stay in it until they are
-    removed, because the evidence disappears when the logs continue.
+    """Compares checkpoints with peers, and serves this member's checkpoints to them.
+    ``cloned_members`` are the members that have reported `ManifestData.is_copy`. ``forked`` are the
+    voters that have committed different entries. They stay in that set until they are removed from
+    the cluster, because the evidence disappears as the logs grow.
 
-    The owner sets these hooks: ``is_copy`` returns that fact for this member, ``get_outliers`` returns
-    the members that are known to differ from the majority, and ``on_reported_as_outlier`` is called if another
-    member lists this one among them.
+    The owner sets these hooks: ``is_copy`` returns that flag for this member, ``get_outliers``
+    returns the members that are known to differ from the majority, and ``on_reported_as_outlier``
+    is called if another member lists this one among them.
     """
 
     def __init__(
@@ -131,8 +132,9 @@ class PeerStateComparator:
         return compute_entries_checksum(log.slice(Index(first), Index(last + 1), NO_LIMIT))
 
     def _has_conflicting_entries(self, first: int, last: int, checksum: int | None) -> bool:
-        """Terms cannot show this if a member that was rolled back has helped to elect a second
-        leader for a term."""
+        """Whether a peer's checksum of these entries differs from the local one. Comparing terms is
+        not enough, because a rolled-back member may have helped to elect a second leader for a
+        term."""
         local_checksum = self._compute_log_checksum(first, last)
         return checksum is not None and local_checksum is not None and checksum != local_checksum
 
@@ -142,7 +144,7 @@ class PeerStateComparator:
         return self._raft.log.term(Index(index)) or 0 if is_applied else 0
 
     async def compare(self) -> ComparisonResult:
-        """Compare all members that respond, and return the verdict for this one."""
+        """Compare all members that respond, and return the result for this one."""
         applied = self._checkpoints.latest.applied_index
         last_applied = applied, self._get_applied_term(applied)
         requests = {
@@ -173,17 +175,19 @@ class PeerStateComparator:
     async def _fetch_report(
         self, member: ClusterMember, last_applied: tuple[int, int]
     ) -> _CheckpointReport | None:
-        """Return a member's report. ``last_applied`` is the index and term of the last applied entry."""
+        """Return a member's report. ``last_applied`` is the index and term of the last applied
+        entry."""
         path, local = f"{CHECKPOINTS_PATH}{last_applied[0]}", self._cluster.local
         pair = self._pairs.get((min(local, member.id), max(local, member.id)))
         if pair is not None and not pair.same_state:
-            path += f"/{self._raft.log.first_index()}"  # before anybody is outvoted
+            path += f"/{self._raft.log.first_index()}"  # rule out a fork before outvoting
         try:
             fields = parse_json_response(await self._peers.request(member.peer_urls, path))
             # Another member may have taken over the URL, and must not be counted twice.
             if fields["member"] != member.id:
                 return None
-            # It is far behind, or runs on its own, like a founder that has lost its directory.
+            # The peer is far behind, or runs on its own, like an initial member that has lost its
+            # directory.
             if local not in fields["members"]:
                 return None
             rows = [
@@ -241,7 +245,7 @@ class PeerStateComparator:
                 local, members, voters, are_equal, cloned_members=self.cloned_members
             )
 
-        # Until etcd 3.5 has left the cluster, each member has inherited other details from it.
+        # While etcd 3.5 is in the cluster, members may have inherited different details from it.
         version = parse_version(self._cluster.version)
         ignores_details = version is not None and version < Version(3, 6)
         result = evaluate_by(

@@ -39,7 +39,7 @@ def record_force_new_cluster_flag(config: ServerConfig) -> None:
 
 
 def warn_if_force_flag_ignored(config: ServerConfig) -> None:
-    """Log a warning if the flag is set, but has been used."""
+    """Log a warning if the flag is set, but has already been used."""
     if config.force_new_cluster and _get_marker_path(config).exists():
         lg.warn(
             "ignored --force-new-cluster, because this member was already started with it last"

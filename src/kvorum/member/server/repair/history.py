@@ -1,4 +1,4 @@
-"""Tells apart the histories that a cluster has before and after a restore.
+"""Distinguishes the histories that a cluster has before and after a restore.
 
 A restore with the usual flags keeps the IDs of the cluster and its members, and starts again at
 term 1. Files from before it then have plausible indexes and terms, and Raft would even prefer them.
@@ -40,7 +40,7 @@ _UNRELATED_FILES_HINT: Final = (
 
 
 class _HistoryRow(NamedTuple):
-    """What the database stores. ``applied_index`` is 0 if the entry's checksum is unknown."""
+    """The row stored in the database. ``applied_index`` is 0 if the entry's checksum is unknown."""
 
     origin: int = UNKNOWN
     applied_index: int = 0
@@ -49,8 +49,8 @@ class _HistoryRow(NamedTuple):
 
 
 def compute_entries_checksum(entries: Sequence[Entry]) -> int:
-    """Return a checksum that tells these entries from those of another history. It ignores term 1,
-    whose entries each founding member encodes itself."""
+    """Return a checksum that distinguishes these entries from those of another history. It ignores
+    term 1, whose entries each initial member encodes itself."""
     checksum = 0
     for entry in entries:
         if entry.term > 1:
@@ -96,8 +96,8 @@ def _decode_history_row(stored: bytes | None) -> _HistoryRow:
 
 
 class ClusterLineageTracker:
-    """A subscriber of applied batches, which keeps the row of a running member. ``get_revision``
-    returns the store's revision."""
+    """Subscribes to applied batches, and keeps a running member's history row up to date.
+    ``get_revision`` returns the store's revision."""
 
     def __init__(
         self,
@@ -113,7 +113,8 @@ class ClusterLineageTracker:
         self.reload_state()
 
     def get_history_id(self) -> HistoryID:
-        """Return what is known so far. A joining member may still get any history."""
+        """Return as much of the history ID as is known. A joining member may still get any
+        history."""
         origin = max(self._origin, UNKNOWN)
         started_empty = self._log.first_index() == 1 and self._log.committed > 0
         is_known = origin or self._first_revision > 1 or started_empty

@@ -2,7 +2,7 @@
 
 A log whose end became zeros, or a directory from an earlier machine image, looks like that of a
 member that was merely down. The member would vote twice in a term, or help to elect a leader
-without acknowledged writes. But the other members know better, so a starting member asks them.
+without acknowledged writes. But the other members remember, so a starting member queries them.
 See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
 
 - A vote or an acknowledgement is on disk before it is sent. If another member has received one
@@ -39,7 +39,7 @@ from kvorum.member.server.repair.peer_requests import (
 )
 
 ACKNOWLEDGEMENTS_PATH: Final = "/kvorum/acknowledgements/"
-"""Followed by the ID of the member that asks, in hex."""
+"""Followed by the ID of the requesting member, in hex."""
 
 lg = get_logger(__name__)
 
@@ -55,9 +55,10 @@ class _PeerAckState:
 
 
 class PeerAckReport(NamedTuple):
-    """What another member knows: what it has received from this one, the last entry on its disk,
-    its last committed entry, and whether this one is the only voter. ``ack_entry_term`` is the term
-    of the acknowledged entry, or 0 if it is unknown. The last two describe its `history`."""
+    """A peer's report about this member: the votes and acknowledgements that the peer has received
+    from it, the last entry on the peer's disk, the peer's last committed entry, and whether this
+    member is the only voter. ``ack_entry_term`` is the term of the acknowledged entry, or 0 if it
+    is unknown. The last two fields are the peer's `HistoryID`."""
 
     member: int
     vote_term: int
@@ -84,8 +85,9 @@ def parse_ack_report(response: ClientResponse | None) -> PeerAckReport | None:
 
 @dataclass(eq=False, repr=False)
 class LogLossDetector:
-    """Both sides of the check. `record_message` must be called with each message from another member.
-    The members in ``ignored`` have been removed, and may have continued as another cluster."""
+    """Checks this member's log against its peers, and responds to their checks. `record_message`
+    must be called with each message from another member. The members in ``ignored`` have been
+    removed, and may have continued as another cluster."""
 
     raft: Raft
     cluster: RaftCluster
@@ -117,7 +119,7 @@ class LogLossDetector:
             received.ack_index = message.index
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
-        """Tell a starting member what this one knows about it."""
+        """Send a starting member a `PeerAckReport` about itself."""
         try:
             member = MemberID(int(request.path.removeprefix(ACKNOWLEDGEMENTS_PATH), 16))
         except ValueError:
@@ -130,7 +132,8 @@ class LogLossDetector:
         )
         report = PeerAckReport(
             member=raft.id,
-            # This member's own vote survives a restart, and answered a request from that term.
+            # This member's own vote survives a restart, and proves that the candidate reached that
+            # term.
             vote_term=max(received.vote_term, raft.term if raft.vote == member else 0),
             ack_term=received.ack_term,
             ack_index=received.ack_index,
@@ -146,7 +149,7 @@ class LogLossDetector:
         return make_json_response(report._asdict())
 
     async def check_with_peers(self, urls: Iterable[str]) -> None:
-        """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog,
+        """Query the members at these URLs, and ignore those that do not respond. Raises LostLog,
         BadDataDirectory."""
         for report in await asyncio.gather(*[self._fetch_report(url) for url in urls]):
             if report is None or report.member == self.raft.id or report.member in self.ignored:
@@ -241,7 +244,8 @@ class LogLossDetector:
         )
 
     def _has_acknowledged_entry(self, report: PeerAckReport) -> bool:
-        """An earlier version of the log may be long enough, but have uncommitted entries there."""
+        """Whether the log has the acknowledged entry. An earlier version of the log may be long
+        enough, but have a different, uncommitted entry at that index."""
         log, index = self.raft.log, Index(report.ack_index)
         if index > log.last_index():
             return False
@@ -269,7 +273,7 @@ class LogLossDetector:
             )
 
     def log_vote_restriction(self) -> None:
-        """Tell the operator why there is no leader, if the restriction may be the cause."""
+        """Log why there is no leader, if the vote restriction may be the cause."""
         required = self.raft.min_last_entry
         if required > self.raft.log.last_entry_id():
             lg.warn(

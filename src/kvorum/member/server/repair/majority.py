@@ -1,4 +1,4 @@
-"""Decides from comparisons between members whose data is right. No I/O."""
+"""Decides which members have the correct data, based on pairwise comparisons. No I/O."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def compare_with_majority(
     *,
     cloned_members: Collection[MemberID] = (),
 ) -> ComparisonResult:
-    """Return the verdict for ``local``.
+    """Return the comparison result for ``local``.
 
     Majorities are counted among all voters, including those that did not respond. A learner's data
-    is judged, but decides nothing. Nor can the ``cloned_members`` outvote anybody: they got their data from
-    a single member, and would only repeat its mistakes.
+    is checked, but does not count toward a majority. Nor can ``cloned_members`` outvote another
+    member: they got their data from a single member, and would only repeat its errors.
     """
     differing = frozenset(
         other for other in members if other != local and are_equal(local, other) is False

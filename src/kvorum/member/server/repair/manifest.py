@@ -2,7 +2,7 @@
 
 A log that starts at entry 1 looks the same whether or not the database was empty at that point. So
 such facts are recorded when they become true, in the file ``member/manifest``: a line of JSON,
-followed by its checksum. If the file is missing or damaged, the defaults allow no repair that
+followed by its checksum. If the file is missing or corrupt, the defaults allow no repair that
 would need it.
 """
 
@@ -38,9 +38,9 @@ class StorageFault(StrEnum):
 
     NONE = ""
     CORRUPT = "damaged"
-    """A start has found the database damaged. The next one checks all of it."""
+    """The database was found to be corrupt at startup. The next start checks all of it."""
     SUSPECT = "suspect"
-    """The database is damaged, or the index had an outdated page. Writes and compactions depend on
+    """The database is corrupt, or the index had an outdated page. Writes and compactions depend on
     the index, so the records may be wrong even if they pass every local check."""
     DIVERGED = "diverged"
     """The database has wrong data, although it may pass every local check."""
@@ -71,8 +71,8 @@ class ManifestData(NamedTuple):
     was_forced: bool = False
     """Whether the member has ever left other members behind with ``--force-new-cluster``."""
     former_peer: str = ""
-    """The URL of a member that has shown that this one, which is alone, has forgotten the
-    others."""
+    """The URL of a peer that proved that this member, which is running alone, has forgotten the
+    rest of its cluster."""
     is_rebuilding: bool = False
     """Set until a rebuild from the log has finished. The database is incomplete until then."""
     disputed_with: list[int] | None = None
@@ -82,7 +82,7 @@ class ManifestData(NamedTuple):
     max_learners: list[int] | None = None
     """All values of ``--max-learners`` that the member has run with."""
     can_undo_rebuild: bool = False
-    """Whether the last rebuild has set a database aside, as opposed to finding none."""
+    """Whether the last rebuild quarantined a database, as opposed to finding none."""
     converted: bool = False
     """Whether etcd's ``db`` has been converted. It is out of date from then on."""
     fault: str = StorageFault.NONE
@@ -106,7 +106,7 @@ class DataDirManifest:
         self._lock = Lock()
 
     def update(self, **changes: Any) -> None:
-        """Change some facts, and block until they are on disk. Any thread may call this. Raises
+        """Change some fields, and block until they are on disk. Any thread may call this. Raises
         OSError."""
         with self._lock:
             data = self.data._replace(**changes)
@@ -130,10 +130,10 @@ class DataDirManifest:
         self.update(log_is_complete=False, baseline=None, is_rebuilding=False, is_copy=True)
 
     def record_failure(self, error: BaseException) -> BaseException:
-        """If ``error`` shows damage, make the next start repair it. Return the error with which the
-        member must stop, which is another one if that has failed."""
+        """If ``error`` indicates corruption, make the next start repair it. Return the error with
+        which the member must stop: ``error`` itself, unless the manifest cannot be written."""
         fault = classify_fault(error)
-        # A suspicion allows a rebuild from the log, so it must not replace a known fault.
+        # `SUSPECT` allows a rebuild from the log, so it must not replace a known fault.
         if not fault or (fault is StorageFault.SUSPECT and self.data.fault):
             return error
         try:
@@ -164,7 +164,7 @@ def classify_fault(error: BaseException) -> StorageFault:
 
 
 def is_corruption_error(error: BaseException) -> bool:
-    """Whether another start may repair the cause of a running member's error."""
+    """Whether a running member's error indicates corruption that a restart may repair."""
     return bool(classify_fault(error)) or isinstance(error, CorruptIndexFileError)
 
 

@@ -1,6 +1,6 @@
-"""Replaces damaged records with copies from other members, while the member keeps running.
+"""Replaces corrupt records with copies from other members, while the member keeps running.
 
-A read that finds a damaged record raises `CorruptRecordError`, and reports it here. The reader then
+A read that finds a corrupt record raises `CorruptRecord`, and reports it here. The reader then
 waits for the repair without blocking the event loop, and reads the record again.
 """
 
@@ -35,7 +35,7 @@ MAX_BATCH_RECORDS: Final = 1000
 MAX_BATCH_BYTES: Final = 1 << 20
 """A response ends with the record that exceeds this size."""
 MAX_CORRUPT_RECORDS: Final = 100_000
-"""If more records than this are damaged, the whole database is replaced."""
+"""If more records than this are corrupt, the whole database is replaced."""
 RETRY_SECONDS: Final = 0.25
 READ_WAIT_SECONDS: Final = 5.0
 """How long a read waits for a repair while members that may have the record do not respond."""
@@ -47,7 +47,7 @@ lg = get_logger()
 
 class PeerRecordsResponse(NamedTuple):
     """A member's response. ``absent`` are the revisions that it will never have. ``is_final`` is
-    whether asking again for the others is pointless."""
+    whether requesting the remaining records again is pointless."""
 
     member: str
     records: dict[bytes, bytes]
@@ -116,14 +116,15 @@ class RecordRepairer:
         store.backend.wait_for_repair = self.wait_for_repair
 
     def queue_repair(self, revisions: Iterable[bytes]) -> bool:
-        """Repair these records, as far as they are damaged. Return whether any were unknown."""
+        """Queue those of these records that are corrupt for repair. Return whether any were not
+        queued yet."""
         new = [
             rev
             for rev in revisions
             if rev not in self.corrupt_revisions and self._backend.is_record_corrupt(rev)
         ]
         if new:
-            # New ones come first, because somebody is probably waiting for them.
+            # New records come first, because a reader is probably waiting for them.
             self.corrupt_revisions = dict.fromkeys(new) | self.corrupt_revisions
             self._wakeup.set()
         return bool(new)
@@ -153,7 +154,7 @@ class RecordRepairer:
             lost = await self._repair_batch()
             self._notify_waiters(lost)
             if self.corrupt_revisions and self._failing_since is not None:
-                # Nothing more can be done for records that are lost, unless somebody asks.
+                # Lost records are only retried when a reader requests them again.
                 if len(lost) == len(self.corrupt_revisions):
                     continue
                 with suppress(TimeoutError):
@@ -173,7 +174,7 @@ class RecordRepairer:
         if self._cluster.remote_members() and not all(map(self._is_plausible_revision, batch)):
             raise self._make_corruption_error("the revision of a record is damaged")
         responses = await self._fetch_from_peers(batch)
-        # A compaction, or a database from the leader, also ends the damage.
+        # A compaction, or a database from the leader, also removes corrupt records.
         missing = [rev for rev in batch if self._backend.is_record_corrupt(rev)]
         for rev in batch:
             del self.corrupt_revisions[rev]
@@ -200,8 +201,8 @@ class RecordRepairer:
     def _must_replace_database(self, absent: set[bytes], *, is_lost: bool) -> bool:
         """Whether to stop and replace the database, because single records cannot be repaired. A
         member that has no source for a database keeps serving its other keys if it can."""
-        # The others have compacted the record, or the damage has changed its revision. If this
-        # member is still compacting, it may not need the record either.
+        # The others have compacted the record, or its revision is corrupt. If this member is still
+        # compacting, it may not need the record either.
         if absent and (self.is_apply_blocked() or not self._store.compactions):
             return True
         assert self._failing_since is not None

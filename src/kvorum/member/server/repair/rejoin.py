@@ -57,7 +57,7 @@ class MemberReplacementError(Exception):
     """Raised when a member cannot be replaced now. Nothing has changed."""
 
 
-# The other members
+# Handling a peer's replacement request
 
 
 @dataclass(eq=False, repr=False)
@@ -86,7 +86,7 @@ class MemberReplacer:
 
     def _plan_replacement(self, old_id: MemberID, urls: Sequence[str]) -> ClusterMember:
         """Check everything that both steps need, and return the new member. The removal frees its
-        URLs and its place among the learners. Raises CannotReplace, errors.MemberBadURLs."""
+        URLs and its learner slot. Raises CannotReplace, errors.MemberBadURLs."""
         cluster, transport = self.members.cluster, self.members.raft.transport
         old_member = cluster.members.get(old_id)
         if old_member is None or sorted(old_member.peer_urls) != sorted(urls):
@@ -123,7 +123,7 @@ class MemberReplacer:
             await self.members.propose_conf_change(changes.make_add_change(pending))
 
 
-# The member itself
+# Requesting this member's replacement
 
 
 class ClusterView(NamedTuple):
@@ -178,7 +178,7 @@ async def request_member_replacement(http: HttpClient, view: ClusterView) -> boo
 
 
 def check_disk_for_rejoin(config: ServerConfig) -> None:
-    """Raise CannotReplace unless the old files can be set aside, and new ones fit next to them."""
+    """Raise CannotReplace unless the old files can be quarantined, and new ones fit next to them."""
     database = Path(config.snap_dir) / DB_FILE_NAME
     log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
     sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}
@@ -193,8 +193,8 @@ def check_disk_for_rejoin(config: ServerConfig) -> None:
 
 
 def prepare_to_rejoin(config: ServerConfig, view: ClusterView) -> ServerConfig:
-    """Set the old files aside, and return the settings for joining as ``view.own``. This blocks.
-    The start deletes `REJOIN_REQUEST_FILE` once the new member has a log."""
+    """Quarantine the old files, and return the settings for joining as ``view.local_member``. This
+    blocks. Startup deletes `REJOIN_REQUEST_FILE` once the new member has a log."""
     import shutil  # rarely needed
 
     request_file = Path(config.data_dir) / REJOIN_REQUEST_FILE

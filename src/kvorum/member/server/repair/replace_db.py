@@ -68,8 +68,8 @@ lg = get_logger()
 
 
 class DatabaseUnavailableError(Exception):
-    """Raised when a member has no usable database to send. ``is_final`` is whether asking it again
-    is pointless."""
+    """Raised when a member has no usable database to send. ``is_final`` is whether a retry is
+    pointless."""
 
     def __init__(self, reason: str, *, is_final: bool = False) -> None:
         super().__init__(reason)
@@ -216,8 +216,8 @@ class DatabaseReplacer:
         return True
 
     async def repair_records_from_peers(self, http: HttpClient, urls: list[str]) -> bool:
-        """If only single records are damaged, replace them with copies from the members at these
-        URLs. Return whether that has repaired the database. The others may have damaged records of
+        """If only single records are corrupt, replace them with copies from the members at these
+        URLs. Return whether that has repaired the database. The others may have corrupt records of
         their own, and then cannot send a whole database before they get these from this member."""
         if self._manifest.data.fault != StorageFault.CORRUPT or not urls:
             return False
@@ -247,7 +247,7 @@ class DatabaseReplacer:
         return self._database.exists() and self._database.stat().st_size > 0
 
     def _quarantine_database(self) -> None:
-        """Set the database aside, and delete the files that were built from it."""
+        """Quarantine the database, and delete the files that were built from it."""
         database = self._database
         for name in (INDEX_FILE_NAME, f"received-{INDEX_FILE_NAME}"):
             remove_partial_database(database.with_name(name))
@@ -266,7 +266,7 @@ def is_older_than_snapshot(database: Path) -> bool:
 
 
 def read_applied_index(database: Path) -> int:
-    """Return the consistent index of a damaged database, or 0 if it cannot be read."""
+    """Return the consistent index of a corrupt database, or 0 if it cannot be read."""
     with suppress(CorruptDatabaseError, OSError):
         stored = pages.LAYOUT_SUPPORTED and pages.read_inline_value(
             database, Bucket.META.encode(), CONSISTENT_INDEX_KEY
@@ -277,7 +277,7 @@ def read_applied_index(database: Path) -> int:
 
 
 def read_peer_urls(database: Path, local: int) -> list[str]:
-    """Return the URLs of the other members in a database, or none if it is damaged. This blocks."""
+    """Return the URLs of the other members in a database, or none if it is corrupt. This blocks."""
     with suppress(BackendError, OSError, ValueError, UnsupportedClusterVersionError):
         check_file_integrity(database, check_records=True)
         with closing(Backend(database)) as backend:
@@ -288,7 +288,8 @@ def read_peer_urls(database: Path, local: int) -> list[str]:
 
 
 def _find_repairable_revisions(database: Path) -> list[bytes]:
-    """Return the revisions of the damaged records; none if anything else is damaged, too."""
+    """Return the revisions of the corrupt records, or an empty list if anything else is corrupt,
+    too."""
     try:
         check_file_integrity(database, check_records=True)
     except RecordChecksumError:

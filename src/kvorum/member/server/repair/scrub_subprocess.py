@@ -1,8 +1,9 @@
 """Runs the local part of a scrub: ``python -m kvorum.member.server.repair.scrub_subprocess FILE
-PACE``. It prints the revisions of damaged records, and exits with `EXIT_CORRUPT` for other damage.
+PACE``. It prints the revisions of corrupt records, and exits with `EXIT_CORRUPT` for any other
+corruption.
 
-LMDB kills the process when it finds an invalid page, so this runs in a separate one. The member
-keeps writing to both files.
+LMDB kills the process when it finds an invalid page, so this runs in a subprocess. The member keeps
+writing to both files.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ from kvorum.member.mvcc.replica import ReadOnlyStore
 from kvorum.member.mvcc.stored import INDEX_TABLES
 
 DUTY_CYCLE: Final = 0.2
-"""The share of time in which a routine scrub works."""
+"""The fraction of time that a routine scrub spends working rather than sleeping."""
 URGENT_PACE: Final = "urgent"
-"""The pace of a scrub without pauses, for a database that is known to be damaged."""
+"""The pace of a scrub without pauses, for a database that is known to be corrupt."""
 
 
 def scrub_database(path: Path, *, is_urgent: bool) -> None:
-    """Raises one of the errors in `main` if more than single records are damaged."""
+    """Print the revisions of corrupt records. For any other corruption, raise one of the errors
+    that `main` handles."""
     readonly = ReadOnlyStore(
         ReadOnlyDatabase(path), ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
     )

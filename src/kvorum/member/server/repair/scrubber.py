@@ -1,4 +1,4 @@
-"""Reads the whole database regularly, to find damage before a client does.
+"""Reads the whole database regularly, to find corruption before a client does.
 
 A scrub has two parts. First it checks this member's files against each other: the checksums of all
 rows, the totals of the tables, and the index against the records. Then it compares a hash of all
@@ -43,10 +43,11 @@ from kvorum.member.server.repair.records import RecordRepairer
 START_DELAY_SECONDS: Final = 60.0
 """A scrub that is overdue waits this long after a start, when the member has other work."""
 RETRY_SECONDS: Final = 30.0
-"""The pause after a scrub that found differences, or had no result. It doubles while there is no
-result, which may never end: most members may run etcd 3.5, or no member may have some record."""
+"""The retry delay after a scrub that found differences, or had no result. It doubles while there is
+no result, which may be permanent: most members may run etcd 3.5, or no member may have some record.
+"""
 COOLDOWN_FACTOR: Final = 10
-"""An extra scrub starts no sooner than this many times the duration of the last one after it."""
+"""The minimum delay between scrubs, as a multiple of the duration of the last scrub."""
 STALL_TIMEOUT_SECONDS: Final = 300.0
 """The scrubbing process is killed if it makes no progress for this long."""
 HASH_TIMEOUT_SECONDS: Final = 10.0
@@ -85,11 +86,11 @@ class DatabaseScrubber:
         self._retry_seconds = RETRY_SECONDS
 
     def request_scrub(self) -> None:
-        """Scrub soon, because there is a sign of damage."""
+        """Scrub soon, because there is a sign of corruption."""
         self._requested.set()
 
     async def run(self) -> None:
-        """Scrub until canceled. Raises CorruptError if the database or the index is damaged."""
+        """Scrub until canceled. Raises CorruptError if the database or the index is corrupt."""
         loop = asyncio.get_running_loop()
         delay = max(self._seconds_until_due(), min(self.interval, START_DELAY_SECONDS))
         while True:
@@ -143,7 +144,8 @@ class DatabaseScrubber:
     # This member's files
 
     async def _check_files(self, is_urgent: bool) -> list[bytes]:
-        """Return the revisions of damaged records. Raises CorruptError for other damage."""
+        """Return the revisions of corrupt records. Raises `CorruptDatabaseError` for any other
+        corruption."""
         backend = self.store.backend
         database = backend.database
         if can_spawn_python():
@@ -284,5 +286,6 @@ class DatabaseScrubber:
 
 
 def _is_conclusive(peer_key: Hashable, local_hash: int) -> bool:
-    """Whether a value from `DatabaseScrubber._make_comparison_key` shows more than a different hash."""
+    """Whether a comparison key is a matching hash or a revision mismatch, rather than only a
+    different hash."""
     return peer_key == local_hash or not isinstance(peer_key, int)

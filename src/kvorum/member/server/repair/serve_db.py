@@ -24,21 +24,22 @@ DATABASE_PATH: Final = "/kvorum/database"
 LENGTH_BYTES: Final = 8
 """The size of the snapshot's length in bytes."""
 MAX_BACKLOG_BYTES: Final = 4 << 20
-"""Bytes that may wait for the receiver."""
+"""Maximum number of unsent bytes buffered for a receiver."""
 MAX_RECEIVERS: Final = 2
 """How many members receive the database at the same time. Others try again later."""
 
 
 @dataclass(eq=False, repr=False)
 class DatabaseSender:
-    """``spawn`` starts a task that ends with the member."""
+    """Streams the database to peers that request it. ``spawn`` starts a task that is canceled when
+    the member stops."""
 
     host: ServerTransportHost
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     _receivers: int = 0
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
-        """Handle a request of another member."""
+        """Handle a peer's request for the database."""
         if self._receivers >= MAX_RECEIVERS:
             return text_response(503, "other members are receiving the database")
         return HttpResponse(

@@ -1,5 +1,5 @@
-"""Connects the parts that detect and repair damage while a member runs, and acts on what they
-find."""
+"""Connects the components that detect and repair corruption while a member runs, and acts on their
+findings."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ same checkpoint."""
 ALARM_AFTER_SECONDS: Final = 4.0
 """How long a dispute may last before the alarm is raised. A slow member may still decide it."""
 LOG_CHECK_INTERVAL_SECONDS: Final = 0.25
-"""How often a starting member asks the others about its log while there is no leader."""
+"""How often a starting member queries the others about its log while there is no leader."""
 ABSTAIN_SECONDS: Final = 1.5
 """How long a starting member stays out of elections while another one has not responded. A
-running member tries to connect at least once a second, and then says where it can be asked."""
+running member tries to connect at least once a second, and then announces its peer URLs."""
 WARNING_INTERVAL_SECONDS: Final = 10.0
 
 _UNKNOWN_RESULT: Final = ComparisonResult(ComparisonOutcome.UNKNOWN)
@@ -64,12 +64,13 @@ lg = get_logger()
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class RepairService:
-    """A subscriber of applied batches with news.
+    """Coordinates corruption detection and repair in a running member. Subscribes to applied
+    batches to track membership changes.
 
-    ``rejection_error`` is the error with which the member must reject requests for keys, or None. The
-    functions in ``listeners`` are called when it changes. ``last_agreed_at`` is when a majority of the
-    voters last had this member's data, in seconds since 1970. ``on_fatal_error`` stops the member.
-    ``removed_by_log`` is `BootState.removed_by_log`.
+    ``rejection_error`` is the error with which the member must reject requests for keys, or None.
+    The functions in ``listeners`` are called when it changes. ``last_agreed_at`` is the Unix time
+    at which a majority of the voters last had this member's data. ``on_fatal_error`` stops the
+    member. ``removed_by_log`` is `BootState.removed_by_log`.
     """
 
     config: ServerConfig
@@ -116,9 +117,7 @@ class RepairService:
         )
         self._replacer = rejoin.MemberReplacer(self.members, self.reads)
         self._loop = asyncio.get_running_loop()
-        self._checkpoint_result = self._scrub_result = (
-            _UNKNOWN_RESULT  # the verdicts of `comparator` and `scrubber`
-        )
+        self._checkpoint_result = self._scrub_result = _UNKNOWN_RESULT
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_rebootstrap = self._is_dispute_resumed = False
@@ -148,7 +147,7 @@ class RepairService:
         self.comparator.is_copy = lambda: self.manifest.data.is_copy
         self.comparator.get_outliers = self.get_diverged_members
         self.comparator.on_reported_as_outlier = self.scrubber.request_scrub
-        # The receiver may have rejected the database because it is damaged.
+        # The receiver may have rejected the database because it is corrupt.
         self.host.on_snapshot_failed = self.scrubber.request_scrub
         self.host.is_data_suspect = self._is_data_suspect
         self.host.on_sender = self._on_member_connected
@@ -162,7 +161,7 @@ class RepairService:
         sender = serve_db.DatabaseSender(self.host, self.tasks.spawn)
 
         def send_database(request: HttpRequest) -> HttpResult:
-            self.scrubber.request_scrub()  # if this copy is damaged, only the receiver would notice
+            self.scrubber.request_scrub()  # only the receiver would notice corruption
             return sender.handle_request(request)
 
         return {
@@ -242,7 +241,7 @@ class RepairService:
         self.reload_state()
 
     def stop(self) -> None:
-        """Stop helping other members, and reacting to damage."""
+        """Stop helping other members, and reacting to corruption."""
         self._is_stopped = True
 
     def _spawn_critical_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -253,7 +252,8 @@ class RepairService:
         self.tasks.spawn(coroutine).add_done_callback(on_task_done)
 
     async def _poll_for_log_loss(self, published: asyncio.Event) -> None:
-        """Keep asking while there is no leader, because a member that knows more may start late."""
+        """Keep querying peers while there is no leader, because one that knows of lost entries may
+        start late."""
         warn_at = self._loop.time() + WARNING_INTERVAL_SECONDS
         while not published.is_set():
             await asyncio.sleep(LOG_CHECK_INTERVAL_SECONDS)
@@ -294,7 +294,7 @@ class RepairService:
             if is_stuck and self.config.self_check_interval:
                 await self._compare_with_peers()
 
-    # A founder that has lost its directory
+    # An initial member that has lost its directory
 
     def _is_lone_initial_member(self) -> bool:
         return self._may_be_initial_member() and list(self.cluster.members) == [self.cluster.local]
@@ -304,9 +304,12 @@ class RepairService:
         return self.manifest.data.log_is_complete and not self.manifest.data.was_forced
 
     async def _check_accidental_rebootstrap(self, url: str) -> None:
-        """The flags of a cluster's first member name nobody else. So without its directory, it
-        creates the same cluster again, and only learns of the others when they connect. It may have
-        acknowledged writes by then, so only an operator can discard them."""
+        """Stop this member if it has bootstrapped its cluster a second time.
+
+        The flags of a cluster's first member list no peers. So without its directory, it creates
+        the same cluster again, and only learns of the others when they connect. It may have
+        acknowledged writes by then, so only an operator can discard them.
+        """
         with suppress(errors.EtcdError, RequestFailedError):
             has_peers = await self._is_in_multi_member_cluster(url)
             await wait_for_read_index(self.reads)
@@ -318,8 +321,9 @@ class RepairService:
         self._is_checking_rebootstrap = False
 
     async def _check_former_peer(self) -> None:
-        """Repeat the refusal of `_check_accidental_rebootstrap` before anything is served. Otherwise, each restart
-        by a supervisor would serve old data until the other member connects again."""
+        """Repeat the error from `_check_accidental_rebootstrap` before anything is served.
+        Otherwise, each restart by a supervisor would serve old data until the other member connects
+        again."""
         url = self.manifest.data.former_peer
         if not url:
             return
@@ -386,10 +390,10 @@ class RepairService:
             reason = "the log does not contain all data that the member had when it ran etcd"
             self.on_fatal_error(IncompleteLogError(reason))
 
-    # Damaged records
+    # Corrupt records
 
     def _report_corruption(self, error: BackendError) -> None:
-        """Handle damage that a read has found, in any thread."""
+        """Handle corruption that a read has found, in any thread."""
         with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._handle_corruption, error)
 
@@ -397,7 +401,7 @@ class RepairService:
         if self._is_stopped:
             return
         if isinstance(error, CorruptRecordError):
-            # A scrub reports known damage, too, which must not start the next one.
+            # A scrub also reports known corruption, which must not trigger another scrub.
             if self.record_repairer.queue_repair(error.revisions):
                 self.scrubber.request_scrub()  # there is probably more
         elif isinstance(error, CorruptDatabaseError):
@@ -437,7 +441,7 @@ class RepairService:
             result = await self.comparator.compare()
         previous, self._checkpoint_result = self._checkpoint_result, result
         if result.is_unanimous and not previous.is_unanimous and self.manifest.data.is_copy:
-            self.scrubber.request_scrub()  # which can confirm the copy now
+            self.scrubber.request_scrub()  # a scrub can now confirm the copied data
         self._handle_comparison_result(previous, result)
         forked = sorted(self.comparator.forked) or None
         if forked != self.manifest.data.forked_from:
@@ -446,7 +450,7 @@ class RepairService:
 
     def _on_scrub_result(self, result: ComparisonResult) -> None:
         previous = self._scrub_result
-        # Only a result ends a dispute.
+        # Only a conclusive result ends a dispute.
         if result.outcome is not ComparisonOutcome.UNKNOWN:
             self._scrub_result, self._is_dispute_resumed = result, False
             self._handle_comparison_result(previous, result)

@@ -1,15 +1,15 @@
-"""Starts a member whose files may be damaged: chooses a repair, or refuses to start.
+"""Starts a member whose files may be corrupt: chooses a repair, or refuses to start.
 
 =======================================  ==========================================================
 found                                    sources, in this order
 =======================================  ==========================================================
 the database is missing, empty,          another member's database; this member's log; a new member
-outdated, damaged or diverged            that an operator has added in this one's place; for
+outdated, corrupt or diverged            that an operator has added in this one's place; for
                                          single records, the copies of other members
-the log is missing, short or damaged     a new member that the others, or an operator, add
+the log is missing, short or corrupt     a new member that the others, or an operator, add
 =======================================  ==========================================================
 
-Every step can be interrupted. The next start finds the same damage, or the fault in the manifest.
+Every step can be interrupted. The next start finds the same corruption, or the fault in the manifest.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class _RepairAttempt:
     _views: list[ClusterView] = field(default_factory=list)
     _removed: set[MemberID] = field(default_factory=set)
     _peer_errors: dict[str, str] = field(default_factory=dict)
-    """By URL: why that member has not helped."""
+    """The reason that each peer could not help, by URL."""
     _last_entries: dict[int, tuple[int, int]] = field(default_factory=dict)
     """By member ID: the term and index at the end of its log."""
 
@@ -266,7 +266,7 @@ class _RepairAttempt:
             lg.warn("another member cannot help with the repair", address=url, reason=str(reason))
 
     async def _wait_before_retry(self) -> bool:
-        """Pause before the next attempt. Return false instead if the time is up."""
+        """Sleep before the next attempt. Return false instead if the deadline has passed."""
         if asyncio.get_running_loop().time() >= self._deadline:
             return False
         await asyncio.sleep(RETRY_SECONDS)

@@ -6,7 +6,7 @@ so only what the start reads is checked, and the rest is left to reads and the `
 LMDB can still crash the process at a page that was not checked, and the next start must then check
 everything. So a marker exists from the start until the member closes its files. The ``kvorum``
 command replaces it with a crash report, which can tell a crash from a kill. An embedded member
-cannot, because the signal handlers belong to its program.
+cannot, because the signal handlers belong to the application.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ lg = get_logger()
 
 
 def check_database_files(database: Path, manifest: DataDirManifest) -> None:
-    """Check the database and its index before they are opened, and delete a damaged index. Raises
+    """Check the database and its index before they are opened, and delete a corrupt index. Raises
     DamagedDatabase, LockedError."""
     if manifest.data.fault == StorageFault.DIVERGED:
         raise UnusableDatabaseError(
@@ -83,7 +83,7 @@ def check_database_files(database: Path, manifest: DataDirManifest) -> None:
         return
     fault = manifest.data.fault
     try:
-        # A file that another process is writing to would look damaged.
+        # A file that another process is writing to would look corrupt.
         with _lock_database(database):
             _check_database(
                 database, is_suspect=fault in (StorageFault.CORRUPT, StorageFault.SUSPECT)
@@ -103,11 +103,11 @@ def _make_suspect_error(database: Path, reason: object) -> DatabaseIndexMismatch
 
 
 def undo_unfinished_rebuild(database: Path, wal: Path, manifest: DataDirManifest) -> None:
-    """If a rebuild has failed or was interrupted, put the damaged database back, which has more
+    """If a rebuild has failed or was interrupted, put the corrupt database back, which has more
     data. This can be repeated after an interruption. Raises LockedError, OSError."""
     manifest_data = manifest.data
     has_failed = manifest_data.fault == StorageFault.REBUILD_FAILED
-    # A file that is still empty is what the start is about to fill.
+    # An empty file means that this start is about to run the rebuild.
     if not (
         has_failed
         or (manifest_data.is_rebuilding and database.exists() and database.stat().st_size)
@@ -133,7 +133,8 @@ def undo_unfinished_rebuild(database: Path, wal: Path, manifest: DataDirManifest
                 StorageFault.SUSPECT
             )  # either it has been put back, or this is the incomplete one
         fsync_directory(database.parent)
-    # The start finds the original damage again. After a failure, the log is no source.
+    # Startup will find the original corruption again. After a failed rebuild, the log must not be
+    # used for another one.
     changes = {"log_is_complete": False, "baseline": None} if has_failed else {}
     manifest.update(fault=fault, is_rebuilding=False, last_repair=0.0, **changes)
     lg.warn("undid a rebuild from the log that has not finished", path=str(database))
@@ -213,7 +214,7 @@ def check_restore_is_finished(config: ServerConfig) -> None:
     or is still running. A new, empty member would make the data look lost."""
     data_dir = Path(config.data_dir)
     try:
-        with FORK_LOCK:  # a child only gives up what is inside the member's directory
+        with FORK_LOCK:  # a forked child only closes files inside the member's directory
             names = os.listdir(data_dir)
     except OSError:
         return  # the start creates the directory, or reports why it cannot
@@ -261,7 +262,7 @@ def is_rejoining(config: ServerConfig) -> bool:
 
 
 def _is_joining(config: ServerConfig, peer_urls: list[str]) -> bool:
-    """Whether the old log was set aside, and the settings are those for joining ``peer_urls``."""
+    """Whether the old log was quarantined, and the settings are those for joining ``peer_urls``."""
     has_log = wal_exists(Path(config.wal_path))
     return (
         not has_log and not config.is_new_cluster and set(peer_urls) == set(config.other_peer_urls)
@@ -297,7 +298,7 @@ def wrap_corruption_errors(
     backend: Backend, exclude: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
     """Turn exceptions in the ``with`` block into DamagedDatabase. The content was written
-    completely, so if it is invalid, it must be damaged. The messages of such exceptions are not
+    completely, so if it is invalid, it must be corrupt. The messages of such exceptions are not
     passed on, because they may contain keys and values, which do not belong in a log. Exceptions of
     the types ``exclude`` are raised unchanged."""
     try:

@@ -75,7 +75,7 @@ _NORMALIZERS: Final[dict[str, Callable[[bytes, bytes], NormalizedRow]]] = {
 
 
 class TableDigest:
-    """Follows the changes to a backend. ``essential`` and ``details`` are the digests of the two
+    """Tracks the changes to a backend. ``essential`` and ``details`` are the digests of the two
     parts of a `NormalizedRow`."""
 
     def __init__(self, backend: Backend) -> None:

@@ -38,7 +38,8 @@ SampleRow = tuple[Any, ...]
 
 
 class CallSampler:
-    """Collects samples until `drain_samples` is called. ``steps`` knows what took long in a slow call."""
+    """Collects samples until `drain_samples` is called. ``steps`` explains where slow calls spent
+    their time."""
 
     def __init__(self, steps: SlowStepTracker) -> None:
         self._steps = steps
@@ -72,8 +73,8 @@ class CallSampler:
     def drain_samples(
         self,
     ) -> tuple[list[SampleRow], list[SampleRow], list[SampleRow], dict[str, int]]:
-        """Return the samples since the last call: of calls, exact ones, and of slow calls; and the
-        number of finished calls of each method."""
+        """Return and clear the sampled calls, the exactly counted calls and the slow calls. Also
+        return the number of finished calls of each method."""
         self._poll_streams()
         samples = self._sampled, self._exact, self._slow
         self._reset_samples()
@@ -147,7 +148,7 @@ class CallSampler:
     def _on_stream_opened(
         self, path: str, call: Any, counter: CallCounter
     ) -> Callable[[Any], None]:
-        counter.next_sample = counter.started + 1  # each one is sampled
+        counter.next_sample = counter.started + 1  # every stream is sampled
         self._streams[call] = [path, 0, 0]
         return self._on_stream_closed
 
@@ -166,7 +167,7 @@ class CallSampler:
                 self._record_stream_traffic(call, stream, Code.OK)
 
     def _record_stream_traffic(self, call: Any, stream: list[Any], code: int) -> None:
-        """Report what was transferred since the last visit. Each message from the client counts as
+        """Report what was transferred since the last poll. Each message from the client counts as
         a call."""
         path, messages, size = stream
         stream[1:] = call.messages, call.received + call.sent

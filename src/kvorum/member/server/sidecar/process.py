@@ -1,6 +1,6 @@
 """Runs the sidecar process (`kvorum.sidecar`), and exchanges messages with it.
 
-Nothing here ever waits for the sidecar, except for clients that have asked it something. If it does
+Nothing here ever waits for the sidecar, except for clients that have sent it a request. If it does
 not keep up, reports are dropped. If it does not respond, it is killed and started again.
 """
 
@@ -26,7 +26,7 @@ SIDECAR_MODULE: Final = "kvorum.sidecar"
 REPORT_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two reports."""
 MAX_UNACKED_REPORTS: Final = 30
-"""Number of reports that the sidecar may leave unanswered before it is killed. Time during which
+"""Number of reports that the sidecar may leave unacknowledged before it is killed. Time during which
 this process did not run does not count, because a suspended virtual machine stops both."""
 COMPACTION_WAIT_SECONDS: Final = 5.0
 """Maximum number of seconds for which a compaction waits for backups."""
@@ -37,7 +37,7 @@ MAX_UNSENT_BYTES: Final = 4 << 20
 MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum number of seconds before a sidecar that keeps failing is started again."""
 STABLE_UPTIME_SECONDS: Final = 60.0
-"""A sidecar that has run for this many seconds is started again without a pause."""
+"""A sidecar that has run for this many seconds is restarted without backoff."""
 
 lg = get_logger()
 
@@ -48,7 +48,7 @@ class SidecarProcessHandle(Protocol):
     def kill(self) -> None: ...
 
     async def wait_for_exit(self) -> str:
-        """Wait until it has ended, and return how."""
+        """Wait for the sidecar to exit, and return the reason."""
 
 
 SidecarLauncher = Callable[[ProcessConnection], Awaitable[SidecarProcessHandle]]
@@ -85,10 +85,10 @@ async def start_sidecar_process(connection: ProcessConnection) -> SidecarProcess
 
 
 class SidecarSupervisor:
-    """The sidecar of a member, which is started when it is needed.
+    """Starts a member's sidecar on demand, and restarts it if it fails.
 
-    ``init_args`` is what it is told first. ``handlers`` has the functions that it can call, by name.
-    ``on_exit`` is called after it has ended.
+    ``init_args`` are sent to the sidecar in the first message. ``handlers`` has the functions that
+    it can call, by name. ``on_exit`` is called after it has exited.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class SidecarSupervisor:
         on_exit: Callable[[], None],
     ) -> None:
         self.launch: SidecarLauncher = start_sidecar_process
-        """How to start it. Simulations and tests do it differently."""
+        """Starts the sidecar. Simulations and tests replace this."""
         self._reporter = reporter
         self._init_args = init_args
         self._handlers: dict[str, MessageHandler] = {
@@ -120,7 +120,7 @@ class SidecarSupervisor:
         self._unacked = self._dropped = self._last_acked = 0
 
     def keep_running(self) -> None:
-        """Start the sidecar, and keep it running even while nobody asks it anything."""
+        """Start the sidecar, and keep it running even when there are no requests for it."""
         self._keep_running = True
         self._ensure_started()
 
@@ -167,7 +167,7 @@ class SidecarSupervisor:
                 self._process.kill()
 
     def send_report(self) -> None:
-        """Tell the sidecar what has happened since the last report."""
+        """Send the sidecar everything that has happened since the last report."""
         report = marshal.dumps(self._reporter.take_report())
         self._reports.append(report)
         self._retained_bytes += len(report)
@@ -181,13 +181,13 @@ class SidecarSupervisor:
             self._dropped += 1
 
     def _on_report_acked(self, number: int) -> None:
-        """The sidecar has read a report."""
+        """Handle the sidecar's acknowledgement of a report."""
         self._unacked, self._last_acked = 0, number
         if self._dropped:
             lg.warn("the sidecar process did not keep up", dropped_reports=self._dropped)
             self._dropped = 0
 
-    # The life of the process
+    # Process lifecycle
 
     def _ensure_started(self) -> None:
         if self._supervisor_task is None and not self._stopped:
@@ -242,7 +242,7 @@ class SidecarSupervisor:
         disconnected.set()
 
     async def stop(self) -> None:
-        """End the sidecar. Pending calls of `call` fail."""
+        """Stop the sidecar. Pending calls fail."""
         self._stopped = True
         self._ready.set()
         if self._connection is not None:

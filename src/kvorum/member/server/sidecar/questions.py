@@ -1,4 +1,4 @@
-"""Answers the sidecar's questions about what only the server knows."""
+"""Handles the sidecar's requests for information that only the server has."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from kvorum.member.server.parts import ServerComponents
 from kvorum.member.server.repair.manifest import StorageFault
 
 WATCHES_PER_STEP: Final = 1000
-"""Number of watches to count before other tasks get a turn."""
+"""Number of watches to count before yielding to the event loop."""
 MAX_COUNTED_WATCHES: Final = 100_000
 """Maximum number of watches to count. If there are more, the result is extrapolated."""
 MAX_WATCH_ROWS: Final = 5000
@@ -40,8 +40,9 @@ MAX_RESPONSE_BYTES: Final = 4 << 20
 
 @dataclass(eq=False, repr=False)
 class SidecarIpcHandlers:
-    """``clock`` returns the event loop's time, and ``unix_time`` seconds since 1970. ``open_in_sidecar``
-    makes the sidecar open the member's database."""
+    """The functions that the sidecar can call. ``clock`` returns the event loop's time, and
+    ``unix_time`` seconds since 1970. ``open_in_sidecar`` makes the sidecar open the member's
+    database."""
 
     components: ServerComponents
     config: ServerConfig
@@ -108,7 +109,7 @@ class SidecarIpcHandlers:
         )
 
     def _encode_integrity_status(self) -> bytes:
-        from kvorum.common.pb import insightpb  # a start does not need it
+        from kvorum.common.pb import insightpb  # not needed at startup
 
         repair = self.components.repair
         manifest_data = repair.manifest.data
@@ -135,7 +136,7 @@ class SidecarIpcHandlers:
         return connected, raft.inbox.ticks_since_contact(member) * self.config.tick_seconds
 
     async def wait_until_up_to_date(self) -> str:
-        """Wait until this member is up to date. Return why that is impossible, if it is."""
+        """Wait until this member is up to date. Return an error message, or "" on success."""
         try:
             await wait_for_read_index(self.components.consensus.reads)
         except RequestFailedError as error:
@@ -152,8 +153,8 @@ class SidecarIpcHandlers:
         self, url: str, path: str, body: bytes, timeout_seconds: float
     ) -> tuple[int, bytes, str]:
         """Send an HTTP request to another member: a POST if it has a body. Return the status and
-        the body of its response. If there is none in so many ``timeout_seconds``, return the reason
-        instead."""
+        the body of the response, or the reason if there is no response within ``timeout_seconds``.
+        """
         method, headers = (
             "POST" if body else "GET",
             {CLUSTER_ID_HEADER: f"{self.components.state.cluster.id:x}"},
@@ -199,7 +200,7 @@ class SidecarIpcHandlers:
         hub = self.components.state.hub
         counts: Counter[tuple[str, str, bytes]] = Counter()
         total, counted, yield_at = hub.watcher_total, 0, WATCHES_PER_STEP
-        # Copies, here and below, because watches can start and end during a pause.
+        # Iterate over copies, here and below, because watches can start and end while this yields.
         for stream in list(hub.streams):
             # Locks and elections watch keys within the member, and not through a client's call.
             call = getattr(stream.sink, "call", None)
@@ -230,7 +231,7 @@ class SidecarIpcHandlers:
 
 
 def _forward_log_line(line: bytes) -> None:
-    """Write a line of the sidecar to the member's log."""
+    """Write one of the sidecar's log lines to the member's log."""
     fields = json.loads(line)
     level, _, caller, msg = (fields.pop(name) for name in ("level", "ts", "caller", "msg"))
     shared = log.get_log_core()

@@ -29,7 +29,7 @@ from kvorum.member.server.sidecar.calls import CallSampler
 from kvorum.member.server.sidecar.writes import RevisionAuthorRecorder
 
 MAX_REPORT_ITEMS: Final = 10_000
-"""Maximum number of news, leases and syncs in a report. Further ones are dropped."""
+"""Maximum number of events, leases and syncs in a report. Further ones are dropped."""
 MAX_ENTRY_BYTES: Final = 64 * 1024
 """The content of larger entries is left out."""
 BULK_CHANGE_MIN_KEYS: Final = 10
@@ -44,7 +44,8 @@ _READ_ONLY_SUFFIXES: Final = ("_get", "_list", "_status")
 
 
 class ActivityReporter:
-    """Collects everything until `take_report` is called. A subscriber of applied batches."""
+    """Subscribes to applied batches, and collects the member's activity until `take_report` is
+    called."""
 
     def __init__(
         self, components: ServerComponents, telemetry: MemberMetrics, unix_time: Callable[[], float]
@@ -109,7 +110,7 @@ class ActivityReporter:
             self._syncs.append(seconds)
 
     def on_record_repaired(self, revision: int, member: str) -> None:
-        """Report that a damaged record was replaced with a copy from another member."""
+        """Report that a corrupt record was replaced with a copy from another member."""
         self._record_event(RECORD_REPAIRED, (revision, member))
 
     def on_leader_changed(self) -> None:
@@ -127,7 +128,7 @@ class ActivityReporter:
             self._record_bulk_changes(batch)
         if batch.has_non_kv_changes:
             for change in batch.member_changes:
-                # The initial members of a new cluster are not news.
+                # The initial members of a new cluster are not reported.
                 if self._cluster.version or change.kind != "add":
                     content = (change.kind, int(change.member), list(change.urls))
                     self._record_event(MEMBER_CHANGED, content)

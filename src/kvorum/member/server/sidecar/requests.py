@@ -1,7 +1,7 @@
-"""Passes on what clients and other members ask the sidecar.
+"""Forwards requests from clients and other members to the sidecar.
 
-The server checks who is asking, so that a right that is taken away ends at once. The sidecar only
-learns whether it is the user root.
+The server checks permissions itself, so that revoking one takes effect immediately. The sidecar
+only learns whether the caller is root.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ _REQUIRED_READ_RANGES: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
 
 
 class SidecarRequestForwarder:
-    """Requests of clients wait in a queue, in which the clients take turns."""
+    """Queues requests for the sidecar, and forwards them round robin by client."""
 
     def __init__(self, sidecar: SidecarSupervisor, state: StateComponents) -> None:
         self._sidecar = sidecar
         self._state = state
         self._limiter = JobLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
-        # Separate, because a client's request holds its place while it waits for other members.
+        # Separate, because a client's request holds its slot while it waits for other members.
         self._peer_limiter = JobLimiter(4 * MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
 
     async def forward_rpc(
         self, method: str, request: Message, principal: Principal, client: object
     ) -> bytes:
-        """Return the response of a method of the service Insight, encoded and without its header.
+        """Return the response of an Insight service method, encoded and without its header.
         ``client`` identifies the queue. Raises EtcdError."""
         async with self._limiter.acquire_slot(client):
             if method in _REQUIRED_READ_RANGES:

@@ -74,7 +74,7 @@ _KEY_FIELD_PATHS: Final[dict[str, tuple[tuple[tuple[int, ...], ...], ...]]] = {
     "/v3electionpb.Election/Observe": (((KEY_FIELD,),),),
 }
 """Where to find the first key in the requests of a method: the field numbers that lead to each
-possible place. In a transaction, the key can be in a comparison, or in an operation of either
+possible location. In a transaction, the key can be in a comparison, or in an operation of either
 branch."""
 
 
@@ -93,7 +93,7 @@ def extract_first_key(path: str, request: bytes) -> bytes:
 
 
 def has_range_end(request: bytes) -> bool:
-    """Whether a request has the end of a range."""
+    """Whether an encoded request has a ``range_end``."""
     start, end = _find_field(request, 0, len(request), (2,))
     return start < end
 
@@ -117,6 +117,6 @@ def _find_field(
             else:
                 break
     except IndexError:
-        # The request was truncated within a number.
+        # The request was truncated within a varint.
         pass
     return end, end

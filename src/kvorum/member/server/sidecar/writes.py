@@ -15,7 +15,7 @@ from kvorum.member.ipc.names import MAX_LABEL_CHARS
 from kvorum.member.server.consensus.applied import AppliedBatch
 
 MAX_SEGMENT_ITEMS: Final = 60_000
-"""Maximum number of writers, and of revisions, in one `RevisionAuthorBatch`. Numbers of writers have 16
+"""Maximum number of writers, and of revisions, in one `RevisionAuthorBatch`. Writer IDs have 16
 bits."""
 _UNKNOWN_WRITER: Final = 0
 _LEASE_REVOKE: Final = "lease_revoke"
@@ -45,9 +45,9 @@ class RevisionAuthorRecorder:
         self._first_revision = self._last_revision + 1
         self._segment_is_timely = is_timely
         self._writer_ids: list[int] = []
-        self._writers = [("", "")]  # that of _UNKNOWN
+        self._writers = [("", "")]  # the entry for _UNKNOWN_WRITER
         self._ids_by_user: dict[str, dict[str, int]] = {}
-        """The numbers by user, then by address including the port."""
+        """The writer IDs by user, then by address including the port."""
 
     def drain_segments(self) -> list[tuple[Any, ...]]:
         """Return a `kvorum.member.ipc.observed.RevisionAuthorBatch` for each period since the last
@@ -116,7 +116,7 @@ class RevisionAuthorRecorder:
         self._start_segment(is_timely=False)
 
     def _add_writer(self, user: str, peer: str) -> int:
-        # A batch can have as many requests as there are numbers, but not from as many addresses.
+        # A batch can have as many requests as there are writer IDs, but not from as many addresses.
         self._writers.append((user, peer.rpartition(":")[0].strip("[]")[:MAX_LABEL_CHARS]))
         writer_id = self._ids_by_user[user][peer] = len(self._writers) - 1
         return writer_id

@@ -1,6 +1,6 @@
-"""Reads the whole database as one file, piece by piece, while the member keeps running.
+"""Reads the whole database as one file, in chunks, while the member keeps running.
 
-The pieces come from a view of the state at one moment, and are created when the reader requests
+The chunks come from a point-in-time view of the state, and are created when the reader requests
 them, so there is no copy on disk. But LMDB cannot reuse pages that an open view can see, so each
 commit makes the database file larger, under load by about a megabyte per second. This does not
 matter for a fast reader. For a slow one, the rest of the file is written to a temporary file, and
@@ -42,8 +42,8 @@ lg = get_logger()
 
 
 class MetadataBucketReader:
-    """The few small buckets of a snapshot, which contain its index, the members and the cluster
-    version. It has the methods for reading a backend."""
+    """Read-only access to a snapshot's metadata buckets, which contain its index, the members and
+    the cluster version. It has the same read methods as a backend."""
 
     def __init__(self, content: BucketContents) -> None:
         self._content = content
@@ -65,12 +65,12 @@ class MetadataBucketReader:
 
 
 class DatabaseStream(NamedTuple):
-    """The state at one moment, as a file that is read in pieces. It is a bbolt file, or a Kvorum
-    LMDB file if ``image`` is set.
+    """A point-in-time copy of the state, as a file that is read in chunks. It is a bbolt file, or a
+    Kvorum LMDB file if ``image`` is set.
 
     ``size`` is the size of the file in bytes. ``index`` and ``term`` are those of the last entry
-    whose result it contains. ``metadata`` contains its small buckets. ``chunks`` returns the pieces,
-    and can be read only once.
+    whose result it contains. ``metadata`` contains its metadata buckets. ``chunks`` can be iterated
+    only once.
     """
 
     size: int
@@ -89,7 +89,7 @@ async def open_database_stream(
     file, unless that consists mostly of free pages.
 
     The database is released at the end of the ``with`` block, even if it was not read completely.
-    It takes little memory: a few pieces of 256 KiB, or of the size of the longest value; for a
+    It takes little memory: a few chunks of 256 KiB, or of the size of the longest value; for a
     Kvorum file about 8 MiB.
 
     Raises:
@@ -132,7 +132,7 @@ async def open_index_stream(
 async def _open_chunk_stream(
     backend: Backend, source: DatabaseChunkSource, min_view_timeout: float
 ) -> AsyncIterator[AsyncIterator[bytes]]:
-    """Return the pieces of a source, which is closed at the end."""
+    """Return the chunks of a source, which is closed at the end."""
     stream = _SpillingChunkStream(backend, source)
     view_timeout = min_view_timeout + source.size / EXPECTED_BYTES_PER_SECOND
     timer = asyncio.get_running_loop().call_later(view_timeout, stream.start_spill_to_file)
@@ -144,14 +144,14 @@ async def _open_chunk_stream(
 
 
 class _SpillingChunkStream:
-    """Returns the pieces of ``source``. After `start_spill_to_file`, they come from a temporary file with the
-    rest. While the reader handles one piece, the next one is created."""
+    """Yields the chunks of ``source``, prefetching one at a time. After `start_spill_to_file`, the
+    remaining chunks come from a temporary file."""
 
     def __init__(self, backend: Backend, source: DatabaseChunkSource) -> None:
         self._backend = backend
         self._source = source
         self._loop = asyncio.get_running_loop()
-        self._lock = asyncio.Lock()  # held while a piece is created, or the rest is copied
+        self._lock = asyncio.Lock()  # held while a chunk is created, or the rest is copied
         self._spill_file: IO[bytes] | None = None  # the temporary file
         self._failure: BaseException | None = None  # why the rest could not be copied
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -160,13 +160,14 @@ class _SpillingChunkStream:
         sent_bytes = 0
         chunk = await self._spawn_task(self._read_chunk())
         while chunk:
-            # This comes before the yield, so that the next piece is created while this one is being
+            # This comes before the yield, so that the next chunk is created while this one is being
             # sent.
             prefetch = self._spawn_task(self._read_chunk())
             sent_bytes += len(chunk)
             yield chunk
             chunk = await prefetch
-        # The receiver was told the size at the start. A shorter file would be a damaged database.
+        # The size was announced to the receiver at the start. A shorter file would be a corrupt
+        # database.
         assert sent_bytes == self._source.size, (sent_bytes, self._source.size)
 
     async def _read_chunk(self) -> bytes:
@@ -193,7 +194,7 @@ class _SpillingChunkStream:
                 self._spill_file = await self._write_spill_file()
             except Exception as error:
                 # There is not enough space for the rest. The reader gets the error when it requests
-                # the next piece.
+                # the next chunk.
                 self._failure = error
             await self._source.close()
 
@@ -219,7 +220,7 @@ class _SpillingChunkStream:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
-            # If the reader has stopped, nothing awaits the last piece, and Python would warn about
+            # If the reader has stopped, nothing awaits the last chunk, and Python would warn about
             # its exception.
             task.exception()
 

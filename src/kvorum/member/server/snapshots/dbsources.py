@@ -1,4 +1,4 @@
-"""Creates the pieces of a database file, in a thread of this process or in another process.
+"""Creates the chunks of a database file, in a thread of this process or in another process.
 
 A thread can start immediately, but it shares the interpreter with the event loop. Another process
 takes a moment to start, but does not slow down the member. So a small database is read by a thread,
@@ -23,11 +23,11 @@ from kvorum.member.snap.bolt_export import BoltExporter
 LARGE_DATABASE_BYTES: Final = 64 << 20
 """A database with at least this many bytes in use is read by another process."""
 CHUNK_BYTES: Final = 256 << 10
-"""Size of one piece of a bbolt file, in bytes."""
+"""Size of one chunk of a bbolt file, in bytes."""
 IMAGE_CHUNK_BYTES: Final = 1 << 20
-"""Size of one piece of a Kvorum file, in bytes. Such a file needs no conversion."""
+"""Size of one chunk of a Kvorum file, in bytes. Such a file needs no conversion."""
 IMAGE_CHUNKS_PER_READ: Final = 4
-"""Number of pieces that a thread reads at once from a file of at least `LARGE_DATABASE_BYTES` bytes. Reading is
+"""Number of chunks that a thread reads at once from a file of at least `LARGE_DATABASE_BYTES` bytes. Reading is
 fast, but on a busy machine the thread has to wait for a processor each time."""
 MAX_SPARSE_RATIO: Final = 2
 """A Kvorum file is sent only if it is at most this many times as large as its content. The rest are
@@ -40,14 +40,14 @@ lg = get_logger()
 
 
 class DatabaseChunkSource(Protocol):
-    """The file of a database, in pieces with a total of ``size`` bytes. ``metadata`` contains its
-    small buckets."""
+    """A database file, read in chunks that total ``size`` bytes. ``metadata`` contains its metadata
+    buckets."""
 
     size: int
     metadata: BucketContents
 
     async def read_chunk(self) -> bytes:
-        """Return the next piece, or b"" after the last one. Only one call may be in progress.
+        """Return the next chunk, or b"" after the last one. Only one call may be in progress.
 
         Raises:
             BackendError: the database can no longer be read.
@@ -98,7 +98,7 @@ class LmdbImageSource:
         self._image = image
         self._read_lock = Lock()
         self._chunks_per_read = IMAGE_CHUNKS_PER_READ if image.size >= LARGE_DATABASE_BYTES else 1
-        self._chunks: list[bytes] = []  # pieces that were read in advance, the next one last
+        self._chunks: list[bytes] = []  # read ahead; the next chunk is last
 
     async def read_chunk(self) -> bytes:
         if not self._chunks:
@@ -106,7 +106,7 @@ class LmdbImageSource:
         return self._chunks.pop()
 
     def _read_ahead(self) -> list[bytes]:
-        """Read some pieces. The next one is the last in the list."""
+        """Read some chunks. The next one is the last in the list."""
         with self._read_lock:
             return [self._image.read(IMAGE_CHUNK_BYTES) for _ in range(self._chunks_per_read)][::-1]
 
@@ -172,8 +172,8 @@ class SubprocessBoltSource:
 
     @classmethod
     async def open(cls, backend: Backend) -> SubprocessBoltSource:
-        """Start the other process. Raise BackendError, OSError, or ValueError if that process gives
-        up."""
+        """Start the subprocess. Raises `BackendError`, OSError, or ValueError if the subprocess
+        fails."""
         async with backend.prevent_file_replacement():
             source = cls(backend, await _start_export_process(backend))
             try:
@@ -226,11 +226,11 @@ class SubprocessBoltSource:
 
 
 async def _start_export_process(backend: Backend) -> WorkerProcess:
-    """Start the other process. If the caller is cancelled in the meantime, stop the process. Raises
+    """Start the other process. If the caller is canceled in the meantime, stop the process. Raises
     OSError."""
     starting = asyncio.ensure_future(backend.run_in_thread(lambda: _spawn_export_process(backend)))
     try:
-        # If the caller is cancelled, the process must still be stopped once it has started.
+        # If the caller is canceled, the process must still be stopped once it has started.
         return await asyncio.shield(starting)
     except asyncio.CancelledError:
         starting.add_done_callback(_close_abandoned_process)

@@ -40,9 +40,9 @@ def import_bolt_database(
     The target gets its name once it is complete. If the conversion fails, there is no target.
 
     Raises:
-        BadDataDirectory: the source is damaged, or contains something that etcd never writes.
+        BadDataDirectory: the source is corrupt, or contains something that etcd never writes.
         BackendError: the target cannot be written.
-        Interrupted: ``should_stop`` has returned true.
+        ConversionAbortedError: ``should_stop`` has returned true.
     """
     # Needed only for etcd databases.
     from kvorum.common.bolt.errors import BoltError
@@ -83,7 +83,7 @@ class _ProgressLogger:
         self._last_logged_step = 0
 
     def __call__(self, done: int, total: int) -> None:
-        # The thread cannot be cancelled from outside.
+        # The thread cannot be canceled from outside.
         if self._should_stop():
             raise ConversionAbortedError
         step = done * _PROGRESS_STEPS // total

@@ -52,7 +52,7 @@ def build_index_in_subprocess(
 
 
 def main(directory: str) -> None:
-    """Create the index next to the database, in a folder that no other process uses."""
+    """Create the index next to the database, in a directory that no other process uses."""
     os.nice(NICENESS)
     backend = Backend(Path(directory, DB_FILE_NAME))
     try:

@@ -51,14 +51,14 @@ lg = get_logger()
 class RaftSnapshotManager:
     """Takes snapshots, and deletes the files and entries that are then no longer needed.
 
-    ``snapshot_count`` is ``--snapshot-count``. ``catchup_entries`` is ``--snapshot-catchup-entries``, the number of
-    entries that stay in memory for slow followers. While ``must_retain_log()`` is true, all entries stay.
-    Fewer are kept if they are larger than half the database, whose size is ``get_db_size()``: a follower
-    that lacks so much can receive the database faster than all these entries. To limit
-    the memory, ``get_db_size`` may return less.
+    ``snapshot_count`` is ``--snapshot-count``. ``catchup_entries`` is
+    ``--snapshot-catchup-entries``, the number of entries that stay in memory for slow followers.
+    While ``must_retain_log()`` is true, all entries stay. Fewer are kept if they are larger than
+    half of ``get_db_size()``: a follower that is so far behind can receive the database faster than
+    all these entries. To limit memory use, ``get_db_size`` may return less than the real size.
 
-    ``last_snapshot_index`` is the index of the latest snapshot. ``on_saved`` is called for each ``.snap`` file, in
-    the disk's thread. ``commit_soon`` makes the backend commit.
+    ``on_saved`` is called for each ``.snap`` file, in the disk thread. ``commit_soon`` makes the
+    backend commit.
     """
 
     files: SnapshotFiles
@@ -83,8 +83,8 @@ class RaftSnapshotManager:
         self._forced_index = Index(0)
         self._committed = Index(0)
         self._retained: deque[tuple[Index, int]] = deque()
-        """The entries in memory, grouped by the cuts at which they were counted: the index of the
-        last applied entry, and the total size in bytes since the previous cut."""
+        """The entries in memory, grouped by the compaction at which they were counted: the index of
+        the last applied entry, and the total size in bytes since the previous compaction."""
 
     def force_snapshot(self, index: Index) -> None:
         """Take a snapshot as soon as the entry at ``index`` is committed to the database."""

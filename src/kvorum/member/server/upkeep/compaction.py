@@ -109,7 +109,7 @@ class CompactionRunner:
                     try:
                         callback()
                     except Exception as error:
-                        # This was the response to one client. The others still get theirs.
+                        # A failure to respond to one client must not affect the others.
                         log_request_error("a physical compaction", error)
                 # The compacted data has passed through memory. Long keys and values leave gaps
                 # there, which the C library would keep.

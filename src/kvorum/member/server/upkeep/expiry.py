@@ -26,10 +26,10 @@ EXPIRY_BATCH_SIZE: Final = 500
 
 @dataclass(eq=False, repr=False)
 class LeaseClockStarter:
-    """A subscriber of applied batches that starts and stops the leases' clock.
+    """Subscribes to applied batches, and starts the expiry clock of leases on the leader.
 
-    ``get_leader_term`` returns the term in which this member leads, or None. ``extend_seconds`` is the additional
-    time in seconds that every lease gets when this member becomes the leader, because no client
+    ``get_leader_term`` returns the term in which this member leads, or None. ``extend_seconds`` is
+    the additional time that every lease gets when this member becomes the leader, because no client
     could renew it during the election.
     """
 

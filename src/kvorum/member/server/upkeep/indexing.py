@@ -15,7 +15,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.server.tasks import TaskCoroutine
 
 IDLE_TIMEOUT_SECONDS: Final = 20.0
-"""Seconds that the process which writes the index is kept after a write, for the next one."""
+"""How long the idle subprocess that writes the index is kept for the next flush."""
 
 
 @dataclass(eq=False, repr=False)
@@ -41,7 +41,7 @@ class IndexFlushScheduler:
         self.spawn(self._claim_index_file())
 
     async def _claim_index_file(self) -> None:
-        """Complete the start: see `mvcc.ownership`."""
+        """Claim the index file at startup: see `mvcc.ownership`."""
         try:
             with suppress(ViewClosedError):  # a leader's database has a different index
                 await self.store.index_manager.commit_database_id()
@@ -65,7 +65,8 @@ class IndexFlushScheduler:
             self.on_fatal_error(error)
             return
         self._task = None
-        # Changes that arrived during `rest` did not start a task, because this one still existed.
+        # Changes that arrived while the subprocess was stopping did not start a task, because this
+        # one still existed.
         self.flush_if_due()
 
     async def _wait_until_flush_due(self) -> bool:

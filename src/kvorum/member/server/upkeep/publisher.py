@@ -65,7 +65,7 @@ class MemberAttributePublisher:
 
     def _on_publish_done(self, error: str) -> None:
         self._publishing = False
-        if self.published:  # again, or `on_snapshot_restored` has found them in a snapshot
+        if self.published:  # republished, or already found in a snapshot
             self._is_outdated &= bool(error)
             return
         if error:

@@ -26,7 +26,7 @@ class _SlowStep(NamedTuple):
 
 
 class SlowStepTracker:
-    """The most recent slow steps. ``clock`` returns seconds since any starting point."""
+    """The most recent slow steps. ``clock`` returns monotonic time, in seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -39,22 +39,22 @@ class SlowStepTracker:
             self._steps.append(_SlowStep(name, now - seconds, now))
 
     def format_totals_since(self, since: float) -> list[str]:
-        """Return what took the time since a given moment: the total duration of each kind of step,
-        longest first. Steps may overlap, so the totals can exceed the elapsed time. Time that no
-        step explains was spent waiting for other members."""
+        """Format the total duration of each kind of step after the time ``since``, longest first.
+        Steps may overlap, so the totals can exceed the elapsed time. Time that no step explains was
+        spent waiting for other members."""
         return [
             f"{name}: {_format_duration(seconds)}"
             for name, seconds in self._sum_durations_since(since)
         ]
 
     def get_recent_totals(self, seconds: float) -> list[tuple[str, float]]:
-        """Return the same for the last ``seconds``, as numbers."""
+        """Return the total duration of each kind of step in the last ``seconds``, longest first."""
         return self._sum_durations_since(self._clock() - seconds)
 
     def _sum_durations_since(self, since: float) -> list[tuple[str, float]]:
         totals: dict[str, float] = {}
         for step in self._steps:
-            # Count only the part of the step after that moment.
+            # Count only the part of the step after ``since``.
             seconds = step.ended_at - max(since, step.started_at)
             if seconds > 0:
                 totals[step.name] = totals.get(step.name, 0.0) + seconds

@@ -128,7 +128,7 @@ class Authenticator:
         """Clear the cache, so that tokens are checked again, and drop expired tokens."""
         now = self.clock()
         self._revision = self.auth.revision
-        # Using a simple token extends its life, and the uses since the last tick were served from
+        # Using a simple token extends its lifetime, and the uses since the last tick were served from
         # the cache.
         for token in self._cache:
             self.tokens.find_principal(token, self._revision, now)

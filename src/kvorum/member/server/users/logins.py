@@ -39,7 +39,7 @@ class LoginHandler:
 
     async def log_in(self, name: str, password: str, client: object) -> bytes:
         """Check a password, and return an AuthenticateResponse with a new token. ``client`` is the
-        connection that makes the request, because clients take turns using the hashing threads.
+        connection that makes the request, because the hashing threads serve clients round robin.
 
         Raises:
             errors.AuthNotEnabled: authentication is disabled.

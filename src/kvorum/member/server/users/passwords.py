@@ -1,11 +1,12 @@
 """Hashes and compares passwords with bcrypt, in separate threads.
 
-One hash takes as much time as thousands of other requests, which is the purpose of bcrypt. So the
-number of threads and of waiting passwords is limited, and clients take turns. While passwords are
-being hashed, the log's writer does not use the kernel for its syncs (`WALWriter.set_cpu_saturated`).
+By design, one bcrypt hash takes as much time as thousands of other requests. So the number of
+threads and of waiting passwords is limited, and clients are served round robin. While passwords are
+being hashed, the log's writer does not use the kernel for its syncs
+(`WALWriter.set_cpu_saturated`).
 
 The threads have normal priority. With a lower one, the system might suspend a thread while it holds
-the interpreter's lock, and the event loop would have to wait for that lock.
+the GIL, and the event loop would have to wait for it.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def verify_password(password: str, hashed: bytes) -> bool:
 class PasswordHasher:
     """The threads that hash passwords. ``cost`` is ``--bcrypt-cost``; each increment doubles the
     time. ``on_busy_change`` is called with true when hashing starts, and with false when no more passwords
-    are waiting. The methods need a ``client``, because clients take turns."""
+    are waiting. The methods need a ``client``, because clients are served round robin."""
 
     def __init__(
         self, cost: int, loop: asyncio.AbstractEventLoop, *, on_busy_change: Callable[[bool], None]
@@ -105,7 +106,7 @@ class PasswordHasher:
                 try:
                     return await asyncio.shield(future)
                 finally:
-                    # If a caller is cancelled, its thread keeps running. The place becomes free
+                    # If a caller is canceled, its thread keeps running. The slot becomes free
                     # only when the thread has finished. Otherwise, a client could start more hashes
                     # than there are processors.
                     await asyncio.wait((future,))

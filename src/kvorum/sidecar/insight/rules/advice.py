@@ -1,8 +1,8 @@
-"""Which command fits a member, given how it was set up and how it runs.
+"""Builds remediation commands for a member, based on how it was set up and launched.
 
 A suggested command must work when it is pasted. If none is known to work, these functions return an
-empty string, and the finding says in words what to do. Other members supply the parts of a command,
-so they must have passed `validation`, and every part is quoted.
+empty string, and the finding describes what to do. Other members supply the parts of a command, so
+they must have passed `report_sanitizer`, and every part is quoted.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ def explain_rejoin_command(launch: pb.Launch) -> str:
 
 
 def build_rejoin_command(replacement: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
-    """Return the command that starts a removed member as the ``replacement`` that was added in its
-    place. It keeps its settings, and its old data is set aside (`member.server.repair.rejoin`)."""
+    """Return the command that starts a removed member as its own ``replacement``. It keeps its
+    settings, and its old data is quarantined (`member.server.repair.rejoin`)."""
     launch = replacement.launch
     if not launch.data_dir or not build_start_command(launch):
         return ""
@@ -153,8 +153,8 @@ def build_replace_command(member: pb.MemberReport) -> str:
 def build_remove_and_add_command(
     member: pb.MemberReport, members: Iterable[pb.MemberReport]
 ) -> str:
-    """Return the command that replaces a member that has stopped because of damage with a new one
-    in the same role. Its next start finds the new member, and sets its old files aside."""
+    """Return the command that replaces a member that stopped because of corruption with a new one
+    in the same role. On its next start, it finds the new member and quarantines its old files."""
     voters = [peer for peer in members if not (peer.silence or peer.learner)]
     urls = [url for peer in voters for url in peer.client_urls]
     if not (member.peer_urls and urls):

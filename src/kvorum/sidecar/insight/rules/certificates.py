@@ -30,7 +30,7 @@ class CertificateExpiry(NamedTuple):
 
 
 def list_certificate_expiries(cluster: ClusterState) -> list[CertificateExpiry]:
-    """Return one for each member that has certificates, the earliest first."""
+    """Return the next expiry of each member that has certificates, the earliest first."""
     expiries = []
     for member in cluster.responsive_members:
         if member.certificates:

@@ -106,7 +106,7 @@ _CLUSTER_WIDE_RESOLVED_TEXTS: Final = {"slow-disk": "The disks are fast again."}
 
 
 def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
-    """Apply all rules to a scene."""
+    """Apply all rules to the cluster state."""
     findings = []
     for rule in RULES:
         for finding in rule.check(cluster):
@@ -128,7 +128,7 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
 
 
 def diagnose_with_evidence(cluster: ClusterState) -> pb.DiagnoseResponse:
-    """Return a diagnosis that includes the whole scene, so that the rules can be applied again."""
+    """Return a diagnosis that includes the full cluster state, so that the rules can be rerun."""
     response = diagnose_cluster(cluster)
     _, now, revision, traffic, baseline, space = cluster
     response.evidence.CopyFrom(
@@ -138,8 +138,9 @@ def diagnose_with_evidence(cluster: ClusterState) -> pb.DiagnoseResponse:
 
 
 def rerun_diagnosis(earlier: pb.DiagnoseResponse, cluster: ClusterState) -> pb.DiagnoseResponse:
-    """Apply all rules to a scene, and add what only a member's ``earlier`` diagnosis knows: since
-    when a problem exists, and which ones have just been resolved. Only its names are used."""
+    """Apply all rules to the cluster state, and take from a member's ``earlier`` diagnosis when
+    each problem started and which have just been resolved. Names are copied from it, but never
+    texts or commands."""
     response = diagnose_cluster(cluster)
     response.header.CopyFrom(earlier.header)
     start_times = {

@@ -1,4 +1,5 @@
-"""The answers to the questions that everybody asks first."""
+"""The summary at the top of a diagnosis: writes, fault tolerance, space, backups, certificates and
+integrity."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ FSYNC_STALL_SECONDS: Final = 5.0
 
 
 def build_health_summary(cluster: ClusterState) -> list[pb.Fact]:
-    """Answer all questions that apply to this cluster, in the order of `pb.Fact.Question`."""
+    """Return the summary lines that apply to this cluster, in the order of `pb.Fact.Question`."""
     summarizers = (
         summarize_write_availability,
         summarize_fault_tolerance,
@@ -61,7 +62,7 @@ def summarize_write_availability(cluster: ClusterState) -> pb.Fact:
     """Can I write?"""
     if not cluster.responsive_members:
         detail = f"{format_member_count(len(cluster.members))} {_was_or_were(len(cluster.members))} asked"
-        # Unless the members are known to be down, the fault may lie with the machine that asks.
+        # Unless the members are known to be down, the fault may lie with the querying machine.
         severity = (
             pb.FAILING if cluster.write_availability is WriteAvailability.REFUSED else pb.UNKNOWN
         )
@@ -125,7 +126,7 @@ def _get_write_refusal_reason(cluster: ClusterState) -> str:
 
 
 def _summarize_unknown_writability(cluster: ClusterState) -> pb.Fact:
-    """Say what is known if nothing shows whether writes work."""
+    """Summarize what is known when it is unclear whether writes work."""
     if cluster.leader is not None:
         reason = f"the leader, {cluster.leader.name}, is waiting for a majority to respond"
         return pb.Fact(severity=pb.UNKNOWN, answer="Writes may be delayed", detail=reason)

@@ -1,4 +1,4 @@
-"""Members whose data is damaged, or differs from that of the others."""
+"""Members whose data is corrupt, or differs from that of the others."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.sidecar.insight.rules.scene import ClusterState
 from kvorum.sidecar.insight.rules.words import format_age, join_names
 
 MAX_COMPARISON_AGE_SECONDS: Final = 60
-"""Kvorum members compare themselves every few seconds, so an older agreement is out of date."""
+"""Kvorum members compare their data every few seconds, so an older match is stale."""
 
 _REPAIR_TEXTS: Final = {
     pb.Integrity.DAMAGED_DATABASE: (
@@ -86,7 +86,7 @@ def check_data_divergence(cluster: ClusterState) -> Iterator[pb.Finding]:
 
 
 def check_corrupt_records(cluster: ClusterState) -> Iterator[pb.Finding]:
-    """Report records that no other member has sent a copy of."""
+    """Report corrupt records for which no other member has supplied a copy."""
     for member in cluster.responsive_members:
         count = member.integrity.damaged
         if not count:

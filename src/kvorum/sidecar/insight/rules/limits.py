@@ -1,4 +1,4 @@
-"""Thresholds that members also need when nobody asks for a diagnosis. This module has no imports,
+"""Thresholds that members also need outside of a diagnosis. This module has no imports,
 so that members can load it quickly."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who reaches whom: members that are running, but cannot connect to each other."""
+"""Rules for members that are running, but cannot connect to each other."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def _suggest_firewall_list_command(failures: list[LinkFailure]) -> str:
 
 
 def _build_troubleshooting_hint(failures: list[LinkFailure]) -> str:
-    """Say where to look for the cause."""
+    """Describe where to look for the cause."""
     names = sorted({name for failure in failures for name in failure.member_names})
     if _has_tls_error(failures):
         return f"Check the peer certificates and the clocks on {join_names(names)}."
@@ -229,7 +229,7 @@ def drop_findings_caused_by_clock_skew(
     explained = {
         member.name
         for member in cluster.unresponsive_members
-        # A finding without a member is about the clock of the machine that asks.
+        # A finding without a member is about the clock of the querying machine.
         if skewed & {member.name, ""}
         and (_NOT_YET_VALID_ERROR in member.silence or _BAD_CERTIFICATE_ERROR in member.silence)
     }

@@ -160,7 +160,7 @@ def check_clock_skew(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report clocks that differ from the others. A wrong clock can cause valid tokens and
     certificates to be rejected, and makes logs misleading."""
     measured = [member for member in cluster.responsive_members if member.HasField("clock_offset")]
-    # Offsets are relative to the clock of the member that was asked, which may itself be wrong.
+    # Offsets are relative to the clock of the queried member, which may itself be wrong.
     baseline = median_low([member.clock_offset for member in measured]) if measured else 0.0
     for member in measured:
         skew = member.clock_offset - baseline

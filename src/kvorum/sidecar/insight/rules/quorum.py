@@ -123,8 +123,8 @@ def _has_no_leader(cluster: ClusterState) -> bool:
 
 
 def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
-    """Report members that are not responding. One member's word is not enough to blame another,
-    unless nobody else is left to ask."""
+    """Report members that are not responding. A report from a single member is marked as
+    unconfirmed, unless no other member is responding."""
     for member in cluster.unresponsive_members:
         if _may_be_in_majority_partition(cluster, member):
             continue
@@ -166,8 +166,8 @@ def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
 
 
 def _may_be_in_majority_partition(cluster: ClusterState, member: pb.MemberReport) -> bool:
-    """Whether a silent member may be working with a majority from which the witnesses are cut off.
-    `check_quorum_lost` reports that."""
+    """Whether an unresponsive member may belong to a majority from which the reporting members are
+    cut off. `check_quorum_lost` reports that case."""
     is_minority = cluster.responsive_voters and not cluster.has_majority and cluster.leader is None
     return (
         bool(is_minority)
@@ -177,7 +177,7 @@ def _may_be_in_majority_partition(cluster: ClusterState, member: pb.MemberReport
 
 
 def check_orphaned_alarms(cluster: ClusterState) -> Iterator[pb.Finding]:
-    """Report alarms that have outlived their members. `room.check_corrupt_alarm` covers CORRUPT."""
+    """Report alarms of removed members. `check_corrupt_alarm` covers CORRUPT."""
     for alarm in cluster.orphaned_alarms:
         # Disarming clears all alarms, including those that are still justified.
         if alarm.name != "CORRUPT" and not any(member.alarms for member in cluster.members):

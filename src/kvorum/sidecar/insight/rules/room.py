@@ -1,4 +1,4 @@
-"""Space in the database and on disks, and data that differs between members."""
+"""Rules for database and disk space, and for the NOSPACE and CORRUPT alarms."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) 
 
 def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the database is close to its quota, or soon will be."""
-    # While the alarm is active, the rule `check_nospace_alarm` says what to do.
+    # While the alarm is active, `check_nospace_alarm` provides the advice.
     if cluster.get_members_with_alarm("NOSPACE") or not cluster.responsive_members:
         return
     fullest = max(cluster.responsive_members, key=get_quota_usage)

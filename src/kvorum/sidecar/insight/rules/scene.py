@@ -10,9 +10,10 @@ from kvorum.common.pb import insightpb as pb
 
 LAG_THRESHOLD_ENTRIES: Final = 1000
 """A member that is at least this many entries behind does not keep up. In a busy cluster, members
-can appear a few hundred entries behind because they are not all asked at the same instant."""
+can appear a few hundred entries behind because they are not all polled at the same instant."""
 DISCONNECTED_AFTER_SECONDS: Final = 2.0
-"""Seconds after which a member that does not respond to the leader no longer counts as a spare."""
+"""Seconds after which a member that does not respond to the leader no longer counts toward fault
+tolerance."""
 
 
 class WriteAvailability(Enum):
@@ -84,7 +85,7 @@ class ClusterState(NamedTuple):
 
     @property
     def write_availability(self) -> WriteAvailability:
-        """Whether the members can agree on a write. Silence alone never decides this."""
+        """Whether the members can commit a write. A missing response alone never decides this."""
         leader = self.leader
         if any(member.confirmed for member in self.reporting_members):
             return WriteAvailability.AVAILABLE
@@ -96,7 +97,7 @@ class ClusterState(NamedTuple):
             return WriteAvailability.REFUSED
         if leader is not None and leader.links:
             return WriteAvailability.UNKNOWN
-        # The leader has not said what it knows, but it steps down if it loses its majority.
+        # The leader has not reported its links, but it would step down if it lost its majority.
         return (
             WriteAvailability.AVAILABLE
             if any(map(_has_leader_contact, self.reporting_members))
@@ -177,7 +178,7 @@ class ClusterState(NamedTuple):
 
 
 def _has_leader_contact(member: pb.MemberReport) -> bool:
-    """Whether a member hears from its leader, as far as that is known."""
+    """Whether a member is in contact with its leader, as far as that is known."""
     if member.links:
         return any(link.live and link.member == member.leader for link in member.links)
     return bool(member.leader) and not member.HasField("confirmed")
@@ -192,7 +193,7 @@ def _get_latest_alarms(reports: Sequence[pb.MemberReport]) -> Sequence[pb.Alarm]
 def reconcile_member_reports(reports: list[pb.MemberReport]) -> list[pb.MemberReport]:
     """Correct each report with what the other members know, and return the reports.
 
-    A member that anybody reaches is running, even if it did not respond to the member that asked. A
+    A member that anybody reaches is running, even if it did not respond to the querying member. A
     member that is behind may not know of its own alarm, or that it was disarmed.
     """
     links = [link for report in reports for link in report.links]

@@ -1,4 +1,4 @@
-"""Why a member has stopped, according to its last words, and what to do about it."""
+"""Why a member has stopped, according to its exit report, and what to do about it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CAUSE_TEXTS: Final = {
 def add_exit_reasons_to_findings(
     findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]
 ) -> None:
-    """Rewrite the findings about members that are not responding, if they left last words."""
+    """Rewrite the findings about members that are not responding, if they left an exit report."""
     stopped = {
         member.name: member
         for member in members
@@ -95,7 +95,8 @@ def describe_exit_cause(exit_report: pb.LastWords) -> str:
 
 
 def suggest_fix_for_exit(exit_report: pb.LastWords) -> str:
-    """Return what must happen before the member can run again. Only root sees ``exit_report.place``."""
+    """Return what must happen before the member can run again. Only root sees the path or address
+    in the report."""
     location = exit_report.place
     match exit_report.cause:
         case pb.LastWords.DISK_FULL:

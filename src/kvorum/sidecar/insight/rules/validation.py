@@ -1,8 +1,8 @@
-"""Removes from a report what a forger could use to choose the operator's next command.
+"""Sanitizes member reports, so that a forged one cannot choose the operator's next command.
 
-Any program on a member's port can write its report. So a report only contributes facts of a known
-form, from which `advice` builds commands. A command line is never one of them: even if it is
-quoted, its flags could turn security off.
+Any process that listens on a member's port can supply its report. So a report only contributes
+values of a known form, from which `remediation` builds commands. Command lines are never accepted:
+even if quoted, their flags could turn security off.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def sanitize_launch_info(launch: pb.Launch, member: str) -> pb.Launch:
 
 
 def sanitize_member_report(report: pb.MemberReport) -> pb.MemberReport:
-    """Validate a report that has come from another process, in place, and return it."""
+    """Sanitize a report that has come from another process, in place, and return it."""
     for message, field in ((report, "name"), (report.launch, "member")):
         if not is_safe_name(getattr(message, field)):
             setattr(message, field, f"{report.id:x}")

@@ -43,7 +43,7 @@ def join_names(names: Iterable[str], conjunction: str = "and") -> str:
 
 
 def format_as_sentence(text: str) -> str:
-    """Add a capital letter at the start and a full stop at the end."""
+    """Add a capital letter at the start and a period at the end."""
     return f"{text[:1].upper()}{text[1:]}."
 
 

@@ -1,4 +1,4 @@
-"""What kvorumctl has beyond etcdctl."""
+"""Features that kvorumctl has and etcdctl does not."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"", **environ: st
 def test_health_waits_until_all_members_are_healthy(
     etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """As between two restarts: the member has only just been told to start."""
+    """The member is still starting, as it would be during a rolling restart."""
     member = members(etcd37.etcd, flags=FAST_SERVER_FLAGS)
     member.spawn()
     assert run_ctl(member, "endpoint", "health", "--cluster", "--wait", "1m").code == 0
@@ -229,7 +229,7 @@ def test_check_perf_reports_result_and_cleans_up(
 def test_slow_cleanup_does_not_affect_measured_throughput(
     server: MemberProcess, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """It has its own time, and is not counted as theirs."""
+    """Cleanup has its own timeout, and its duration is not counted as write time."""
     clock_offset = 0.0
 
     async def slow_clean_up(*args: Any) -> None:
@@ -247,11 +247,12 @@ def test_slow_cleanup_does_not_affect_measured_throughput(
     assert " 0 writes/s" not in text
 
 
-# --- people and scripts -------------------------------------------------------------------------
+# --- interactive and scripted use -----------------------------------------------------------------
 
 
 def run_in_terminal(*args: str, width: int = 200, quit_after: bytes = b"") -> str:
-    """What people see. They press q when they have seen something."""
+    """Run kvorumctl in a pseudo-terminal and return its output. Press q once `quit_after`
+    appears."""
     master_fd, slave_fd = pty.openpty()
     termios.tcsetwinsize(slave_fd, (50, width))
     process = subprocess.Popen(
@@ -265,7 +266,7 @@ def run_in_terminal(*args: str, width: int = 200, quit_after: bytes = b"") -> st
             if quit_after and quit_after in output:
                 os.write(master_fd, b"q")
                 quit_after = b""
-    except OSError:  # the other side is closed
+    except OSError:  # the child has closed the terminal
         pass
     process.wait(10)
     os.close(master_fd)
@@ -293,7 +294,7 @@ def test_top_runs_full_screen_until_quit(server: MemberProcess) -> None:
     args = ("--endpoints", server.endpoint, "top", "--interval", "100ms")
     output = run_in_terminal(*args, quit_after=b"q: quit")
     assert "1 of 1 members responding" in output
-    assert output.endswith("\x1b[?1049l")  # back to what was there before
+    assert output.endswith("\x1b[?1049l")  # leaves the alternate screen
 
 
 def test_debug_prints_flags_without_secrets(server: MemberProcess) -> None:

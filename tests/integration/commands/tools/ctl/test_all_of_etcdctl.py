@@ -1,4 +1,4 @@
-"""Nothing that etcdctl's help names is missing."""
+"""kvorumctl has every command and flag that etcdctl's help lists."""
 
 from __future__ import annotations
 
@@ -51,5 +51,5 @@ def _read_etcdctl_help(etcdctl: Path, args: list[str]) -> str:
 
 
 def _describe_flags(flags: Iterable[Flag]) -> set[tuple[str, ...]]:
-    """Letter, name, type and default, as our own help tells them."""
+    """Return each flag's short name, name, type and default, as shown in kvorumctl's help."""
     return set(_FLAG_PATTERN.findall(format_flag_help(flags)))

@@ -1,5 +1,4 @@
-"""Clusters that are more than one open member: with certificates, with three members, with an
-alarm, and one of Kvorum."""
+"""Test kvorumctl with TLS, a three-member cluster, an active alarm, and DNS discovery."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ def ca(tmp_path_factory: pytest.TempPathFactory) -> CertificateAuthority:
 def tls_member(
     etcd37: EtcdBinaries, module_members: MemberFactory, ca: CertificateAuthority
 ) -> MemberProcess:
-    """It wants a certificate of everybody."""
+    """An etcd member that requires client certificates."""
     member = module_members(etcd37.etcd)
     pair = ca.issue("server")
     url = f"https://{member.endpoint}"
@@ -64,12 +63,12 @@ def test_tls_flags_behave_like_etcdctl(
     base_args = ["--endpoints", tls_member.endpoint, "--command-timeout", "400ms"]
     health = ["endpoint", "health", *base_args, *cert_flags, "--cacert", ca.ca_file]
     wait_for(lambda: run_kvorumctl(health, b"", {}).code == 0, "the member")
-    long_timeout = "--command-timeout=20s"  # the short one is for commands that can only time out
+    long_timeout = "--command-timeout=20s"  # the short timeout is for commands that must fail
     for flags in (
         [*cert_flags, "--cacert", ca.ca_file, long_timeout],
         [*cert_flags, "--insecure-skip-tls-verify", long_timeout],
-        cert_flags,  # the system knows no such authority
-        ["--cacert", ca.ca_file],  # nobody knows who this is
+        cert_flags,  # the CA is not in the system trust store
+        ["--cacert", ca.ca_file],  # no client certificate
         [],
         ["--insecure-transport=false"],
         [*cert_flags, "--cacert", "/missing"],
@@ -133,7 +132,7 @@ def read_is_leader_column(member: MemberProcess) -> str:
 def test_commands_work_with_one_member_down(
     etcd37: EtcdBinaries, three_members: list[MemberProcess]
 ) -> None:
-    """It does not keep us from the others."""
+    """The other two members are still reachable."""
     three_members[2].kill()
     base_args = ["--endpoints", three_members[0].endpoint, "--command-timeout", "1s"]
     for line in ("endpoint health --cluster", "endpoint status --cluster", "endpoint hashkv"):
@@ -149,7 +148,7 @@ def test_commands_work_with_one_member_down(
     assert output.startswith("2 of 3 members responding")
 
 
-# --- alarms, Kvorum, DNS ------------------------------------------------------------------------
+# --- alarms and DNS discovery ---------------------------------------------------------------------
 
 
 def test_output_matches_etcdctl_during_alarm(
@@ -179,7 +178,7 @@ def test_output_matches_etcdctl_during_alarm(
 
 
 def normalize_output(out: bytes) -> bytes:
-    """Without what changes; Go's texts have one space or two, by build."""
+    """Remove values that vary between runs, and spaces, whose number depends on the Go build."""
     volatile = rb'"took":"[^"]*"|"(raft\w*Index|dbSize(InUse)?)":\d+|,"storageVersion":"[^"]*"| '
     return re.sub(volatile, b"", out)
 

@@ -1,4 +1,4 @@
-"""``doctor``, ``events`` and ``top``, on members of ours, on etcd, and where nobody answers."""
+"""Run ``doctor``, ``events`` and ``top`` against Kvorum, etcd and unreachable servers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .twins import FAST_SERVER_FLAGS, run_kvorumctl
 
 
 def run_ctl(endpoints: list[str], *args: str) -> tuple[list[str], int]:
-    """What a command prints, with usual spaces, and its exit code."""
+    """Return a command's output lines, with non-breaking spaces replaced, and its exit code."""
     result = run_kvorumctl(["--endpoints", ",".join(endpoints), *args], b"", {})
     return result.out.decode().replace("\xa0", " ").splitlines(), result.code
 
@@ -55,8 +55,10 @@ def test_doctor_reports_healthy_degraded_and_failing_cluster(kvorum_cluster: Clu
     assert (silent["severity"], silent["member"]) == ("WARNING", killed.name)
 
     other.kill()
-    # What was found is used again for a second.
-    lines = wait_for(lambda: get_doctor_output_if_failing(kvorum_cluster.endpoints), "fault")
+    # The diagnosis is cached for a second.
+    lines = wait_for(
+        lambda: get_doctor_output_if_failing(kvorum_cluster.endpoints), "doctor to report a failure"
+    )
     assert lines[0] == "FAILING  Writes are refused: 1 of 3 members up, 2 needed"
 
 
@@ -89,7 +91,7 @@ def test_hung_sidecar_is_not_reported_as_outage(members: MemberFactory) -> None:
 
 @pytest.mark.slow
 def test_doctor_authenticates_without_quorum(kvorum_cluster: Cluster) -> None:
-    """Nobody can log in then, and this is when it matters."""
+    """Normal logins fail without a quorum, which is exactly when doctor is needed."""
     endpoints = kvorum_cluster.endpoints
     for line in ("user add root:secret", "user grant-role root root", "auth enable"):
         assert run_ctl(endpoints, *line.split())[1] == 0, line
@@ -140,7 +142,7 @@ def test_doctor_reports_unresponsive_server() -> None:
 
 @pytest.fixture
 def etcd_endpoints(etcd37: EtcdBinaries, members: MemberFactory) -> list[str]:
-    """A member of etcd with a small quota."""
+    """The endpoints of a single-member etcd cluster with a small quota."""
     flags = [*FAST_SERVER_FLAGS, "--quota-backend-bytes=2000000"]
     return [members(etcd37.etcd, flags=flags).start().endpoint]
 

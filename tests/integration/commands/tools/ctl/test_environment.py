@@ -1,4 +1,5 @@
-"""A variable that cannot be used is an error, because the default may be another cluster."""
+"""An invalid environment variable is an error, because falling back to the default could target a
+different cluster."""
 
 from __future__ import annotations
 

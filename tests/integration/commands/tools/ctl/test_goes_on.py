@@ -1,4 +1,4 @@
-"""Commands that go on until they are stopped: watches, locks, elections, mirrors."""
+"""Commands that run until they are stopped: watches, locks, elections and mirrors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def destination(etcd37: EtcdBinaries, module_members: MemberFactory) -> MemberPr
 
 
 class CtlRunner:
-    """Both tools against one server."""
+    """Runs etcdctl and kvorumctl against the same server."""
 
     def __init__(self, etcdctl: Path, server: MemberProcess) -> None:
         self.endpoint_args = ["--endpoints", server.endpoint]
@@ -36,18 +36,18 @@ class CtlRunner:
         self.running: list[RunningCommand] = []
 
     def start_both(self, line: str, **environ: str) -> list[RunningCommand]:
-        """A command that goes on, with each tool: etcdctl, kvorumctl."""
+        """Start a long-running command with etcdctl and kvorumctl, in that order."""
         return [self.start_command(line, tool, **environ) for tool in self.both_tools]
 
     def start_command(self, line: str, tool: Path | None = None, **environ: str) -> RunningCommand:
-        """One that goes on; ours, unless another tool is named."""
+        """Start a long-running command with `tool`, which defaults to kvorumctl."""
         self.running.append(
             RunningCommand([*self.endpoint_args, *line.split()], etcdctl=tool, **environ)
         )
         return self.running[-1]
 
     def run_command(self, line: str, stdin: bytes = b"") -> CommandResult:
-        """A command that ends, with ours."""
+        """Run a kvorumctl command to completion, and check that it succeeds."""
         result = run_kvorumctl([*self.endpoint_args, *line.split()], stdin, {})
         assert result.code == 0, result
         return result
@@ -69,7 +69,7 @@ def get_current_revision(runner: CtlRunner) -> int:
 
 @pytest.fixture(scope="module")
 def start_revision(etcd37: EtcdBinaries, server: MemberProcess) -> int:
-    """The revision at which four changes begin, the last of them to the key w/end."""
+    """The revision of the first of four changes. The last change writes the key w/end."""
     runner = CtlRunner(etcd37.etcdctl, server)
     first_revision = get_current_revision(runner) + 1
     for line in ("put w/a 1", "put w/a 2", "del w/a", "put w/end end"):
@@ -83,7 +83,7 @@ LAST_EVENT_MARKERS = {
     "protobuf": b"*\x03end",
     "ETCD_WATCH_VALUE": b'\n"end"\n',
 }
-"""How the last change ends in each format; a line in others."""
+"""The output that marks the last event in each format. Other formats print the line "end"."""
 WATCH_OPTIONS = (
     "-w simple",
     "-w json",
@@ -154,7 +154,7 @@ def test_watch_reads_key_from_environment(
 
 @pytest.mark.parametrize("output_format", ["simple", "json", "fields"])
 def test_locks_and_elections_are_released_on_signal(runner: CtlRunner, output_format: str) -> None:
-    """etcdctl has the lock, then we have it. What differs is in the key and its revisions."""
+    """Each tool holds the lock in turn. Their output differs only in the key and its revisions."""
     for line in (f"lock l -w {output_format}", f"elect e p -w {output_format}"):
         etcdctl, kvorumctl = runner.start_both(line)
         first, second = etcdctl, kvorumctl
@@ -177,7 +177,7 @@ def test_locks_and_elections_are_released_on_signal(runner: CtlRunner, output_fo
 
 @pytest.mark.parametrize("line", ["lock q", "elect q mine"])
 def test_interrupted_waiter_fails_and_leaves_queue(runner: CtlRunner, line: str) -> None:
-    """Scripts go by the exit code."""
+    """Scripts rely on the exit code to know whether the lock was acquired."""
     holder = runner.start_command(line)
     holder.wait_for_output(b"\n")
     for signum in (signal.SIGINT, signal.SIGTERM):
@@ -208,7 +208,8 @@ def test_losing_lock_terminates_its_command(runner: CtlRunner, tmp_path: Path) -
     path = tmp_path / "note"
     path.write_text("it is held")
     command = runner.start_command(f"lock m -- tail -f {path}")
-    # Its key is there a moment earlier. If that goes before the lock is held, another one is made.
+    # Wait until the lock is held. If the key were deleted any earlier, the client would just create
+    # a new one.
     command.wait_for_output(b"it is held")
     runner.run_command("del m/ --prefix")
     result = command.wait_for_exit()
@@ -220,7 +221,8 @@ def test_lease_keep_alive_renews_until_interrupted(runner: CtlRunner) -> None:
     lease = runner.run_command("lease grant 5").out.split()[1]
     pair = runner.start_both(f"lease keep-alive {lease.decode()}")
     for command in pair:
-        command.wait_for_output(b"\n" if command is pair[0] else b")\nlease")  # the second time
+        # Two renewals for kvorumctl.
+        command.wait_for_output(b"\n" if command is pair[0] else b")\nlease")
     expected, actual = (command.stop() for command in pair)
     assert actual.code == expected.code == -signal.SIGINT
     assert actual.out.startswith(expected.out.splitlines()[0])
@@ -242,7 +244,7 @@ def test_snapshot_save_matches_etcdctl(
     assert expected[1] == 0o600
     while True:
         actual, later = save_snapshot(None), save_snapshot(etcd37.etcdctl)
-        if later == expected:  # no lease of an earlier test has ended meanwhile
+        if later == expected:  # no lease from an earlier test expired in between
             break
         expected = later
     assert actual == expected

@@ -1,4 +1,4 @@
-"""kvorumctl backup, history and undo."""
+"""Tests for the kvorumctl commands ``backup``, ``history`` and ``undo``."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"") -> CommandRes
 
 
 def run_ctl_in_new_interpreter(server: MemberProcess, *args: str) -> bytes:
-    """What a command prints that reads an archive. The library for that does not survive a fork,
-    by which `run_ctl` spares a start of Python."""
+    """Run a command that reads an archive, and return its output.
+
+    `run_ctl` forks to save startup time, but the object store library is not fork-safe.
+    """
     command = [*KVORUMCTL_COMMAND, "--endpoints", server.endpoint, *args]
     return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
 
@@ -49,7 +51,7 @@ def test_undo_restores_from_history_and_from_archive(
         assert run_ctl(server, *args).code == 0
 
     output = run_ctl(server, "history", "/p/").out.decode().splitlines()
-    # What was done within a second is in one line.
+    # Changes made within the same second are grouped on one line.
     assert any(line.endswith("  deleted /p/b") for line in output)
     listed_keys = [word.strip(",") for line in output for word in line.split() if word[:3] == "/p/"]
     assert listed_keys == ["/p/a", "/p/b", "/p/c", "/p/a", "/p/b", "/p/new", "/p/held"]
@@ -65,7 +67,7 @@ def test_undo_restores_from_history_and_from_archive(
     assert run_ctl(server, "undo", "/p/", "--at=2", "--yes").code == 0
     assert export_keys(server, "/") == before | {"/q": "8", "/p/held": "6"}
 
-    # What is compacted is still in the archive.
+    # Compacted revisions are still available in the archive.
     assert run_ctl(server, "del", "--prefix", "--range", "/p/").code == 0
     assert run_ctl(server, "compaction", "9").code == 0
     assert "has been compacted" in run_ctl(server, "undo", "/p/", "--at=2", "--yes").error

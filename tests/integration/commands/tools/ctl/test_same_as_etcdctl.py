@@ -1,4 +1,5 @@
-"""Each command with both tools on servers that are alike: the same output and exit code."""
+"""Run each command with etcdctl and kvorumctl on identical servers, and compare the output and exit
+codes."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from tests.harness.wait import wait_for
 from .twins import OUTPUT_FORMATS, CommandResult, EtcdPair, run_kvorumctl
 
 CommandCase = str | tuple[str, str]
-"""A line of arguments, and what stands on standard input. ``-w *`` stands for each format."""
+"""A command line, optionally with standard input. ``-w *`` expands to every output format."""
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +26,7 @@ def etcd_pair(etcd37: EtcdBinaries, module_members: MemberFactory) -> EtcdPair:
 
 
 def assert_same_output(etcd_pair: EtcdPair, cases: Iterable[CommandCase], **environ: str) -> None:
-    """Run all, in order, and tell all differences."""
+    """Run the cases in order, and report all differences together."""
     differences = [
         difference
         for line, stdin in _expand_formats(cases)
@@ -45,8 +46,8 @@ def _expand_formats(cases: Iterable[CommandCase]) -> Iterator[tuple[str, str]]:
 
 
 def expand_mutating_command(line: str, stdin: str = "") -> Iterator[CommandCase]:
-    """A command that changes something, in the formats that it has. For others etcdctl does it all
-    the same, and then fails."""
+    """Return a case for each output format that a mutating command supports. With ``table``,
+    etcdctl applies the change and then fails."""
     return ((f"{line} -w {name}", stdin) for name in OUTPUT_FORMATS if name != "table")
 
 
@@ -229,13 +230,14 @@ def test_lease_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
             "lease revoke",
             "lease revoke x",
             "lease list x -w simple",
-            "lease grant 0",  # after the list: it expires in 2 s, on each server at another moment
+            # After the list, since it expires in 2 s at different times per server.
+            "lease grant 0",
         ],
     )
 
 
 def _diff_with_ids(etcd_pair: EtcdPair, line: str, ids: list[str]) -> str:
-    """As `EtcdPair.diff_output`, for a command about something that has another id on each server."""
+    """Call `EtcdPair.diff_output` for a command whose ID argument differs between the servers."""
     etcd_pair.ids = ids
     return etcd_pair.diff_output(line.split())
 
@@ -270,7 +272,7 @@ def test_member_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
 
 
 def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> None:
-    """Each server gives it an id of its own, by which members are sorted."""
+    """Each server assigns the learner a different ID, which affects the order of the members."""
     differences = []
     for port, flags in enumerate(("-w simple", "-w json", "-w json --hex"), 1):
         urls = f"--peer-urls http://127.0.0.1:{port},http://localhost:{port}"
@@ -284,7 +286,7 @@ def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> Non
         ]
         differences.append(_diff_with_ids(etcd_pair, "member promote ID", ids))
         update = f"member update ID --peer-urls http://[::1]:3 {flags}"
-        if ids[0] == ids[1]:  # both have added it in the same second
+        if ids[0] == ids[1]:  # both servers added the learner in the same second
             differences.append(_diff_with_ids(etcd_pair, update, ids))
         else:
             expected, actual = etcd_pair.run_both(update.split())
@@ -298,7 +300,7 @@ def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> Non
 def sorted_output_tokens(
     etcd_pair: EtcdPair, member: MemberProcess, result: CommandResult
 ) -> list[str]:
-    """What an output consists of, in any order."""
+    """Split the normalized output into tokens, and sort them so that order does not matter."""
     assert result.code == 0, result
     text = etcd_pair.normalize_output(member, result.out).decode()
     return sorted(re.split(r'(?:"members":\[)|[,{}\n\]"]+', text))
@@ -313,7 +315,7 @@ def _parse_learner_id(result: CommandResult) -> str:
     "endpoints", ["ftp://127.0.0.1:1", "http://127.0.0.1:1:2", "127.0.0.1:x", ""]
 )
 def test_invalid_endpoints_fail_with_same_exit_code(etcd_pair: EtcdPair, endpoints: str) -> None:
-    """The texts differ: etcdctl goes on trying, and tells that its time has run out."""
+    """Only the exit codes match, because etcdctl keeps retrying and then reports a timeout."""
     args = [f"--endpoints={endpoints}", "--command-timeout=200ms", "get", "a"]
     expected = subprocess.run([etcd_pair.etcdctl, *args], capture_output=True, check=False)
     actual = run_kvorumctl(args, b"", {})
@@ -365,7 +367,7 @@ def test_downgrade_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
         ],
     )
     for output_format in ("simple", "json", "protobuf"):
-        # A cluster may have got its lower version before the downgrade was cancelled.
+        # The cluster version may already have dropped before the previous downgrade was canceled.
         wait_for(
             lambda: all(
                 map(

@@ -1,5 +1,8 @@
-"""Two real etcds with the same ids: one for etcdctl, one for kvorumctl. Both get the same commands,
-so they stay alike, and the tools must print the same."""
+"""Compare kvorumctl with etcdctl, using one etcd server for each tool.
+
+The servers have the same IDs and receive the same commands, so the tools must print the same
+output.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,13 @@ _VOLATILE_PATTERNS = (
     (rb" ?\b[0-9a-f]{14,16}\b", b"<id>"),
     (rb"took[ =:\"]+[\d.]+[a-z\xc2\xb5]+", b"took <time>"),
     (rb'"Took" : [\d.]+[a-z\xc2\xb5]+', b"took <time>"),
-    (rb"3\.[67](?![.\d])", b"<version>"),  # of the cluster, a moment after a downgrade has begun
+    (rb"3\.[67](?![.\d])", b"<version>"),  # the cluster version changes during a downgrade
     (rb"remaining\(\d+s\)", b"remaining(<time>)"),
     (rb'("ttl":|"TTL" : )\d+', rb"\1<time>"),
     (rb'("raft(Applied)?Index":|"Raft(Applied)?Index" : )\d+', rb"\1<index>"),
     (rb'("dbSize(InUse)?":|"DBSize(InUse)?" : )\d+', rb"\1<size>"),
 )
-"""What differs from run to run."""
+"""Patterns for output that varies between runs, and their placeholders."""
 
 
 class CommandResult(NamedTuple):
@@ -49,13 +52,13 @@ class CommandResult(NamedTuple):
 
 
 class EtcdPair:
-    """``etcdctl_server`` is the server that etcdctl changes, ``kvorumctl_server`` the one of kvorumctl."""
+    """Two identical etcd servers: one for etcdctl and one for kvorumctl."""
 
     def __init__(self, binaries: EtcdBinaries, member_factory: MemberFactory) -> None:
         self.etcdctl = binaries.etcdctl
         self.ids: list[str] = []
-        """What ID stands for in commands: for the one server, and the other."""
-        peer = f"http://127.0.0.1:{free_port()}"  # nobody goes there; ids are made of it
+        """The values that replace the argument ``ID`` for etcdctl and kvorumctl, in that order."""
+        peer = f"http://127.0.0.1:{free_port()}"  # never contacted; only used to derive the IDs
         flags = [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=m={peer}"]
         flags += [*FAST_SERVER_FLAGS, "--quota-backend-bytes=33554432"]
         self.etcdctl_server, self.kvorumctl_server = (
@@ -68,7 +71,7 @@ class EtcdPair:
     def run_both(
         self, args: Sequence[str], stdin: bytes = b"", **environ: str
     ) -> tuple[CommandResult, CommandResult]:
-        """What etcdctl prints, and what we print."""
+        """Run a command with both tools, and return the results of etcdctl and kvorumctl."""
         with tempfile.TemporaryFile() as stdin_file:
             stdin_file.write(stdin)
             stdin_file.seek(0)
@@ -101,14 +104,15 @@ class EtcdPair:
         return [self.ids[index] if arg == "ID" and self.ids else arg for arg in args]
 
     def normalize_output(self, member: MemberProcess, output: bytes) -> bytes:
-        """An output without what differs from run to run."""
+        """Replace values that vary between runs with placeholders."""
         output = output.replace(member.endpoint.encode(), b"<endpoint>")
         for pattern, placeholder in _VOLATILE_PATTERNS:
             output = re.sub(pattern, placeholder, output)
         return output
 
     def diff_output(self, args: Sequence[str], stdin: bytes = b"", **environ: str) -> str:
-        """Run a command with both tools. Empty if they agree."""
+        """Run a command with both tools, and describe the differences. Return an empty string if
+        there are none."""
         expected, actual = self.run_both(args, stdin, **environ)
         expected_out, actual_out = (
             self.normalize_output(self.etcdctl_server, expected.out),
@@ -122,7 +126,7 @@ class EtcdPair:
             )
             lines += difflib.unified_diff(*texts, "etcdctl", "kvorumctl", lineterm="")
         if expected.code != actual.code:
-            lines.append(f"exit code: {expected.code} of etcdctl, {actual.code} of kvorumctl")
+            lines.append(f"exit code: {expected.code} from etcdctl, {actual.code} from kvorumctl")
         expected_error = _extract_error_line(expected.error)
         if expected_error and not _extract_error_line(actual.error).startswith(
             expected_error.replace("etcdctl", "kvorumctl")
@@ -134,7 +138,8 @@ class EtcdPair:
 
 
 def _extract_error_line(text: str) -> str:
-    """What scripts may look for. Of what they do not, etcdctl's own slips are left out."""
+    """Return the ``Error:`` line that scripts may match, without known mistakes in etcdctl's
+    wording."""
     for line in text.splitlines():
         if line.startswith("Error: "):
             return line.partition("; got ")[0].replace("txn compare request", "txn request")
@@ -146,7 +151,7 @@ KVORUMCTL_COMMAND = (
     "-c",
     "from kvorum.commands.tools.ctl.main import start; start()",
 )
-"""kvorumctl as a program of its own."""
+"""The command that runs kvorumctl in a new interpreter."""
 
 
 def _start_kvorumctl(
@@ -158,7 +163,8 @@ def _start_kvorumctl(
 
 
 class RunningCommand:
-    """A command that goes on, with what it has printed so far. ``etcdctl`` runs it, or ours."""
+    """A long-running command and its output so far. Uses kvorumctl unless ``etcdctl`` is
+    provided."""
 
     def __init__(self, args: Sequence[str], *, etcdctl: Path | None = None, **environ: str) -> None:
         self._out = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `wait_for_exit`
@@ -186,7 +192,7 @@ class RunningCommand:
         return os.pread(self._error.fileno(), 1 << 20, 0).decode("utf-8", "replace")
 
     def wait_for_output(self, text: bytes) -> None:
-        """Wait until it has printed something."""
+        """Wait until `text` appears on standard output."""
 
         def has_output() -> bool:
             assert self.process.poll() is None or text in self.out, self.error
@@ -198,12 +204,12 @@ class RunningCommand:
         os.write(self._stdin_fd, text)
 
     def stop(self, signum: int = signal.SIGINT) -> CommandResult:
-        """Send a signal, and wait for the end."""
+        """Send a signal, and wait for the command to exit."""
         self.process.send_signal(signum)
         return self.wait_for_exit()
 
     def wait_for_exit(self) -> CommandResult:
-        """Wait for the end. Nothing more stands on standard input."""
+        """Close standard input, and wait for the command to exit."""
         os.close(self._stdin_fd)
         try:
             code = self.process.wait(TIMEOUT_SECONDS)
@@ -215,7 +221,7 @@ class RunningCommand:
 
 
 def run_kvorumctl(args: Sequence[str], stdin: bytes, environ: Mapping[str, str]) -> CommandResult:
-    """Run kvorumctl to its end."""
+    """Run kvorumctl to completion."""
     with ExitStack() as stack:
         stdin_file, out, error = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
         stdin_file.write(stdin)

@@ -1,7 +1,7 @@
-"""Requests to the JSON gateway, good and bad ones, and what of the answers must be the same.
+"""Valid and invalid JSON gateway requests, and response normalization for comparing with etcd.
 
-Most are made from the table of methods and the messages' descriptors: every path with bodies that
-are wrong as a whole, every field with values of each kind. The rest are stories with a meaning.
+Most requests are generated from the method table and message descriptors: invalid bodies for every
+path, and values of each type for every field. The rest form a handwritten scenario.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Headers = dict[str, str]
 
 @dataclass(frozen=True, slots=True)
 class GatewayRequest:
-    """One request."""
+    """An HTTP request to the gateway."""
 
     path: str
     body: str = "{}"
@@ -44,7 +44,7 @@ EDGE_CASE_BODIES: Final = (
     "\x01",
     "{}}",
 )
-"""What is no message, or nearly: an empty body is an empty message, what follows one is ignored."""
+"""Invalid bodies, plus two valid edge cases: an empty body, and trailing data after a message."""
 
 VALUES_BY_TYPE: Final = {
     FieldDescriptor.CPPTYPE_INT64: (
@@ -72,19 +72,19 @@ UNNORMALIZED_PATHS: Final = (
         "//<a>",
     ),
 )
-"""Paths that lead elsewhere, or nearly."""
+"""Paths that are redirected after normalization, and similar paths that are not."""
 
 _UNSAFE_METHODS: Final = re.compile(
     "Cluster|Maintenance|Auth/Auth|Lock/Lock|Campaign|LeaseGrant|LeaseLeases"
 )
-"""Methods that would do something, wait, or tell what two servers never have in common."""
+"""Methods that have side effects, block, or return server-specific data."""
 
 
 _ETCD_RPCS: Final = [rpc for rpc in METHODS.values() if rpc.service != "insightpb.Insight"]
 
 
 def generate_path_requests() -> Iterator[GatewayRequest]:
-    """Every path with what no message looks like, and by verbs that it does not take."""
+    """Yield requests for every path, with invalid bodies and unsupported HTTP methods."""
     for rpc in _ETCD_RPCS:
         for path in rpc.gateway_paths:
             yield GatewayRequest(path, verb="GET", body="")
@@ -103,7 +103,7 @@ def generate_path_requests() -> Iterator[GatewayRequest]:
 
 
 def generate_field_requests() -> Iterator[GatewayRequest]:
-    """Every field of every request that may be sent at random, with each kind of value."""
+    """Yield requests that set each field of each safe method to various values."""
     for rpc in _ETCD_RPCS:
         if (
             rpc.gateway_paths
@@ -130,7 +130,7 @@ def encode_base64(text: str) -> str:
 
 
 def generate_scenario_requests() -> Iterator[GatewayRequest]:
-    """Requests with a meaning, in an order that matters."""
+    """Yield a realistic sequence of requests, which must be sent in order."""
     for key in ("a", "b", "dir/é", "\x00"):
         yield _build_request(
             "/v3/kv/put", key=encode_base64(key), value=encode_base64(key * 3), prev_kv=True
@@ -204,7 +204,7 @@ def _build_request(path: str, **fields: Any) -> GatewayRequest:
     return GatewayRequest(path, json.dumps(fields))
 
 
-# Answers
+# Responses
 
 _SERVER_SPECIFIC_FIELDS: Final = frozenset(
     (
@@ -212,18 +212,18 @@ _SERVER_SPECIFIC_FIELDS: Final = frozenset(
         *("dbSize", "dbSizeInUse", "raftIndex", "raftAppliedIndex", "raftTerm", "hash", "token"),
     )
 )
-"""Fields whose values two servers never have in common."""
+"""Fields whose values differ between servers."""
 _GO_PARSE_ERROR: Final = re.compile(
     r"proto:|syntax error|invalid character|unexpected EOF|exceeded max|json:"
 )
-"""What the reference says about JSON that is malformed. Ours may be clearer."""
+"""Matches etcd's errors for malformed JSON. Kvorum may word them differently."""
 MALFORMED: Final = {"code": 3, "message": "malformed"}
-"""What stands for that in a comparison."""
+"""The placeholder that replaces etcd's JSON parse errors in comparisons."""
 
 
 @dataclass(frozen=True, slots=True)
 class NormalizedResponse:
-    """What must be the same."""
+    """The parts of a response that must be identical on both servers."""
 
     status: int
     headers: Headers
@@ -231,7 +231,7 @@ class NormalizedResponse:
 
 
 class GatewayClient:
-    """Sends requests over one connection after the other."""
+    """Sends each request on a new connection."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -241,7 +241,7 @@ class GatewayClient:
         return normalize_response(*self._send_request(request))
 
     def fetch_json(self, request: GatewayRequest) -> Any:
-        """The whole answer."""
+        """Return the parsed response body without normalizing it."""
         return json.loads(self._send_request(request)[1])
 
     def _send_request(self, request: GatewayRequest) -> tuple[http.client.HTTPResponse, str]:
@@ -260,18 +260,18 @@ class GatewayClient:
 
 
 def normalize_response(reply: http.client.HTTPResponse, text: str) -> NormalizedResponse:
-    """What of an answer must be the same on two servers."""
+    """Return a response with its server-specific values masked."""
     headers = {name.lower(): value for name, value in reply.getheaders()}
     headers.pop("date", None)
     if "content-length" in headers:
-        headers["content-length"] = "some"  # ids have more digits or fewer
+        headers["content-length"] = "some"  # IDs vary in length
     return NormalizedResponse(
         reply.status, headers, [normalize_line(line) for line in text.splitlines() if line]
     )
 
 
 def normalize_line(line: str) -> Any:
-    """What of a line must be the same."""
+    """Parse a line of JSON and mask its server-specific values. Return other text unchanged."""
     try:
         parsed = json.loads(line)
     except ValueError:
@@ -291,7 +291,7 @@ def _mask_variable_fields(value: Any) -> Any:
     if "peerURLs" in value:
         return "a member"
     if "grantedTTL" in value and "keys" in value:
-        value = {**value, "keys": sorted(value["keys"])}  # etcd keeps them in a map
+        value = {**value, "keys": sorted(value["keys"])}  # etcd's order is random
     return {
         name: "some" if name in _SERVER_SPECIFIC_FIELDS else _mask_variable_fields(item)
         for name, item in value.items()
@@ -299,5 +299,5 @@ def _mask_variable_fields(value: Any) -> Any:
 
 
 def is_malformed(response: NormalizedResponse) -> bool:
-    """Whether the reference found the JSON malformed, in whose words."""
+    """Return whether a response is one of etcd's errors for malformed JSON."""
     return bool(response.body) and response.body[0] == MALFORMED

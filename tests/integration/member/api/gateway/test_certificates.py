@@ -1,4 +1,4 @@
-"""A certificate makes nobody a user at the gateway, whatever its name."""
+"""The gateway never authenticates a user by the common name of a client certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages as JSON and back, without a server."""
+"""Test conversion between protobuf messages and JSON, without a server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def parse_json_message(message_type: Any, text: str) -> Any:
 
 
 def build_sample_message(message_type: Any, depth: int = 3) -> Any:
-    """A message with something in each field."""
+    """Return a message with every field set."""
     message = message_type()
     for field in message_type.DESCRIPTOR.fields:
         repeated = field.default_value == []
@@ -90,7 +90,7 @@ def test_every_message_matches_protobuf_json_and_round_trips(message_type: Any) 
 def test_integers_are_limited_to_field_range(
     message_type: Any, field: str, low: int, high: int
 ) -> None:
-    """A client that wants no bound may name the largest number."""
+    """Clients may send the maximum value to mean "no limit"."""
     for number in (low, high):
         assert getattr(parse_json_message(message_type, f'{{"{field}":{number}}}'), field) == number
     for number in (low - 1, high + 1):

@@ -1,5 +1,4 @@
-"""The same requests, put to the gateways of a real etcd 3.7 and of the server under test, get the
-same JSON, status and headers."""
+"""The gateways of etcd 3.7 and Kvorum return the same JSON, status and headers."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from tests.integration.member.api.gateway.recorded import (
     is_malformed,
 )
 
-# Unless it is told so, ours takes nothing from pages of other servers.
+# Unlike etcd, Kvorum rejects cross-origin requests unless --cors allows them.
 FLAGS = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", "--cors=*"]
 
 
@@ -31,13 +30,13 @@ FLAGS = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", "--cors=*"
 def clients(
     members: MemberFactory, etcd37_binary: Path, kvorum: Path
 ) -> tuple[GatewayClient, GatewayClient]:
-    """The reference, and the server under test."""
+    """Return gateway clients for etcd and for Kvorum."""
     servers = [members(binary, flags=FLAGS) for binary in (etcd37_binary, kvorum)]
     start_members(servers)
     etcd_client, kvorum_client = (GatewayClient(member.client_port) for member in servers)
     for client in (etcd_client, kvorum_client):
-        # The storage follows the cluster's version, each server's in its own time.
-        wait_for(lambda client=client: has_storage_version(client), "the version of the storage")  # type: ignore[misc]
+        # Each server sets its storage version asynchronously, after the cluster version.
+        wait_for(lambda client=client: has_storage_version(client), "the storage version")  # type: ignore[misc]
     return etcd_client, kvorum_client
 
 
@@ -49,19 +48,19 @@ def has_storage_version(client: GatewayClient) -> bool:
 def assert_same_responses(
     clients: tuple[GatewayClient, GatewayClient], requests: Iterable[GatewayRequest]
 ) -> int:
-    """How many requests there were; fails with all differences."""
+    """Send the requests to both servers, fail on any differences, and return the request count."""
     differences, count = [], 0
     for request in requests:
         expected, actual = (client.fetch_normalized(request) for client in clients)
         count += 1
         if not is_equivalent_response(expected, actual):
-            differences.append(f"{request}\n  etcd {expected}\n  here {actual}")
+            differences.append(f"{request}\n  etcd {expected}\n  kvorum {actual}")
     assert not differences, f"{len(differences)} of {count}:\n" + "\n".join(differences[:40])
     return count
 
 
 def is_equivalent_response(expected: NormalizedResponse, actual: NormalizedResponse) -> bool:
-    """What is wrong with malformed JSON may be said in other words."""
+    """Return whether two responses are equal, ignoring the wording of JSON parse errors."""
     if is_malformed(expected) and actual.body and isinstance(actual.body[0], dict):
         return (actual.status, actual.headers, actual.body[0]["code"]) == (
             expected.status,
@@ -84,7 +83,7 @@ def test_scenario_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> 
 
 
 def test_scenario_with_auth_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:
-    """The stories again as root, as a user with few rights, with a wrong token and with none."""
+    """Run the scenario as root, as a restricted user, and with an invalid or missing token."""
     assert_same_responses(clients, _generate_auth_setup_requests())
     for name in ("root", "some", ""):
         for client in clients:

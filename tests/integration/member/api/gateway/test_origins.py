@@ -1,4 +1,4 @@
-"""Pages that open a WebSocket, and the tokens that a browser sends along for them."""
+"""Test origin checks for WebSocket connections and for tokens in browser cookies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""JSON on its way to clients: in order, as fast as they read, and in their share of each turn."""
+"""Test ordering, backpressure and fair scheduling when writing JSON responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.harness.loops import async_test
 
 
 class FakeResponseStream:
-    """A client that reads only if ``is_reading`` is set."""
+    """A response stream whose client only reads while `is_reading` is set."""
 
     def __init__(self) -> None:
         self.is_reading = True
@@ -47,12 +47,12 @@ class FakeResponseStream:
         self.outcome = "complete"
 
     def abort(self) -> None:
-        self.outcome = "broken off"
+        self.outcome = "aborted"
 
 
 class BodyWriterHarness:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        # One step in each turn of the loop.
+        # Allow only one step per event loop iteration.
         monkeypatch.setattr(scheduler_module, "TIME_SLICE_SECONDS", 0.0)
         self.scheduler = FairScheduler(asyncio.get_running_loop())
         self.failures: list[BaseException] = []
@@ -116,7 +116,7 @@ async def test_encoding_pauses_while_client_does_not_read(
 
 @async_test
 async def test_response_is_aborted_if_encoding_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client must not take what it has for the whole answer."""
+    """The client must not mistake a partial response for a complete one."""
 
     def generate_then_fail() -> Iterator[bytes]:
         yield b"half"
@@ -127,7 +127,7 @@ async def test_response_is_aborted_if_encoding_fails(monkeypatch: pytest.MonkeyP
     harness.writer.end()
     harness.writer.open(harness.reader)
     await run_loop_iterations(10)
-    assert (harness.reader.received, harness.reader.outcome) == ([b"half"], "broken off")
+    assert (harness.reader.received, harness.reader.outcome) == ([b"half"], "aborted")
     assert isinstance(harness.failures[0], KeyError)
     assert harness.writer.backlog == 0
 

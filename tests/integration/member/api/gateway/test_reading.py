@@ -1,4 +1,4 @@
-"""Long texts are read as short ones are, but in pieces."""
+"""Large JSON requests are decoded incrementally, with the same results as small ones."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.integration.member.api.gateway.recorded import VALUES_BY_TYPE
 
 LIMITS = RequestLimits(message_bytes=10_000_000, json_bytes=80_000_000, txn_ops=10_000)
 PADDING = b" " * (MAX_SHORT_TEXT_CHARS + 1)
-"""Behind a text it makes it long."""
+"""Appended to a request to force incremental decoding."""
 
 
 def decode_all(message_type: Any, text: bytes) -> tuple[list[bytes], int]:
-    """All messages, and how often there was a pause."""
+    """Return all decoded messages, and how many times the decoder paused."""
     messages, decoded, pauses = JsonMessageDecoder(message_type, text, LIMITS), [], 0
     while not messages.ended:
         message = messages.decode_next()
@@ -128,7 +128,7 @@ def test_request_with_too_many_elements_is_rejected_early() -> None:
 def test_long_string_is_decoded_incrementally(
     variant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever it is cut: within an escape, or between the halves of a character."""
+    """The string may be split anywhere, even inside an escape sequence or a surrogate pair."""
     monkeypatch.setattr(reading, "STRING_CHUNK_CHARS", 1000)
     text = {
         "plain": "a" * 30_000,

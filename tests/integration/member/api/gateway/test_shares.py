@@ -1,4 +1,4 @@
-"""Whose work is done next. Time is the test's: each step takes a second."""
+"""Test fair scheduling between clients, with a fake clock on which each step takes one second."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.harness.loops import async_test
 
 
 class FakeJob:
-    """So many steps of a client, the last of which may break."""
+    """A client's job with a fixed number of steps. With `fails`, the last step raises."""
 
     def __init__(
         self, client: str, steps: int, step_log: list[str], *, fails: bool = False
@@ -36,7 +36,7 @@ class FakeJob:
 
 @pytest.fixture
 def step_log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Whose steps were taken."""
+    """Return a list that records the client of each step. Its length drives the fake clock."""
     step_log: list[str] = []
     monkeypatch.setattr(module, "perf_counter", lambda: float(len(step_log)))
     monkeypatch.setattr(module, "TIME_SLICE_SECONDS", 3.0)
@@ -63,6 +63,6 @@ async def test_failing_job_does_not_block_other_clients(step_log: list[str]) -> 
     failing = FakeJob("a", 1, step_log, fails=True)
     scheduler.add("a", failing)
     scheduler.add("b", FakeJob("b", 5, step_log))
-    while len(step_log) < 6:  # noqa: ASYNC110 - a turn of the loop is what is waited for
+    while len(step_log) < 6:  # noqa: ASYNC110 - waits for event loop iterations
         await asyncio.sleep(0)
     assert isinstance(failing.error, RuntimeError)

@@ -1,4 +1,4 @@
-"""``--max-request-bytes`` decides the size of requests at every endpoint, with etcd's errors."""
+"""``--max-request-bytes`` limits requests on every endpoint, with the same errors as etcd."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def encode_compact(text: str) -> str:
 
 
 def encode_escaped(text: str) -> str:
-    """The longest JSON for a text."""
+    """Return the longest JSON encoding of `text`, with every character escaped."""
     return '"' + "".join(f"\\u{ord(char):04x}" for char in text) + '"'
 
 
@@ -49,7 +49,7 @@ def encode_padded(text: str) -> str:
 
 
 async def post_json(member: Member, path: str, body: str) -> tuple[int, Any]:
-    """Status and answer."""
+    """Send a POST request and return the status and the parsed body."""
 
     def send_request() -> tuple[int, Any]:
         connection = HTTPConnection("127.0.0.1", member.config.listen_client_urls[0].port)

@@ -1,4 +1,5 @@
-"""Streams of the gateway: over plain HTTP and WebSocket, to clients that leave or do not read."""
+"""Test gateway streams over HTTP and WebSocket, including clients that disconnect or stop
+reading."""
 
 from __future__ import annotations
 
@@ -43,13 +44,13 @@ async def read_headers(reader: asyncio.StreamReader) -> str:
 
 
 async def read_json_chunk(reader: asyncio.StreamReader) -> Any:
-    """The next line of a plain stream. It is one chunk, however long: some clients rely on that."""
+    """Read the next JSON line of an HTTP stream. Some clients rely on each line being one chunk."""
     size = int(await reader.readline(), 16)
     return json.loads((await reader.readexactly(size + 2))[:size])
 
 
 async def read_frame(reader: asyncio.StreamReader) -> bytes:
-    """What is in the next frame."""
+    """Return the payload of the next WebSocket frame."""
     _, size = await reader.readexactly(2)
     if size == 126:
         size = int.from_bytes(await reader.readexactly(2), "big")
@@ -57,7 +58,7 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
 
 
 async def wait_until_watches_close(member: Member) -> None:
-    while member.server.state.hub.streams:  # noqa: ASYNC110 - nobody is told
+    while member.server.state.hub.streams:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0.002)
 
 
@@ -87,7 +88,7 @@ async def test_large_event_is_sent_as_single_chunk(tmp_path: Path) -> None:
 
 @async_test
 async def test_watch_ends_at_its_deadline(tmp_path: Path) -> None:
-    """Also one whose answer has begun."""
+    """The deadline still applies after the response has started."""
     async with run_embedded_member(tmp_path) as (member, _):
         reader, _ = await send_request(member, "/v3/watch", WATCH_REQUEST, "grpc-timeout: 1S\r\n")
         await read_headers(reader)
@@ -98,7 +99,7 @@ async def test_watch_ends_at_its_deadline(tmp_path: Path) -> None:
 
 @async_test
 async def test_grpc_timeout_header_edge_cases_match_etcd(tmp_path: Path) -> None:
-    """As with etcd, whose gateway takes any whole number."""
+    """etcd's gateway accepts any integer as a timeout, even a negative one."""
     async with run_embedded_member(tmp_path) as (member, _):
         for path, body in (("/v3/watch", WATCH_REQUEST), ("/v3/kv/range", {"key": "AA=="})):
             for timeout, code in (("-1S", 504), ("1n", 504), ("123456789S", 200), ("1x", 400)):
@@ -110,7 +111,7 @@ async def test_grpc_timeout_header_edge_cases_match_etcd(tmp_path: Path) -> None
 
 
 def find_live_calls() -> list[InProcessCall]:
-    """All that are in memory, also those of earlier tests."""
+    """Return all `InProcessCall` objects in memory, including those from earlier tests."""
     gc.collect()
     # isinstance() would evaluate lazy objects that other tests left, such as Django's settings.
     return [obj for obj in gc.get_objects() if issubclass(type(obj), InProcessCall)]
@@ -123,13 +124,12 @@ async def test_closed_call_is_freed_before_its_deadline(tmp_path: Path) -> None:
         _, writer = await send_request(
             member, "/v3/watch", WATCH_REQUEST, "grpc-timeout: 9999H\r\n"
         )
-        while not member.server.state.hub.streams:  # noqa: ASYNC110 - nobody is told
+        while not member.server.state.hub.streams:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.002)
         writer.close()
         await wait_until_watches_close(member)
-        await poll_until(
-            lambda: len(find_live_calls()) <= before
-        )  # the last one may be on the stack
+        # The call may still be on the stack.
+        await poll_until(lambda: len(find_live_calls()) <= before)
 
 
 @async_test
@@ -163,7 +163,7 @@ async def test_websocket_keepalive_responses_are_in_order(tmp_path: Path) -> Non
 @pytest.mark.slow
 @async_test
 async def test_slow_reader_uses_bounded_memory(tmp_path: Path) -> None:
-    """It gets everything in the end: what does not fit is read from history."""
+    """The client eventually receives every event: those not buffered are read from history."""
     async with run_embedded_member(tmp_path) as (member, client):
         reader, writer = await send_request(member, "/v3/watch", WATCH_REQUEST)
         await read_headers(reader)
@@ -192,8 +192,8 @@ async def test_slow_reader_uses_bounded_memory(tmp_path: Path) -> None:
 async def test_message_flood_does_not_starve_other_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
 ) -> None:
-    """One step in each turn of the loop, if there is no time for more. What was sent by a client
-    that has gone is dropped."""
+    """With no time budget, the flood advances by one step per event loop iteration. Its remaining
+    messages are dropped when the client disconnects."""
     monkeypatch.setattr(shares, "TIME_SLICE_SECONDS", 0.0)
     steps = iterations = 0
     step = RequestStreamFeeder.step
@@ -220,7 +220,7 @@ async def test_message_flood_does_not_starve_other_clients(
             )
             await read_headers(reader)
             writer.write(build_client_frame(TEXT if variant == "messages" else 9, b"{}") * 50_000)
-        while steps < 20:  # noqa: ASYNC110 - the steps are the server's
+        while steps < 20:  # noqa: ASYNC110 - the server increments the counter
             await asyncio.sleep(0)
         steps = 0
         count_iteration()

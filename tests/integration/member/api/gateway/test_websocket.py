@@ -1,4 +1,4 @@
-"""WebSocket, without a socket (RFC 6455)."""
+"""Test WebSocket framing (RFC 6455) without a socket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 
 
 def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes], list[bytes]]:
-    """The messages that are complete now, and what has to be sent back."""
+    """Feed `data` to the reader, and return the completed messages and the replies to send."""
     messages, replies = [], []
     reader.feed(data)
     while reader.step():
@@ -31,7 +31,7 @@ def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes],
 def build_client_frame(
     opcode: int, payload: bytes, *, final: bool = True, mask: bytes = b"\1\2\3\4"
 ) -> bytes:
-    """A client's frame, made from one of ours."""
+    """Build a client frame by masking a server frame."""
     unmasked = encode_websocket_frame(opcode, payload)
     size = len(unmasked) - len(payload)
     header = bytes((unmasked[0] if final else opcode, unmasked[1] | 0x80)) + unmasked[2:size]

@@ -1,4 +1,5 @@
-"""Encoded messages as JSON in pieces: the same text, and never much work in one step."""
+"""Incremental JSON encoding produces the same text as one-shot encoding, with little work per
+step."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ KVS = [mvccpb.KeyValue(key=b"%d" % n, value=b"v" * (n % 50), version=n) for n in
 
 
 def nest_in_txn_responses(response: Any, depth: int) -> Any:
-    """The answer to a transaction that has this range in as many others."""
+    """Wrap a response in `depth` levels of transaction responses."""
     for _ in range(depth):
         outer = pb.TxnResponse(succeeded=True)
         outer.responses.add().CopyFrom(response)
@@ -58,7 +59,7 @@ LARGE_MESSAGES = {
 def test_incremental_encoding_matches_one_shot_encoding(
     message_type: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also of a message that has each field at every place where one can be long."""
+    """Lower the size threshold so that every field also takes the incremental path."""
     encoded = build_sample_message(message_type).SerializeToString()
     expected = message_to_json(message_type.FromString(encoded))
     assert "".join(iter_json_chunks(message_type, encoded)) == expected
@@ -87,7 +88,7 @@ def test_large_message_is_encoded_in_small_pieces(
 
 
 def test_reordered_and_duplicate_fields_are_merged() -> None:
-    """As protobuf allows: the parts of a message are merged, and the last number counts."""
+    """As protobuf specifies, duplicate submessages are merged and the last scalar value wins."""
     kv = encode_delimited(2, mvccpb.KeyValue(key=b"k", value=b"v" * 9000).SerializeToString())
     early, late = (pb.ResponseHeader(**{name: 5}) for name in ("cluster_id", "revision"))
     parts = [

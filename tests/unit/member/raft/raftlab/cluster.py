@@ -1,7 +1,7 @@
-"""A cluster in one process: members with storage, their pending work, and the network between.
+"""An in-process cluster for replaying traces: members, their pending storage work and the network.
 
-The traces call one round of `take_messages`, `take_read_states`, `take_unstable` and `take_committed` a
-Ready. Everything that is printed comes from the results of these calls.
+A Ready in a trace corresponds to one round of `take_messages`, `take_read_states`, `take_unstable`
+and `take_committed`. All output is derived from the results of these calls.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.unit.member.raft.raftlab.output import TraceLogger
 
 
 class InFlightMessage(NamedTuple):
-    """A call to a member that waits in the network until the trace delivers it."""
+    """A message or storage callback that stays queued until the trace delivers it."""
 
     to: MemberID
     msg_type: MsgType
@@ -43,7 +43,7 @@ class InFlightMessage(NamedTuple):
 
 
 class StorageJob(NamedTuple):
-    """Work for one of a member's storage threads, and the calls that follow when it is done."""
+    """Work for a member's append or apply thread, and the responses to send when it is done."""
 
     text: str
     run: Callable[[], None]
@@ -51,7 +51,7 @@ class StorageJob(NamedTuple):
 
 
 class SnapshotHistoryStorage(MemoryStorage):
-    """Gives out the snapshot of the newest state, whatever the log was last compacted to."""
+    """Returns a snapshot of the latest applied state, regardless of log compaction."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,8 +62,10 @@ class SnapshotHistoryStorage(MemoryStorage):
 
 
 class TraceMember:
-    """A member whose state machine appends all it is given to one string of bytes. If it is
-    ``async_storage``, it writes and applies only when the trace says so."""
+    """A member whose state machine concatenates the data of all applied entries.
+
+    With ``async_storage``, it writes and applies entries only on explicit trace commands.
+    """
 
     def __init__(
         self, config: Config, storage: SnapshotHistoryStorage, *, async_storage: bool
@@ -101,7 +103,7 @@ class TraceMember:
 
 
 class TraceCluster:
-    """Members 1 to n, and the messages under way between them."""
+    """Members 1 to n, and the messages in flight between them."""
 
     def __init__(self, output: TraceLogger) -> None:
         self.output = output
@@ -112,10 +114,10 @@ class TraceCluster:
         return self.members[member_id - 1]
 
     def select_members(self, member_ids: Iterable[int]) -> list[TraceMember]:
-        """The members with these numbers, all if there are none."""
+        """Return the members with these IDs, or all members if the list is empty."""
         return [self.get_member(member_id) for member_id in member_ids] or self.members
 
-    # --- one piece of work
+    # --- processing a Ready or a storage job
 
     def process_ready(self, member: TraceMember) -> None:
         if member.async_storage:
@@ -143,7 +145,7 @@ class TraceCluster:
         self.send(messages)
 
     def _make_append_job(self, member: TraceMember, write: PendingWrite) -> StorageJob:
-        # A trace delivers the held messages one by one, so they are taken out of the write.
+        # Traces deliver deferred messages individually, so remove them from the write.
         responses, write.deferred_messages = (
             [self._make_in_flight_message(m) for m in write.deferred_messages],
             [],
@@ -162,7 +164,8 @@ class TraceCluster:
         messages, write = node.take_messages(), node.take_unstable()
         self_addressed = []
         if write is not None:
-            # In the traces, a member counts its own vote or acknowledgement after it has applied.
+            # Traces expect a member to apply entries before it counts its own vote or
+            # acknowledgment.
             self_addressed = [m for m in write.deferred_messages if m.to == member.id]
             write.deferred_messages = [m for m in write.deferred_messages if m.to != member.id]
             persist_write(member.storage, write)
@@ -227,7 +230,7 @@ class TraceCluster:
     def get_pending_messages(
         self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
     ) -> list[InFlightMessage]:
-        """The messages under way to ``to``; local ones cannot be dropped."""
+        """Return the messages in flight to a member. With ``drop``, exclude local messages."""
         return [
             delivery
             for delivery in self.in_flight
@@ -239,7 +242,7 @@ class TraceCluster:
     def deliver_messages(
         self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
     ) -> int:
-        """Deliver or drop the messages under way to ``to``; returns how many there were."""
+        """Deliver or drop the messages in flight to a member, and return their count."""
         deliveries = self.get_pending_messages(to, msg_type, drop=drop)
         taken = {id(delivery) for delivery in deliveries}
         self.in_flight = [delivery for delivery in self.in_flight if id(delivery) not in taken]
@@ -252,7 +255,7 @@ class TraceCluster:
                 self.output.write(f"{error}\n")
         return len(deliveries)
 
-    # --- until nothing is left to do
+    # --- running until idle
 
     def stabilize(self, members: list[TraceMember]) -> None:
         while self._run_stabilize_round(members):

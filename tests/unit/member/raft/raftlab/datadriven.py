@@ -1,4 +1,4 @@
-"""The layout of trace files: commands, ``----``, and what must come out.
+"""Parses and replays data-driven trace files, which list commands and their expected output.
 
     # a comment
     command 1 key=value list=(1,2)
@@ -6,7 +6,7 @@
     ----
     output, up to an empty line
 
-Output that has empty lines itself stands between two doubled ``----``.
+Output that contains empty lines is preceded and followed by two ``----`` lines.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class CommandArgument:
 
 @dataclass
 class TraceCase:
-    """One command with the output it must have."""
+    """A command and its expected output."""
 
     line: int
     command: str
@@ -40,11 +40,11 @@ class TraceCase:
     expected: str
 
     def get_positional_ints(self) -> list[int]:
-        """The arguments without a value, as numbers."""
+        """Return the positional arguments as integers."""
         return [int(argument.key) for argument in self.arguments if not argument.values]
 
     def get_options(self) -> dict[str, list[str]]:
-        """The arguments with values."""
+        """Return the ``key=value`` arguments."""
         return {argument.key: argument.values for argument in self.arguments if argument.values}
 
 
@@ -59,7 +59,7 @@ def _parse_directive(text: str) -> tuple[str, list[CommandArgument]]:
 
 
 def parse_trace(text: str) -> list[TraceCase]:
-    """Every case of a trace file, in order."""
+    """Return all cases in a trace file, in order."""
     lines = text.split("\n")
     cases = []
     pos = 0
@@ -96,7 +96,7 @@ def _read_expected_output(lines: list[str], pos: int) -> tuple[str, int]:
 
 
 def replay_trace(path: Path, handler: Callable[[TraceCase], str]) -> None:
-    """Run every case of ``path`` and compare its output to the letter."""
+    """Run every case in the file, and check that its output matches exactly."""
     for case in parse_trace(path.read_text()):
         output = handler(case)
         if output and not output.endswith("\n"):

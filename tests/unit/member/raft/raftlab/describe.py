@@ -1,7 +1,7 @@
-"""Formats entries, messages and calls to the storage as the traces do.
+"""Formats entries, messages and storage calls as they appear in etcd's traces.
 
-In etcd, Raft exchanges messages with its storage. Kvorum makes direct calls instead, which are
-shown as the equivalent messages, from the arguments of these calls.
+In etcd, Raft exchanges messages with its storage. Kvorum makes direct calls instead, so each call
+is formatted as the equivalent message.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ESCAPES = {7: "a", 8: "b", 12: "f", 10: "n", 13: "r", 9: "t", 11: "v", 34: '"',
 
 
 def quote_bytes(data: bytes) -> str:
-    """Bytes in double quotes, as Go prints them."""
+    """Quote and escape bytes as Go does."""
     parts = []
     for byte in data:
         if byte in _ESCAPES:
@@ -96,7 +96,7 @@ def format_snapshot(snapshot: Snapshot) -> str:
 
 
 def format_progress(members: Mapping[MemberID, Progress]) -> str:
-    """One line a member, in the order of the ids."""
+    """Return one line per member, sorted by ID."""
     return "".join(f"{member}: {progress}\n" for member, progress in sorted(members.items()))
 
 
@@ -158,7 +158,7 @@ def format_storage_apply_response(member: MemberID, batch: Sequence[Entry]) -> s
 
 
 def format_ready_lines(write: PendingWrite | None, reads: Sequence[ReadState]) -> Iterator[str]:
-    """Yield the lines of a Ready about its write. The traces put the reads between them."""
+    """Yield the lines for a Ready's write and read states, in the order that the traces use."""
     if write is not None and write.hard_state is not None:
         yield f"HardState {format_hard_state(write.hard_state)}\n"
     if reads:

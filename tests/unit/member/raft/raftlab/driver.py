@@ -1,4 +1,4 @@
-"""One member with its storage and applied entries, and a network of such members."""
+"""Test drivers for a single Raft node with its storage, and for a network of such nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvorum.member.raft.types import (
 )
 
 BASE_INDEX = Index(1)
-"""Members begin with a snapshot at this index and term 1, which holds the configuration."""
+"""Index of each member's initial snapshot, which has term 1 and holds the configuration."""
 
 
 def to_member_ids(*numbers: int) -> tuple[MemberID, ...]:
@@ -36,7 +36,7 @@ def to_member_ids(*numbers: int) -> tuple[MemberID, ...]:
 
 
 def make_entries(*terms: int, after: int = BASE_INDEX) -> list[Entry]:
-    """Entries of these terms, after index ``after``."""
+    """Return consecutive entries with these terms, starting at index ``after + 1``."""
     return [
         Entry(Term(term), Index(index), data=b"%d.%d" % (term, index))
         for index, term in enumerate(terms, after + 1)
@@ -52,7 +52,7 @@ def make_storage(conf_state: ConfState, *terms: int, base: int = BASE_INDEX) -> 
 
 
 def persist_write(storage: MemoryStorage, write: PendingWrite) -> None:
-    """Do what a server does once ``write`` is durable."""
+    """Update the storage as a server does once ``write`` is durable."""
     if write.snapshot is not None:
         storage.apply_snapshot(write.snapshot)
     storage.append(write.entries)
@@ -61,7 +61,7 @@ def persist_write(storage: MemoryStorage, write: PendingWrite) -> None:
 
 
 class RaftNodeDriver:
-    """Writes and applies immediately, and collects the messages for other members."""
+    """Drives one node: persists and applies entries immediately, and collects outgoing messages."""
 
     def __init__(
         self, member_id: int, storage: MemoryStorage, applied: int = BASE_INDEX, **config: Any
@@ -78,7 +78,7 @@ class RaftNodeDriver:
         self.writes: list[PendingWrite] = []
 
     def run_until_idle(self) -> RaftNodeDriver:
-        """Do the member's work until there is none left."""
+        """Process the node's pending work until none is left."""
         node = self.node
         while True:
             if node.has_output():
@@ -103,10 +103,11 @@ class RaftNodeDriver:
                 self.node.apply_conf_change(decode_entry_conf_change(entry))
         self.node.on_applied(entries[-1].index)
 
-    # --- what tests say and ask
+    # --- actions and queries for tests
 
     def take_sent(self, *msg_types: MsgType) -> list[Message]:
-        """Settle and take the messages sent since, of these types or all."""
+        """Run until idle, then drain the sent messages and return them, optionally filtered by
+        type."""
         self.run_until_idle()
         sent, self.sent = self.sent, []
         return [m for m in sent if not msg_types or m.type in msg_types]
@@ -131,7 +132,7 @@ class RaftNodeDriver:
         return self
 
     def win_election(self) -> RaftNodeDriver:
-        """Campaign and get everybody's vote."""
+        """Campaign and receive a vote from every voter."""
         self.node.campaign()
         self.run_until_idle()
         voters = self.raft.tracker.config.all_voters()
@@ -147,7 +148,7 @@ class RaftNodeDriver:
         return self
 
     def receive_acks(self, *members: int, index: int | None = None) -> RaftNodeDriver:
-        """These members report that they have everything up to ``index``, or all."""
+        """Receive an acknowledgment of ``index`` (default: the last index) from each member."""
         last = self.last_index if index is None else Index(index)
         for member in members:
             self.receive(MsgType.APP_RESP, member, self.term, index=last)
@@ -174,19 +175,19 @@ class RaftNodeDriver:
         return self.raft.log.last_index()
 
     def log_terms(self) -> list[int]:
-        """The terms of the log after its snapshot."""
+        """Return the term of each log entry after the snapshot."""
         log = self.raft.log
         return [log.term(Index(i)) or 0 for i in range(log.first_index(), log.last_index() + 1)]
 
     def applied_data(self) -> list[bytes]:
-        """What the state machine was given, without empty entries and changes."""
+        """Return the applied payloads, excluding empty entries and configuration changes."""
         return [e.data for e in self.applied if e.data and e.type is EntryType.NORMAL]
 
 
 def make_node(
     member_id: int = 1, voters: Sequence[int] = (1, 2, 3), *terms: int, **config: Any
 ) -> RaftNodeDriver:
-    """A member among ``voters`` whose log has ``terms`` after its snapshot."""
+    """Create an unconnected node whose log has an entry for each of ``terms``."""
     learners = config.pop("learners", ())
     state = ConfState(voters=to_member_ids(*voters), learners=to_member_ids(*learners))
     storage = make_storage(state, *terms)
@@ -198,7 +199,7 @@ def make_node(
 
 
 class RaftNetwork:
-    """Members whose messages arrive at once and in order, unless a filter says otherwise."""
+    """Delivers messages between nodes instantly and in order, unless a filter drops them."""
 
     def __init__(self, members: Iterable[RaftNodeDriver]) -> None:
         self.members = {member.id: member for member in members}
@@ -217,7 +218,7 @@ class RaftNetwork:
         return self
 
     def isolate(self, *member_ids: int) -> None:
-        """Nothing gets through from or to these members."""
+        """Drop all messages to and from these members."""
         self.should_deliver = lambda m: m.to not in member_ids and m.from_ not in member_ids
 
     def drop_message_types(self, *msg_types: MsgType) -> None:
@@ -233,7 +234,7 @@ class RaftNetwork:
         return self
 
     def send_heartbeat(self, member_id: int) -> RaftNetwork:
-        """One heartbeat of this leader, and all that follows from it."""
+        """Trigger a heartbeat on this leader, and deliver all resulting messages."""
         self[member_id].tick(self[member_id].config.heartbeat_tick)
         return self.deliver_all()
 

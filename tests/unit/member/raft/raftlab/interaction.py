@@ -1,4 +1,4 @@
-"""The commands of the interaction traces."""
+"""Executes the commands in etcd's Raft interaction traces."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ INT_OPTIONS = {
 
 
 def parse_conf_changes(text: str) -> tuple[ConfChangeSingle, ...]:
-    """``v1 l2 r3 u4``: voter, learner, remove, update. Raises ValueError."""
+    """Parse ``v1 l2 r3 u4`` (add voter, add learner, remove, update). Raises ValueError."""
     types = {letter: kind for kind, letter in describe.CONF_CHANGE_LETTERS.items()}
     changes = []
     for token in text.split():
@@ -69,7 +69,7 @@ def _parse_member_ids(values: Iterable[str]) -> tuple[MemberID, ...]:
 
 
 class TraceInterpreter:
-    """A cluster that is told what to do in the words of a trace."""
+    """Runs trace commands against a cluster."""
 
     def __init__(self) -> None:
         self.output = TraceLogger()
@@ -100,7 +100,7 @@ class TraceInterpreter:
         }
 
     def run_command(self, case: TraceCase) -> str:
-        """Carry out one command; what it shows, or ``ok``. Errors show at any level."""
+        """Run a command and return its output, or ``ok``. Errors are shown at every log level."""
         try:
             command = self._commands.get(case.command)
             if command is None:
@@ -115,7 +115,7 @@ class TraceInterpreter:
     def _get_target_member(self, case: TraceCase) -> TraceMember:
         return self.cluster.get_member(int(case.arguments[0].key))
 
-    # --- setting up
+    # --- setup
 
     def _add_nodes(self, case: TraceCase) -> None:
         options = case.get_options()
@@ -159,7 +159,7 @@ class TraceInterpreter:
         timeout = int(case.get_options()["timeout"][0])
         self._get_target_member(case).node.raft.randomized_election_timeout = timeout
 
-    # --- calls
+    # --- node operations
 
     def _campaign(self, case: TraceCase) -> None:
         self._get_target_member(case).node.campaign()
@@ -205,7 +205,7 @@ class TraceInterpreter:
         leader = self.cluster.get_member(int(options["from"][0]))
         leader.node.transfer_leader(MemberID(int(options["to"][0])))
 
-    # --- work and messages
+    # --- storage work and message delivery
 
     def _run_for_each_member(
         self, case: TraceCase, title: str, action: Callable[[TraceMember], None]
@@ -265,7 +265,7 @@ class TraceInterpreter:
         self.cluster.send([m])
         self.output.write(describe.format_message(m))
 
-    # --- looking
+    # --- inspection
 
     def _compact(self, case: TraceCase) -> None:
         self._get_target_member(case).storage.compact(Index(int(case.arguments[1].key)))
@@ -293,7 +293,7 @@ class TraceInterpreter:
 
 
 def _parse_config_options(options: dict[str, list[str]]) -> dict[str, Any]:
-    """The ``Config`` arguments that the options of ``add-nodes`` ask for."""
+    """Convert the options of ``add-nodes`` to ``Config`` arguments."""
     settings: dict[str, Any] = {"max_inflight_msgs": MAX_INT32, "max_apply_size": NO_LIMIT}
     for key, [value, *_] in options.items():
         if key in BOOL_OPTIONS:

@@ -1,4 +1,4 @@
-"""Majorities counted the slow and obvious way, to compare the real thing with."""
+"""Slow but obviously correct quorum calculations, used as an oracle for the real ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.member.raft.types import NO_LIMIT
 
 
 def compute_committed_index(voters: AbstractSet[MemberID], acked: Mapping[MemberID, int]) -> int:
-    """The largest acknowledged index that more than half of the voters have reached."""
+    """Return the largest index that more than half of the voters have acknowledged."""
     if not voters:
         return NO_LIMIT
     candidates = {0} | {acked[voter] for voter in voters if voter in acked}
@@ -25,7 +25,7 @@ def compute_committed_index(voters: AbstractSet[MemberID], acked: Mapping[Member
 def compute_vote_result(
     voters: AbstractSet[MemberID], votes: Mapping[MemberID, bool]
 ) -> VoteResult:
-    """Won if it is won should all who are silent refuse, lost if lost should they all agree."""
+    """Return WON or LOST if the missing votes cannot change the outcome, and PENDING otherwise."""
 
     def has_majority(missing_vote: bool) -> bool:
         granted = sum(votes.get(voter, missing_vote) for voter in voters)

@@ -1,4 +1,4 @@
-"""What a trace shows: the harness's own lines, and the state machine's log above a level."""
+"""Collects trace output: lines from the harness, and Raft log messages filtered by level."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARN", "ERROR", "FATAL", "NONE")
 
 
 class TraceLogger:
-    """A raft ``RaftLogger`` that writes into the trace. At level NONE nothing is shown at all."""
+    """A Raft logger that writes to the trace output. Level NONE suppresses all output."""
 
     def __init__(self) -> None:
         self.level = 0
@@ -46,7 +46,7 @@ class TraceLogger:
             self._chunks.append(f"{LOG_LEVELS[level]} {msg}\n")
 
     def debug(self, msg: str, /) -> None:
-        # To etcd these are news, and so they are in what was recorded.
+        # etcd logs these messages at INFO, so the traces expect that level.
         self._log(1 if msg.startswith("entry at index") else 0, msg)
 
     def info(self, msg: str, /) -> None:

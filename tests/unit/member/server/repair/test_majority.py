@@ -1,4 +1,4 @@
-"""Who is right if members differ."""
+"""Tests for the majority vote that decides whose data is correct when members diverge."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ from kvorum.member.server.repair.majority import ComparisonOutcome, compare_with
 def test_outcome_follows_majority_of_voters(
     voters: str, learners: str, local: int, outcome: ComparisonOutcome
 ) -> None:
-    """Each letter is a member's data. A capital is a copy, and ``?`` does not respond."""
+    """Each letter stands for one member's data.
+
+    An uppercase letter is data copied from another member, and ``?`` is an unresponsive member.
+    """
     data = {MemberID(id): letter.lower() for id, letter in enumerate(voters + learners)}
     copies = [MemberID(id) for id, letter in enumerate(voters) if letter.isupper()]
 

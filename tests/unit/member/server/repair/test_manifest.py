@@ -1,4 +1,4 @@
-"""The file with the facts that repairs depend on."""
+"""Tests for the data directory manifest, which stores the state that repairs depend on."""
 
 from __future__ import annotations
 

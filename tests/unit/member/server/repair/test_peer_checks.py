@@ -1,4 +1,4 @@
-"""What members conclude from each other's responses, without processes or a network."""
+"""Tests for detecting divergence and log loss from peer responses, without a real network."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ MEMBER_IDS = [MemberID(number) for number in (1, 2, 3)]
 
 
 class FakePeerClient:
-    """A `PeerClient` that calls the handlers of the ``running`` members, by their URLs."""
+    """A `PeerClient` that looks up a member in ``running`` by URL and calls its handlers
+    directly."""
 
     def __init__(self) -> None:
         self.running: dict[str, FakeMember] = {}
@@ -51,7 +52,8 @@ class FakePeerClient:
 
 
 class FakeMember:
-    """One of three voters. It has entries of these ``terms``, and ``data`` as its digest."""
+    """One of three voters. Its log has an entry for each of ``terms``, and its digest is
+    ``data``."""
 
     def __init__(
         self, network: Any, id: int, terms: list[int], *, term: int, data: int = 0
@@ -100,7 +102,7 @@ async def test_member_that_considers_itself_standalone_is_not_a_fork() -> None:
 
 
 def make_nodes_with_checksums(*checksums: tuple[int, int]) -> list[FakeMember]:
-    """Return members with these bases and sums of records."""
+    """Create a member for each pair of a base and a record checksum."""
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1], term=1) for id in MEMBER_IDS]
     for node, (base, checksum) in zip(nodes, checksums, strict=True):
@@ -202,7 +204,7 @@ async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
 
 
 def test_abstaining_member_keeps_its_term() -> None:
-    """A newer term would hide a rollback from a witness that responds later."""
+    """A newer term would hide a rollback from a peer that responds later."""
     detector = FakeMember(FakePeerClient(), 1, [1], term=1).log_loss
     detector.abstain_until_peers_respond()
     request = Message(
@@ -213,7 +215,7 @@ def test_abstaining_member_keeps_its_term() -> None:
 
 
 def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
-    """They can be outdated in a database that was taken over from etcd 3.5."""
+    """Peer URLs can be stale in a database migrated from etcd 3.5, and must not stop a cluster."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
         digest, cluster = TableDigest(backend), RaftCluster(7, MEMBER_IDS[0], backend)
         cluster.add(ClusterMember(MEMBER_IDS[0], ("http://old:2380",)))
@@ -233,7 +235,7 @@ async def test_member_is_not_outvoted_by_members_with_different_log(
     nodes = [FakeMember(network, id, [1, 2, 2, 2], term=2, data=int(id == 1)) for id in MEMBER_IDS]
     for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
         node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
-    await nodes[0].comparison.compare()  # a member only acts on a repeated verdict
+    await nodes[0].comparison.compare()  # a member acts only on a repeated result
     assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome[outcome]
 
 
