@@ -78,7 +78,7 @@ plugins:
           paths: [src]
           options:
             docstring_style: null # plain words, in Markdown
-            extensions: [tools/docstrings.py]
+            extensions: [scripts/docstring_markdown.py]
             filters: ["!^_"]
             group_by_category: false
             heading_level: 3

@@ -12,7 +12,7 @@ from runpy import run_path
 from setuptools import setup
 
 ROOT = Path(__file__).resolve().parent
-SERVER_DIR = ROOT / "server"
+SERVER_DIR = ROOT / "packages/kvorum-server"
 
 
 def get_server_requirement() -> str:

@@ -15,13 +15,13 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
-from bench import clients, report
-from bench.clients import ClientWorkload
+from bench import client_comparison, report
+from bench.client_comparison import ClientWorkload
 from bench.cluster import CLUSTER_FLAGS
 from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
-from bench.members import COMMON_FLAGS, ServerProgram
-from bench.million import compare_large_stores
-from bench.neighbour import (
+from bench.large_store import compare_large_stores
+from bench.loadgen.socket_loop import LoadError
+from bench.noisy_neighbor import (
     DEFAULT_KEY_COUNT,
     format_latency_table,
     list_neighbor_workloads,
@@ -29,11 +29,11 @@ from bench.neighbour import (
 )
 from bench.profiling import profile_workload
 from bench.runner import ServerFactory, WorkloadResult, WorkloadRunner, create_single_member
-from bench.slowdisk import build_slowfs, create_slow_disk_cluster, list_slow_disk_workloads
-from bench.wire import LoadError
+from bench.server_process import COMMON_FLAGS, ServerProgram
+from bench.slow_disk import build_slowfs, create_slow_disk_cluster, list_slow_disk_workloads
 from bench.workloads import BenchmarkSettings, Workload, list_standard_workloads
-from kvorum.compiled import is_compiled
-from tests.harness.binaries import find_etcd_binaries
+from kvorum.compiled_modules import is_compiled
+from tests.harness.server_binaries import find_etcd_binaries
 
 REPO_ROOT: Final = Path(__file__).resolve().parent.parent
 RESULTS_DIR: Final = REPO_ROOT / "bench" / "results"
@@ -47,7 +47,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the selected benchmarks and return the exit code, which is 1 if any of them failed."""
     options = build_parser().parse_args(arguments)
     client_workloads = (
-        filter_workloads(options.only, clients.list_client_workloads()) if options.clients else []
+        filter_workloads(options.only, client_comparison.list_client_workloads())
+        if options.clients
+        else []
     )
     workloads = [] if options.clients else filter_workloads(options.only, list_workloads(options))
     if options.list:
@@ -83,17 +85,17 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--rounds",
         type=parse_positive_int,
-        help="rounds per workload (3; 2 for --slow-disk; 1 for --million, --neighbour)",
+        help="rounds per workload (3; 2 for --slow-disk; 1 for --million, --neighbor)",
     )
-    add("--seconds", type=float, help="measured seconds per round (2; 4 for --neighbour)")
+    add("--seconds", type=float, help="measured seconds per round (2; 4 for --neighbor)")
     add("--quick", action="store_true", help="one round of half a second: a smoke test")
     add("--million", action="store_true", help="benchmark a store with 1,000,000 keys")
     add("--keep", action="store_true", help="keep the --million store for later runs")
-    add("--neighbour", action="store_true", help="measure puts alongside an abusive client")
+    add("--neighbor", action="store_true", help="measure puts alongside an abusive client")
     add(
         "--keys",
         type=parse_positive_int,
-        help="keys for --million (1,000,000) or --neighbour (200,000)",
+        help="keys for --million (1,000,000) or --neighbor (200,000)",
     )
     add("--clients", action="store_true", help="compare Kvorum's client with other clients")
     add("--cluster", action="store_true", help="benchmark three-member clusters")
@@ -125,7 +127,7 @@ def list_workloads(options: argparse.Namespace) -> list[Workload]:
         return list_cluster_workloads(options.megabytes, options.offered)
     if options.slow_disk:
         return list_slow_disk_workloads()
-    if options.neighbour:
+    if options.neighbor:
         return list_neighbor_workloads(options.keys or DEFAULT_KEY_COUNT, print_progress)
     return list_standard_workloads()
 
@@ -161,8 +163,8 @@ def filter_workloads(
 
 def settings_from_options(options: argparse.Namespace) -> BenchmarkSettings:
     """Derive the number and duration of rounds from the options. --quick lowers the defaults."""
-    seconds = options.seconds or (0.5 if options.quick else 4.0 if options.neighbour else 2.0)
-    single_round = options.quick or options.million or options.neighbour
+    seconds = options.seconds or (0.5 if options.quick else 4.0 if options.neighbor else 2.0)
+    single_round = options.quick or options.million or options.neighbor
     rounds = options.rounds or (1 if single_round else 2 if options.slow_disk else 3)
     return BenchmarkSettings(rounds, seconds, min(0.5, seconds / 2), options.indexed)
 
@@ -222,7 +224,7 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
             runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
             results = [runner.run(workload) for workload in workloads]
     print_results(
-        results, labels, format_latency_table if options.neighbour else report.format_overview
+        results, labels, format_latency_table if options.neighbor else report.format_overview
     )
     write_json_report(options, report.build_json_report(results, labels, context))
     return 1 if any(result.errors or has_kvorum_lost_data(result) for result in results) else 0
@@ -261,19 +263,25 @@ def compare_clients(
     """Run the --clients benchmark. All clients use the server selected by --kvorum."""
     server = find_kvorum_program(options)
     context = collect_run_context(options, [server], root)
-    results = clients.run_client_comparison(
+    results = client_comparison.run_client_comparison(
         server, root, settings_from_options(options), client_workloads, print_progress
     )
     for workload, result in zip(client_workloads, results, strict=True):
         print(report.format_workload_table(result, workload.labels), end="\n\n")
-    print(report.format_overview(results, clients.CLIENT_LABELS, clients.OVERVIEW_METRICS))
-    write_json_report(options, report.build_json_report(results, clients.CLIENT_LABELS, context))
-    return 1 if any(clients.KVORUM_LABEL in result.errors for result in results) else 0
+    print(
+        report.format_overview(
+            results, client_comparison.CLIENT_LABELS, client_comparison.OVERVIEW_METRICS
+        )
+    )
+    write_json_report(
+        options, report.build_json_report(results, client_comparison.CLIENT_LABELS, context)
+    )
+    return 1 if any(client_comparison.KVORUM_LABEL in result.errors for result in results) else 0
 
 
 def select_server_factory(options: argparse.Namespace) -> AbstractContextManager[ServerFactory]:
     """Return a context manager that yields the server factory for the selected mode."""
-    if options.neighbour:
+    if options.neighbor:
         return reusable_member_factory()
     if options.slow_disk:
         try:

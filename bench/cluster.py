@@ -10,16 +10,16 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from bench.client import STATUS, GrpcClient, RpcError
-from bench.members import (
+from bench.loadgen.grpc_client import STATUS, GrpcClient, RpcError
+from bench.loadgen.socket_loop import LoadError
+from bench.server_process import (
     POLL_INTERVAL_SECONDS,
     START_TIMEOUT_SECONDS,
     MemberProcess,
     MemoryUsage,
     ServerProgram,
 )
-from bench.wire import LoadError
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.pb import etcdserverpb as pb
 
 CLUSTER_SIZE: Final = 3
 CLUSTER_FLAGS: Final = ("--heartbeat-interval=100", "--election-timeout=1000")

@@ -11,15 +11,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
-from bench import sources
-from bench.client import PUT, GrpcClient, RpcCall
 from bench.cluster import Cluster, get_member_status
-from bench.load import LoadSession, OpenLoopGenerator, RequestTimings, gc_disabled
-from bench.measure import RoundMetrics
-from bench.members import MemberProcess, ServerProgram, ServerUnderTest
-from bench.sources import VALUE
+from bench.loadgen import request_templates
+from bench.loadgen.grpc_client import PUT, GrpcClient, RpcCall
+from bench.loadgen.load_generators import (
+    LoadSession,
+    OpenLoopGenerator,
+    RequestTimings,
+    gc_disabled,
+)
+from bench.loadgen.request_templates import VALUE
+from bench.loadgen.socket_loop import EpollLoop, LoadError
+from bench.round_metrics import RoundMetrics
+from bench.server_process import MemberProcess, ServerProgram, ServerUnderTest
 from bench.stats import percentile
-from bench.wire import EpollLoop, LoadError
 from bench.workloads import (
     BenchmarkSettings,
     UnaryWorkload,
@@ -33,7 +38,7 @@ from bench.workloads import (
     send_requests,
     verify_puts,
 )
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.pb import etcdserverpb as pb
 
 MIN_FAILOVERS: Final = 6
 """The minimum number of failovers across all rounds."""
@@ -168,7 +173,9 @@ class NewLearnerScenario:
 
     def prepare(self, cluster: Cluster) -> None:
         value = VALUE * (BIG_VALUE_BYTES // len(VALUE) + 1)
-        source = sources.BulkPutSource(b"learner/", value[:BIG_VALUE_BYTES], BIG_VALUES_PER_TXN)
+        source = request_templates.BulkPutSource(
+            b"learner/", value[:BIG_VALUE_BYTES], BIG_VALUES_PER_TXN
+        )
         send_requests(cluster, source, self._puts // BIG_VALUES_PER_TXN, connections=4, depth=4)
 
     def create_lagging_member(self, cluster: Cluster, number: int) -> LaggingMember:
@@ -198,7 +205,9 @@ class FollowerOutageScenario:
         cluster.wipe_and_restart()
         follower = cluster.followers[0]
         follower.stop()
-        send_requests(cluster, sources.make_put_source(b"missed/%d/" % number), self._puts)
+        send_requests(
+            cluster, request_templates.make_put_source(b"missed/%d/" % number), self._puts
+        )
         return LaggingMember(follower, follower.spawn, lambda: None)
 
 
@@ -226,7 +235,11 @@ class CatchUpWorkload:
         loop = EpollLoop()
         try:
             load = LoadSession(
-                loop, server.ports[:1], 10, sources.make_put_source(prefix), settings.indexed
+                loop,
+                server.ports[:1],
+                10,
+                request_templates.make_put_source(prefix),
+                settings.indexed,
             )
             monitor = _CatchUpMonitor(server.leader, lagging.member)
             timings = monitor.run(load, self.put_rate, lagging.start)
@@ -336,7 +349,7 @@ def _make_put_workload(connections: int, depth: int, target: str) -> UnaryWorklo
         f"three members: put 256 B, {connections} connections x {depth}, {target}",
         connections,
         depth,
-        sources.make_put_source,
+        request_templates.make_put_source,
         verify=verify_puts,
         select_ports=PORT_SELECTORS[target],
     )
@@ -352,7 +365,9 @@ def _make_get_workload(target: str) -> UnaryWorkload:
         f"three members: linearizable get of one key, 10 x 10, {target}",
         10,
         10,
-        lambda prefix: sources.make_single_key_get_source(b"one", len(VALUE), serializable=False),
+        lambda prefix: request_templates.make_single_key_get_source(
+            b"one", len(VALUE), serializable=False
+        ),
         fill=put_single_key,
         select_ports=PORT_SELECTORS[target],
     )

@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from bench.measure import METRICS
-from bench.members import ServerProgram
+from bench.loadgen.socket_loop import LoadError
+from bench.round_metrics import METRICS
 from bench.runner import create_single_member
-from bench.wire import LoadError
+from bench.server_process import ServerProgram
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, Workload
 
 WRAPPER_SCRIPT: Final = Path(__file__).with_name("cprofile_wrapper.py")

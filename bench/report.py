@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from bench.measure import GENERATOR_CPU_THRESHOLD, METRICS, MetricSpec
+from bench.round_metrics import GENERATOR_CPU_THRESHOLD, METRICS, MetricSpec
 from bench.runner import WorkloadResult
 from bench.stats import MetricSummary
 
@@ -20,7 +20,7 @@ OVERVIEW_METRICS: Final = ("rate", "p50_ms", "p99_ms", "server_us")
 HIDDEN_METRICS: Final = (
     "generator_us",
     "generator_busy",
-    "neighbour_busy",
+    "neighbor_busy",
     "others_busy",
     "late_p99_ms",
     "anonymous_mib",

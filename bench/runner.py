@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from bench.client import RpcError
-from bench.measure import METRICS, RoundMetrics
-from bench.members import MemberProcess, ServerProgram, ServerUnderTest, TlsMember
+from bench.auth_member import AuthEnabledMember
+from bench.loadgen.grpc_client import RpcError
+from bench.loadgen.socket_loop import LoadError
+from bench.round_metrics import METRICS, RoundMetrics
+from bench.server_process import MemberProcess, ServerProgram, ServerUnderTest, TlsMember
 from bench.stats import MetricSummary, ratio, summarize
-from bench.users import AuthEnabledMember
-from bench.wire import LoadError
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
 
 ProgressLogger = Callable[[str], None]

@@ -15,10 +15,20 @@ from pathlib import Path
 from typing import Final
 
 from bench.__main__ import create_data_root, find_kvorum_program, print_progress
-from bench.aio import AsyncGrpcClient
-from bench.client import RpcError
-from bench.members import MemberProcess
-from bench.soak_actors import (
+from bench.loadgen.async_client import AsyncGrpcClient
+from bench.loadgen.grpc_client import RpcError
+from bench.loadgen.socket_loop import LoadError
+from bench.server_process import MemberProcess
+from bench.soak_checks import (
+    MIB,
+    CheckResult,
+    ResourceSample,
+    SoakLimits,
+    SoakStats,
+    format_check_results,
+    run_soak_checks,
+)
+from bench.soak_workloads import (
     EVENT_TIMEOUT_SECONDS,
     KEY_GROUPS,
     TICK_SECONDS,
@@ -31,17 +41,7 @@ from bench.soak_actors import (
     get_group_prefix,
     wait_for_all_events,
 )
-from bench.soak_verdict import (
-    MIB,
-    CheckResult,
-    ResourceSample,
-    SoakLimits,
-    SoakStats,
-    format_check_results,
-    run_soak_checks,
-)
 from bench.stats import percentile
-from bench.wire import LoadError
 
 SERVER_FLAGS: Final = (
     "--auto-compaction-mode=periodic",

@@ -8,19 +8,30 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final, Protocol
 
-from bench import client as api
-from bench import gateway, sources
-from bench.client import GrpcClient, prefix_range_end
-from bench.connection import StreamFailure
-from bench.load import ClosedLoopGenerator, LoadSession, OpenLoopGenerator, RequestTimings
-from bench.measure import CpuMeter, RoundMetrics, compute_latency_percentiles, compute_round_metrics
-from bench.members import MemberProcess, ServerUnderTest, probe_with_put
-from bench.sources import VALUE, RequestSource
+from bench import gateway_load
+from bench.auth_member import LOGIN_REQUEST
+from bench.loadgen import grpc_client as api
+from bench.loadgen import request_templates
+from bench.loadgen.grpc_client import GrpcClient, prefix_range_end
+from bench.loadgen.http2_connection import StreamFailure
+from bench.loadgen.load_generators import (
+    ClosedLoopGenerator,
+    LoadSession,
+    OpenLoopGenerator,
+    RequestTimings,
+)
+from bench.loadgen.request_templates import VALUE, RequestSource
+from bench.loadgen.socket_loop import Channel, EpollLoop, LoadError, format_failures
+from bench.loadgen.watch_keepalive_load import LeaseKeepAliveLoad, WatchFanOutLoad
+from bench.round_metrics import (
+    CpuMeter,
+    RoundMetrics,
+    compute_latency_percentiles,
+    compute_round_metrics,
+)
+from bench.server_process import MemberProcess, ServerUnderTest, probe_with_put
 from bench.stats import percentile
-from bench.streams import LeaseKeepAliveLoad, WatchFanOutLoad
-from bench.users import LOGIN_REQUEST
-from bench.wire import Channel, EpollLoop, LoadError, format_failures
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.pb import etcdserverpb as pb
 
 LEASE_TTL_SECONDS: Final = 3600
 MIXED_KEYS: Final = 10_000
@@ -143,7 +154,7 @@ class UnaryWorkload:
         # Every request succeeded, so all generated writes were applied.
         writes = (
             source.write_count
-            if isinstance(source, sources.MixedReadWriteSource)
+            if isinstance(source, request_templates.MixedReadWriteSource)
             else load.ok_count
         )
         run_with_client(server, lambda client: self.verify(client, prefix, writes))
@@ -155,7 +166,7 @@ class UnaryWorkload:
 
 def split_read_write_latencies(source: RequestSource, timings: RequestTimings) -> RoundMetrics:
     """Return separate read and write latencies if the source is mixed."""
-    if not isinstance(source, sources.MixedReadWriteSource):
+    if not isinstance(source, request_templates.MixedReadWriteSource):
         return {}
     reads: list[float] = []
     writes: list[float] = []
@@ -207,7 +218,7 @@ class FixedRatePutWorkload:
         loop = EpollLoop()
         try:
             load = LoadSession(
-                loop, [server.port], 10, sources.make_put_source(prefix), settings.indexed
+                loop, [server.port], 10, request_templates.make_put_source(prefix), settings.indexed
             )
             load.strict = False
             meter = CpuMeter(server)
@@ -308,7 +319,7 @@ class GatewayWorkload:
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
     ) -> RoundMetrics:
         prefix = b"%s/%d/" % (self.name.encode(), round_number)
-        load = gateway.GatewayLoadGenerator(server.port, self.make_factory(prefix), self.check)
+        load = gateway_load.GatewayLoadGenerator(server.port, self.make_factory(prefix), self.check)
         meter = CpuMeter(server)
         try:
             timings = load.run(settings.warm_up, settings.seconds, meter)
@@ -337,7 +348,7 @@ class LeaseGrantWorkload:
             self.title,
             10,
             10,
-            lambda prefix: sources.make_lease_grant_source(LEASE_TTL_SECONDS),
+            lambda prefix: request_templates.make_lease_grant_source(LEASE_TTL_SECONDS),
             verify=lambda client, prefix, count: ok_counts.append(count),
         )
         sample = unary.run_round(server, round_number, settings)
@@ -360,7 +371,7 @@ class StartupWorkload:
 
     def prepare(self, server: ServerUnderTest) -> None:
         if self.puts_in_log:
-            send_requests(server, sources.make_put_source(b"logged/"), self.puts_in_log)
+            send_requests(server, request_templates.make_put_source(b"logged/"), self.puts_in_log)
 
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
@@ -428,7 +439,7 @@ class LoginWorkload:
         loop = EpollLoop()
         try:
             load = LoadSession(
-                loop, [server.port], 10, sources.make_put_source(prefix), settings.indexed
+                loop, [server.port], 10, request_templates.make_put_source(prefix), settings.indexed
             )
             meter = CpuMeter(server)
             puts = OpenLoopGenerator(load, BACKGROUND_PUT_RATE)
@@ -483,7 +494,7 @@ class LoginLoadGenerator:
 def _make_put_workload(name: str, connections: int, depth: int) -> UnaryWorkload:
     title = f"put 256 B, {connections} connections x {depth}"
     return UnaryWorkload(
-        name, title, connections, depth, sources.make_put_source, verify=verify_puts
+        name, title, connections, depth, request_templates.make_put_source, verify=verify_puts
     )
 
 
@@ -499,7 +510,9 @@ def put_single_key(client: GrpcClient) -> None:
 
 def _make_get_workload(name: str, title: str, serializable: bool) -> UnaryWorkload:
     def make_source(prefix: bytes) -> RequestSource:
-        return sources.make_single_key_get_source(b"one", len(VALUE), serializable=serializable)
+        return request_templates.make_single_key_get_source(
+            b"one", len(VALUE), serializable=serializable
+        )
 
     return UnaryWorkload(name, title, 10, 10, make_source, fill=put_single_key)
 
@@ -509,8 +522,10 @@ def _make_numbered_keys(prefix: bytes, keys: int) -> list[bytes]:
 
 
 def _make_mixed_source(prefix: bytes) -> RequestSource:
-    reads = sources.make_random_get_source(b"mixed-keys/", MIXED_KEYS, len(VALUE))
-    return sources.MixedReadWriteSource(reads, sources.make_put_source(prefix), READS_PER_WRITE + 1)
+    reads = request_templates.make_random_get_source(b"mixed-keys/", MIXED_KEYS, len(VALUE))
+    return request_templates.MixedReadWriteSource(
+        reads, request_templates.make_put_source(prefix), READS_PER_WRITE + 1
+    )
 
 
 def list_standard_workloads() -> list[Workload]:
@@ -544,7 +559,9 @@ def list_standard_workloads() -> list[Workload]:
             "range of 1,000 keys, 10 x 1",
             10,
             1,
-            lambda prefix: sources.make_range_source(b"range-keys/", RANGE_KEYS, len(VALUE)),
+            lambda prefix: request_templates.make_range_source(
+                b"range-keys/", RANGE_KEYS, len(VALUE)
+            ),
             fill=lambda client: client.put_keys(
                 _make_numbered_keys(b"range-keys/", RANGE_KEYS), VALUE
             ),
@@ -554,7 +571,7 @@ def list_standard_workloads() -> list[Workload]:
             "txn compare-and-swap, 10 x 10",
             10,
             10,
-            lambda prefix: sources.CompareAndSwapSource(prefix, VALUE),
+            lambda prefix: request_templates.CompareAndSwapSource(prefix, VALUE),
             verify=verify_swaps,
         ),
         UnaryWorkload(
@@ -571,15 +588,15 @@ def list_standard_workloads() -> list[Workload]:
         GatewayWorkload(
             "gateway-put",
             "put 256 B through the JSON gateway, 10 x 10",
-            gateway.make_put_factory,
-            gateway.check_put_response,
+            gateway_load.make_put_factory,
+            gateway_load.check_put_response,
             verify=verify_puts,
         ),
         GatewayWorkload(
             "gateway-range",
             "linearizable get of one key through the JSON gateway, 10 x 10",
-            lambda prefix: gateway.make_get_factory(b"one"),
-            gateway.check_get_response,
+            lambda prefix: gateway_load.make_get_factory(b"one"),
+            gateway_load.check_get_response,
             fill=put_single_key,
         ),
         WatchWorkload("watch-1x1000", "events, 1 key with 1,000 watchers", 1, 1000, 4),

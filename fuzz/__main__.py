@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from fuzz.doors import TARGETS
-from fuzz.hunt import UNLIMITED, Finding, FuzzRunner
-from fuzz.world import FixtureConfig, FixtureManager
-from kvorum.testing.processes import ForkServerClient
-from tests.harness.etcd37 import ensure_etcd37
+from fuzz.fixtures.base import FixtureConfig, FixtureManager
+from fuzz.runner import UNLIMITED, Finding, FuzzRunner
+from fuzz.targets import TARGETS
+from kvorum.testing.process_control import ForkServerClient
+from tests.harness.etcd37_build import ensure_etcd37
 
 MAX_SEED: Final = 1_000_000
 
@@ -32,7 +32,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory(prefix="fuzz-") as directory:
         try:
             if options.bugs is not None:
-                from fuzz.bugs import run_mutation_tests  # deferred: imports server internals
+                from fuzz.mutation_runner import (
+                    run_mutation_tests,  # deferred: imports server internals
+                )
 
                 return run_mutation_tests(options.bugs, options.seed, config, Path(directory))
             return fuzz_targets(options, seed, config, Path(directory))

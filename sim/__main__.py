@@ -16,7 +16,7 @@ from typing import Final
 
 # Compiled modules cannot be patched. Disable them here rather than in __init__.py, because the
 # chaos tests also import this package, and their members must use the compiled modules.
-os.environ.setdefault("KVORUM_PLAIN", "1")
+os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
 
 from sim.run import RunReport, run_seed
 
@@ -29,7 +29,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the simulator. Return exit code 1 if any check failed."""
     options = build_parser().parse_args(arguments)
     if options.bugs is not None:
-        from sim.hunt import run_mutation_tests  # imported lazily: only needed for mutation testing
+        from sim.mutation_runner import (
+            run_mutation_tests,  # imported lazily: only needed for mutation testing
+        )
 
         return run_mutation_tests(options.bugs, processes=options.processes)
     if options.seed is not None and options.seeds == 1 and options.minutes is None:

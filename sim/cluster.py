@@ -9,14 +9,14 @@ from typing import Any
 from kvorum.common.types import MemberID
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.consensus.proposer import NullCaller
-from sim.clientnet import ClientNetwork
-from sim.ledger import InvariantChecker
+from sim.client_network import ClientNetwork
+from sim.fake_stdlib import FakeSystem
+from sim.invariants import InvariantChecker
 from sim.member import SimMember
-from sim.network import PeerNetwork
-from sim.plan import Scenario
+from sim.peer_network import PeerNetwork
 from sim.process import SimProcess, SkewedClock
-from sim.system import FakeSystem
-from sim.world import EventScheduler
+from sim.scenario import Scenario
+from sim.scheduler import EventScheduler
 
 
 class SimCluster:

@@ -7,26 +7,26 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.config import ServerConfig, make_config, parse_urls
-from kvorum.common.h2.server import GrpcMethod
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetrics
 from kvorum.common.types import MemberID
+from kvorum.config import ServerConfig, make_config, parse_urls
+from kvorum.http2.server import GrpcMethod
 from kvorum.member.api.rpc.health import HealthService
-from kvorum.member.api.rpc.services import build_method_table
-from kvorum.member.bootstrap.start import bootstrap
+from kvorum.member.api.rpc.service_registry import build_method_table
+from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.server.errors import LOG_LOSS_ERRORS, LogLossError, UnusableDatabaseError
-from kvorum.member.server.repair.startup import repair_and_open
+from kvorum.member.server.repair.startup_repair import repair_and_open
 from kvorum.member.server.server import Server
 from sim.disk import SimDisk
-from sim.http import SimHttpClient, SimPeerServer
-from sim.network import PeerNetwork, SimTransport
+from sim.fake_stdlib import FakeSystem
+from sim.peer_http import SimHttpClient, SimPeerServer
+from sim.peer_network import PeerNetwork, SimTransport
 from sim.process import SimProcess, SkewedClock
+from sim.scheduler import EventScheduler, enter_process_context, exit_process_context
 from sim.sidecar import SimSidecarLauncher
-from sim.system import FakeSystem
-from sim.world import EventScheduler, enter_process_context, exit_process_context
 
 if TYPE_CHECKING:
-    from kvorum.member.peer.interface import Transport, TransportHost
+    from kvorum.member.peer.transport_interface import Transport, TransportHost
 
 MemberCallback = Callable[["SimMember"], None]
 
@@ -64,7 +64,7 @@ class SimMember:
         self.initial_cluster: list[SimMember] = []
         self.joins_existing = False
         self.may_be_corrupt = False
-        """Whether `sim.damage` may corrupt this member's disk."""
+        """Whether `sim.disk_corruption` may corrupt this member's disk."""
         self.is_etcd = False
         self.repair_error = ""
         """The error message if the last startup failed to repair the member's files."""

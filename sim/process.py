@@ -16,7 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from sim.disk import OpenFile, PowerLossInterrupt, SimDisk
-from sim.world import (
+from sim.scheduler import (
     START_UNIX_TIME,
     EventHandle,
     EventScheduler,
@@ -25,7 +25,7 @@ from sim.world import (
 )
 
 if TYPE_CHECKING:
-    from sim.calls import SimClientCall
+    from sim.grpc_calls import SimClientCall
 
 T = TypeVar("T")
 

@@ -16,13 +16,20 @@ from typing import Any, Final, Protocol
 from zlib import crc32
 
 from kvorum.common.log import get_log_core
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.mvcc.integrity import check_store_integrity, iter_corrupt_revisions
+from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
-from sim import verdicts, words
-from sim.calls import CallResult
-from sim.clients import (
+from sim import final_checks, history_codec
+from sim.admin_clients import LeaderTransferClient, MembershipChangeClient
+from sim.cluster import SimCluster
+from sim.cluster_setup import set_up_cluster
+from sim.disk import PowerLossInterrupt
+from sim.disk_corruption import CorruptionInjector, get_learner_flags
+from sim.fault_injector import FaultInjector
+from sim.firewall import DialFault
+from sim.grpc_calls import CallResult
+from sim.kv_clients import (
     REQUEST_TIMEOUT_SECONDS,
     RETRY_INTERVAL_SECONDS,
     CompactionClient,
@@ -30,21 +37,14 @@ from sim.clients import (
     OperationHistory,
     RpcClient,
 )
-from sim.cluster import SimCluster
-from sim.damage import CorruptionInjector, get_learner_flags
-from sim.disk import PowerLossInterrupt
-from sim.doors import DialFault
-from sim.leases import LeaseClient, check_no_early_lease_expiry
-from sim.limits import CpuLimitExceeded, limit_cpu_time
+from sim.lease_clients import LeaseClient, check_no_early_lease_expiry
 from sim.member import SimMember
-from sim.nemesis import FaultInjector
-from sim.operators import LeaderTransferClient, MembershipChangeClient
-from sim.origins import set_up_cluster
-from sim.plan import Scenario, generate_scenario
+from sim.patching import install_fakes
 from sim.process import SimProcess
-from sim.substitute import install_fakes
-from sim.watchers import WatchClient
-from sim.world import EventScheduler, enter_process_context, exit_process_context
+from sim.scenario import Scenario, generate_scenario
+from sim.scheduler import EventScheduler, enter_process_context, exit_process_context
+from sim.watch_clients import WatchClient
+from sim.watchdog import CpuLimitExceeded, limit_cpu_time
 
 RECOVERY_TIMEOUT_SECONDS: Final = 30.0
 """Time allowed for all members to serve and converge after the faults stop."""
@@ -345,7 +345,7 @@ class Simulation:
             elif member.process is None or not member.is_serving:
                 self.scheduler.call_later(RETRY_INTERVAL_SECONDS, send_probe, member)
             else:
-                method, data = member.methods[words.ALARM], message.SerializeToString()
+                method, data = member.methods[history_codec.ALARM], message.SerializeToString()
                 clients.call_unary(
                     member.process,
                     method,
@@ -494,9 +494,9 @@ class Simulation:
         members = cluster.members
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
         leases = [lease for client in self.lease_clients for lease in client.leases]
-        events = verdicts.reconstruct_events(history.records)
+        events = final_checks.reconstruct_events(history.records)
         if self._has_unrecoverable_data_loss():
-            for violation in verdicts.check_linearizability(
+            for violation in final_checks.check_linearizability(
                 self.history.operations, watches, events
             ):
                 cluster.invariants.report_violation(violation)
@@ -511,11 +511,11 @@ class Simulation:
                 f"the roles were {self.corruption_injector.roles}, and are now {roles}"
             )
         violations = [
-            *verdicts.check_acked_writes_survive(members, self.history.acked_revision),
-            *verdicts.check_member_states_equal(members),
+            *final_checks.check_acked_writes_survive(members, self.history.acked_revision),
+            *final_checks.check_member_states_equal(members),
             *check_no_early_lease_expiry(leases, history.revoked, self.scenario.clock_drift),
-            *verdicts.check_watch_guarantees(watches, events, members),
-            *verdicts.check_linearizability(self.history.operations, watches, events),
+            *final_checks.check_watch_guarantees(watches, events, members),
+            *final_checks.check_linearizability(self.history.operations, watches, events),
         ]
         for violation in violations:
             cluster.invariants.report_violation(violation)

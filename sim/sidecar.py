@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.member.ipc.observed import ActivityReport, decode_activity_report
+from kvorum.member.ipc.sidecar_messages import ActivityReport, decode_activity_report
 from kvorum.member.server.server import Server
-from kvorum.sidecar.files import MemberDatabaseReader
+from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 
 if TYPE_CHECKING:
     from random import Random

@@ -7,10 +7,10 @@ from random import Random
 from typing import Final, Literal
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request, Txn
 from kvorum.testing.watch_guarantees import Response, Watch
-from sim import words
+from sim import history_codec
 
 COMPARE_OPERATORS: Final[list[Literal["<", ">", "="]]] = ["<", ">", "="]
 PROGRESS_REQUEST: Final = pb.WatchRequest(
@@ -118,7 +118,7 @@ def record_watch_response(watch: Watch, response: pb.WatchResponse) -> None:
     watch.responses.append(
         Response(
             response.header.revision,
-            tuple(map(words.convert_watch_event, response.events)),
+            tuple(map(history_codec.convert_watch_event, response.events)),
             created=response.created,
             canceled=response.canceled,
             compacted=response.compact_revision,

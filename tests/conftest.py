@@ -1,4 +1,4 @@
-"""Fixtures for all tests. The options and hooks are in `tests.harness.plugin`."""
+"""Fixtures for all tests. The options and hooks are in `tests.harness.pytest_plugin`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.binaries import EtcdBinaries, find_etcd_binaries, find_kvorum_binary
-from tests.harness.etcd37 import ensure_etcd37, ensure_etcd37_binaries, is_etcd37_built
-from tests.harness.member import MemberFactory
-from tests.harness.need import require_prerequisite
-from tests.harness.network import NamespaceNetwork, get_netns_skip_reason
-from tests.harness.seeds import get_session_seed
-from tests.harness.tls_front import WITH_TLS, force_client_tls
+from tests.harness.etcd37_build import ensure_etcd37, ensure_etcd37_binaries, is_etcd37_built
+from tests.harness.member_process import MemberFactory
+from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
+from tests.harness.prerequisites import require_prerequisite
+from tests.harness.random_seeds import get_session_seed
+from tests.harness.server_binaries import EtcdBinaries, find_etcd_binaries, find_kvorum_binary
+from tests.harness.tls_proxy import WITH_TLS, force_client_tls
 
 
 @pytest.fixture(scope="session", autouse=WITH_TLS)

@@ -1,5 +1,5 @@
 # Builds and tests a release, and publishes it if a version was tagged. When started by hand, it
-# publishes nothing. The steps are in tools/release.py, so that `make release` can run them too.
+# publishes nothing. The steps are in scripts/release.py, so that `make release` can run them too.
 name: release
 
 on:
@@ -31,7 +31,7 @@ jobs:
         uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: python tools/release.py version build sbom
+      - run: python scripts/release.py version build sbom
       - uses: actions/upload-artifact@v6
         with:
           name: dist-pure
@@ -54,7 +54,7 @@ jobs:
         with:
           name: dist-pure
           path: dist
-      - run: python tools/release.py cibuildwheel
+      - run: python scripts/release.py cibuildwheel
         env:
           CIBW_SKIP: ${{ matrix.libc == 'manylinux' && '*-musllinux_*' || '*-manylinux_*' }}
       - uses: actions/upload-artifact@v6
@@ -71,7 +71,7 @@ jobs:
       - *checkout
       - *python
       - *pure
-      - run: python tools/release.py reproduce compile recompile
+      - run: python scripts/release.py reproduce compile recompile
 
   check:
     name: Check the files and upgrades
@@ -90,7 +90,7 @@ jobs:
           pattern: dist-*
           path: dist
           merge-multiple: true
-      - run: python tools/release.py check install upgrade
+      - run: python scripts/release.py check install upgrade
 
   suite:
     name: Run all tests against the wheels
@@ -110,7 +110,7 @@ jobs:
           cache: false # other workflows could have written to a cache
       - *all
       - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
-      - run: python tools/release.py suite
+      - run: python scripts/release.py suite
 
   client:
     name: Test the client on ${{ matrix.runner }} with Python ${{ matrix.python }}
@@ -130,7 +130,7 @@ jobs:
           check-latest: true
       - *go
       - *pure
-      - run: python tools/release.py client
+      - run: python scripts/release.py client
 
   alpine:
     name: Test the client on Alpine
@@ -145,7 +145,7 @@ jobs:
       - run: >-
           docker run --rm --volume "$PWD:/kvorum" --workdir /kvorum
           --env KVORUM_ETCD37=/kvorum/build/etcd python:3-alpine
-          python tools/release.py client
+          python scripts/release.py client
 
   macos:
     name: Test the server on macOS
@@ -156,7 +156,7 @@ jobs:
       - *checkout
       - *python
       - *pure
-      - run: python tools/release.py macos
+      - run: python scripts/release.py macos
 
   image:
     name: Build the image for ${{ matrix.arch }}
@@ -170,7 +170,7 @@ jobs:
     steps:
       - *checkout
       - *python
-      - run: python tools/release.py image
+      - run: python scripts/release.py image
       - uses: actions/upload-artifact@v6
         with:
           name: image-${{ matrix.arch }}

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import aetcd
 
-from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
 
 
 class AetcdDriver(AsyncDriver):

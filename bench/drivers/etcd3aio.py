@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import etcd3aio
 from etcd3aio.kv import prefix_range_end
 
-from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
 
 
 class Etcd3aioDriver(AsyncDriver):

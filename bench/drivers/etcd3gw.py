@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import etcd3gw
 
-from bench.drivers.work import BlockingDriver, KeyValue, run_blocking_benchmark
+from bench.drivers.driver_harness import BlockingDriver, KeyValue, run_blocking_benchmark
 
 
 class Etcd3gwDriver(BlockingDriver):

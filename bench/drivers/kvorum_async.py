@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from bench.drivers.work import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
 from kvorum import AsyncClient
 
 

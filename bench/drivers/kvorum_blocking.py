@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bench.drivers.work import BlockingDriver, KeyValue, run_blocking_benchmark
+from bench.drivers.driver_harness import BlockingDriver, KeyValue, run_blocking_benchmark
 from kvorum import Client
 
 

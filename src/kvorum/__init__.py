@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvorum.compiled import select_compiled_or_source
+from kvorum.compiled_modules import select_compiled_or_source
 from kvorum.version import VERSION as __version__
 
 # This must come before any other import from this package, because it selects the compiled or the

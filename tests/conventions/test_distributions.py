@@ -14,12 +14,12 @@ import grimp
 import pytest
 
 from kvorum.version import VERSION
-from tests.harness.project import ROOT
+from tests.harness.user_project import ROOT
 
 PACKAGE_DIR = ROOT / "src" / "kvorum"
-is_client_file = run_path(str(ROOT / "server" / "distributions.py"))["in_client"]
+is_client_file = run_path(str(ROOT / "packages/kvorum-server" / "distributions.py"))["in_client"]
 
-GUARDED_MODULES = {"kvorum.embed", "kvorum.scripts", "kvorum.testing.members"}
+GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing.members"}
 """Modules of the client that import the server, but only after checking that it is installed."""
 
 INSTALL_HINT = "Run: pip install 'kvorum[server]'"
@@ -43,17 +43,19 @@ def test_client_distribution_contains_every_module_it_imports() -> None:
 
 
 def test_wheels_are_built_with_the_locked_versions() -> None:
-    pins = re.findall(r'"(mypy==.*)"', (ROOT / "server" / "setup.py").read_text())
+    pins = re.findall(r'"(mypy==.*)"', (ROOT / "packages/kvorum-server" / "setup.py").read_text())
     assert pins
-    for project in (ROOT, ROOT / "server", ROOT / "compat"):
+    for project in (ROOT, ROOT / "packages/kvorum-server", ROOT / "packages/kvorum-etcd3"):
         pins += tomllib.loads((project / "pyproject.toml").read_text())["build-system"]["requires"]
     assert set(pins) <= set((ROOT / "requirements.lock").read_text().splitlines())
 
 
 def test_distributions_and_helm_chart_use_current_version() -> None:
-    server = tomllib.loads((ROOT / "server" / "pyproject.toml").read_text())
+    server = tomllib.loads((ROOT / "packages/kvorum-server" / "pyproject.toml").read_text())
     assert f"kvorum=={VERSION}" in server["project"]["dependencies"]
-    etcd3 = tomllib.loads((ROOT / "compat" / "pyproject.toml").read_text())["project"]
+    etcd3 = tomllib.loads((ROOT / "packages/kvorum-etcd3" / "pyproject.toml").read_text())[
+        "project"
+    ]
     assert (etcd3["version"], etcd3["dependencies"]) == (VERSION, [f"kvorum=={VERSION}"])
     assert f"appVersion: {VERSION}\n" in (ROOT / "deploy" / "helm" / "Chart.yaml").read_text()
 
@@ -85,7 +87,7 @@ def run_failing_python(client_install: Path, *arguments: str) -> str:
 
 @pytest.mark.slow
 def test_etcd3_needs_only_the_client(client_install: Path) -> None:
-    shutil.copytree(ROOT / "compat" / "src" / "etcd3", client_install / "etcd3")
+    shutil.copytree(ROOT / "packages/kvorum-etcd3" / "src" / "etcd3", client_install / "etcd3")
     assert (
         run_failing_python(
             client_install, "-c", "import etcd3; etcd3.client().close(); exit('done')"
@@ -98,7 +100,7 @@ def test_etcd3_needs_only_the_client(client_install: Path) -> None:
 @pytest.mark.parametrize("command", ["kvorum", "kvorumctl", "kvorumutl"])
 def test_command_without_server_prints_install_hint(client_install: Path, command: str) -> None:
     output = run_failing_python(
-        client_install, "-c", f"from kvorum.scripts import {command}; {command}()"
+        client_install, "-c", f"from kvorum.entry_points import {command}; {command}()"
     )
     assert (
         output == f"This command needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
@@ -122,7 +124,7 @@ def test_missing_server_fails_only_tests_that_use_fixtures(client_install: Path)
         "def test_with(kvorum): pass\ndef test_without(): pass\n"
     )
     output = run_failing_python(
-        client_install, "-m", "pytest", "-p", "kvorum.testing.plugin", "test_it.py"
+        client_install, "-m", "pytest", "-p", "kvorum.testing.pytest_plugin", "test_it.py"
     )
     assert (
         f"\nThis fixture needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
@@ -137,7 +139,7 @@ def test_server_version_mismatch_is_rejected(client_install: Path) -> None:
     (client_install / "kvorum" / "common" / "keyranges.so").write_text(
         "compiled from other sources"
     )
-    script = "import kvorum.client, kvorum.scripts; kvorum.scripts.kvorum()"
+    script = "import kvorum.client, kvorum.entry_points; kvorum.entry_points.kvorum()"
     assert (
         f"its version is 0.9.0 and the client's is {VERSION}. {INSTALL_HINT}"
         in run_failing_python(client_install, "-c", script)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.harness.project import ROOT
+from tests.harness.user_project import ROOT
 
 
 def test_every_claim_names_an_existing_test() -> None:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum.common.net.tls.selfsigned import build_key_usage, create_certificate_builder
+from kvorum.net.tls.self_signed import build_key_usage, create_certificate_builder
 
 PEM = serialization.Encoding.PEM
 DER = serialization.Encoding.DER

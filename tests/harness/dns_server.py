@@ -14,8 +14,8 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from kvorum.common.net.urls import is_ip
-from kvorum.member.bootstrap.names import DnsLookupError, DnsResolver
+from kvorum.member.bootstrap.dns_resolver import DnsLookupError, DnsResolver
+from kvorum.net.urls import is_ip
 
 DnsRecords = Mapping[tuple[str, str], list[str]]
 """Maps keys like ``("_etcd-server._tcp.example.", "SRV")`` to values like ``0 0 2380

@@ -8,19 +8,19 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from kvorum.common.config import ServerConfig, make_config, parse_urls
 from kvorum.common.errors import EtcdError
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetrics
 from kvorum.common.types import ANONYMOUS, MemberID
-from kvorum.member.bootstrap.start import bootstrap
+from kvorum.config import ServerConfig, make_config, parse_urls
+from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.interface import TransportHost
+from kvorum.member.peer.transport_interface import TransportHost
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.server import Server
-from tests.harness.wire import FakeNetwork, FakePeerTransport
-from tests.harness.wire_http import FakePeerHttpClient
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from tests.harness.fake_network import FakeNetwork, FakePeerTransport
+from tests.harness.fake_peer_http import FakePeerHttpClient
 
 TEST_TIMEOUT_SECONDS = 300.0
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from _pytest.mark import ParameterSet
 
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.ctl import EtcdctlCommand, EtcdctlRunner
-from tests.harness.member import MemberFactory
-from tests.harness.rpc import ALARM, PUT, GrpcClient
-from tests.interop.stories import SCENARIOS, UNIMPLEMENTED_SCENARIOS
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.etcdctl_runner import EtcdctlCommand, EtcdctlRunner
+from tests.harness.grpc_client import ALARM, PUT, GrpcClient
+from tests.harness.member_process import MemberFactory
+from tests.harness.server_binaries import EtcdBinaries
+from tests.interop.etcdctl_scenarios import SCENARIOS, UNIMPLEMENTED_SCENARIOS
 
 
 class ServerPair:

@@ -8,11 +8,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.member.api.rpc.large_deletes import THROTTLE_MIN_KEYS
-from tests.harness.cluster import start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.rpc import DELETE_RANGE, HASH_KV, PUT, RANGE, TXN, GrpcClient, RpcFailedError
-from tests.harness.wait import wait_for
+from kvorum.member.api.rpc.large_delete_queue import THROTTLE_MIN_KEYS
+from tests.harness.grpc_client import (
+    DELETE_RANGE,
+    HASH_KV,
+    PUT,
+    RANGE,
+    TXN,
+    GrpcClient,
+    RpcFailedError,
+)
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import start_cluster
 
 BATCH_SIZE = 1000
 

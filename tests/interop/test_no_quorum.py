@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.methods import METHODS, StreamingKind
-from tests.harness.cluster import start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.rpc import STATUS, GrpcClient
-from tests.harness.wait import wait_for
+from kvorum.member.api.method_table import METHODS, StreamingKind
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.grpc_client import STATUS, GrpcClient
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import start_cluster
 
 # On a busy machine, slow password hashing would make the client time out first.
 FLAGS = ("--heartbeat-interval=50", "--bcrypt-cost=4")

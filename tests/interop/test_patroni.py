@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 
-from tests.harness.cached import ensure_virtualenv
-from tests.harness.cluster import move_leader, start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.need import require_prerequisite
-from tests.harness.ports import free_port
-from tests.harness.project import ROOT
-from tests.harness.wait import wait_for
+from tests.harness.build_cache import ensure_virtualenv
+from tests.harness.free_ports import free_port
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.prerequisites import require_prerequisite
+from tests.harness.process_cluster import move_leader, start_cluster
+from tests.harness.user_project import ROOT
 
 REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20

@@ -17,20 +17,20 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.messages import iter_nested_messages
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.cluster import start_members
-from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.need import skip_unless
-from tests.harness.rpc import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, GrpcClient, RpcResult
-from tests.harness.seeds import get_session_seed
-from tests.harness.wait import wait_for
-from tests.interop.differential.generator import RequestGenerator
+from kvorum.pb import etcdserverpb as pb
+from kvorum.proxy.message_rewriter import iter_nested_messages
+from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, GrpcClient, RpcResult
+from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.prerequisites import skip_unless
+from tests.harness.process_cluster import start_members
+from tests.harness.random_seeds import get_session_seed
+from tests.harness.server_binaries import EtcdBinaries
+from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner
+from tests.interop.differential.server_driver import ServerDriver
 from tests.interop.differential.steps import RequestStep, StepKind
-from tests.interop.differential.target import ServerDriver
-from tests.interop.proxy_stories import (
+from tests.interop.proxy_scenarios import (
     RPCS,
     SCENARIOS,
     EtcdProxyBug,
@@ -105,7 +105,10 @@ def test_proxy_responses_match_member(
     pair = harness.get_shared_proxies(namespace)
 
     def run_scenario(server: MemberProcess, prefix: str) -> RecordingClient:
-        with GrpcClient(server.endpoint) as client, GrpcClient(harness.member.endpoint) as direct:
+        with (
+            GrpcClient(server.endpoint) as client,
+            GrpcClient(harness.member_process.endpoint) as direct,
+        ):
             recorder = RecordingClient(
                 client, direct, prefix.encode(), is_etcd_proxy=server is pair.etcd
             )
@@ -113,7 +116,7 @@ def test_proxy_responses_match_member(
             return recorder
 
     member, etcd_proxy, kvorum_proxy = (
-        run_scenario(harness.member, ""),
+        run_scenario(harness.member_process, ""),
         *(run_scenario(proxy, namespace) for proxy in pair),
     )
     problems = []
@@ -247,7 +250,7 @@ def test_empty_txn_operation_crashes_only_etcd_proxy(harness: ProxyHarness) -> N
     pair = harness.start_proxies("grpc-proxy")
     request = pb.TxnRequest(success=[pb.RequestOp()]).SerializeToString()
     member_reply, etcd_reply, kvorum_reply = (
-        _call_server(server, TXN.path, request) for server in (harness.member, *pair)
+        _call_server(server, TXN.path, request) for server in (harness.member_process, *pair)
     )
     assert kvorum_reply == member_reply
     assert (etcd_reply.code, pair.etcd.wait_exit()) == ("UNAVAILABLE", 2)
@@ -367,7 +370,7 @@ def test_proxy_accepts_all_etcd_flags(harness: ProxyHarness, command: str, tmp_p
         assert proxy.wait_exit() == 0
         return set(re.findall(r"^ +(?:-\w, )?(--[\w-]+)", proxy.log_text(), re.MULTILINE))
 
-    etcd_flags, kvorum_flags = map(list_flags, harness.binaries)
+    etcd_flags, kvorum_flags = map(list_flags, harness.server_binaries)
     assert len(etcd_flags) > 5
     assert etcd_flags <= kvorum_flags
 
@@ -385,7 +388,7 @@ def test_etcdctl_output_is_the_same_through_proxies(
 ) -> None:
     commands = ["put ctl 1", "get ct --prefix", "lease revoke 404", "lock mutex echo locked"]
     servers = [
-        harness.member,
+        harness.member_process,
         *harness.get_shared_proxies("tenant/"),
         *harness.start_proxies("gateway"),
     ]

@@ -14,12 +14,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.cached import ensure_virtualenv, lock_directory
-from tests.harness.cluster import start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.need import require_prerequisite, skip_unless
-from tests.harness.project import ROOT
+from tests.harness.build_cache import ensure_virtualenv, lock_directory
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.prerequisites import require_prerequisite, skip_unless
+from tests.harness.process_cluster import start_cluster
+from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.user_project import ROOT
 
 RELEASE: Final = "etcd3-0.12.0"
 SHA256: Final = "89a704cb389bf0a010a1fa050ce19342d23bf6371ebda1c21cfe8ff3ed488726"
@@ -94,7 +94,7 @@ def start_suite(
     env = {
         "PATH": f"{directory}:{os.defpath}",
         "PYTHONPATH": f"{ROOT / 'compat' / 'src'}:{ROOT / 'src'}",
-        "KVORUM_PLAIN": "1",
+        "KVORUM_NO_EXTENSIONS": "1",
         "ETCDCTL_ENDPOINTS": cluster[0].endpoint,
         "TEST_ETCD_VERSION": "v3.7",
     }

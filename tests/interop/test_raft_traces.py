@@ -20,11 +20,11 @@ from kvorum.member.raft.quorum import (
 )
 from kvorum.member.raft.tracker import ProgressTracker
 from kvorum.member.raft.types import NO_LIMIT
-from tests.harness.etcd37 import SOURCE_DIR
-from tests.harness.need import require_prerequisite
-from tests.unit.member.raft.raftlab import describe, naive_quorum
-from tests.unit.member.raft.raftlab.datadriven import TraceCase, replay_trace
-from tests.unit.member.raft.raftlab.interaction import TraceInterpreter, parse_conf_changes
+from tests.harness.etcd37_build import SOURCE_DIR
+from tests.harness.prerequisites import require_prerequisite
+from tests.unit.member.raft.rafttest import naive_quorum, trace_format
+from tests.unit.member.raft.rafttest.datadriven import TraceCase, replay_trace
+from tests.unit.member.raft.rafttest.trace_interpreter import TraceInterpreter, parse_conf_changes
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ class ConfChangeTrace:
             return f"{error}\n"
         finally:
             self.last_index += 1
-        return f"{self.tracker.config}\n{describe.format_progress(self.tracker.progress)}"
+        return f"{self.tracker.config}\n{trace_format.format_progress(self.tracker.progress)}"
 
     def _apply_change(self, case: TraceCase) -> confchange.ChangedConfig:
         changes = parse_conf_changes(case.input)

@@ -9,19 +9,19 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
+from kvorum.bolt.reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_bolt_file
 from kvorum.member.snap.snapshotter import SnapshotFiles
-from kvorum.member.wal.reading import find_latest_snapshot, read_log
-from kvorum.member.wal.snapshot import SnapshotRecord
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.rpc import DELETE_RANGE, LEASE_GRANT, PUT, GrpcClient
-from tests.harness.v2store import parse_v2_store
-from tests.harness.wait import wait_for
-from tests.unit.member.snap.bolt_layout import parse_bolt_file
+from kvorum.member.wal.reader import find_latest_snapshot, read_log
+from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, GrpcClient
+from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.v2store_parser import parse_v2_store
+from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 BUCKETS = [
     b"alarm",

@@ -15,10 +15,9 @@ import grpc
 import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.embedded import txn_op
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.rpc import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import txn_op
+from tests.harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     LEASE_GRANT,
@@ -28,7 +27,8 @@ from tests.harness.rpc import (
     TXN,
     RpcMethod,
 )
-from tests.harness.wait import wait_for
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
 
 trace_service = pytest.importorskip(
     "opentelemetry.proto.collector.trace.v1.trace_service_pb2",

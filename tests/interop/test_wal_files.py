@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 from google_crc32c import extend
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import raftpb
 from kvorum.member.raft.types import Entry, EntryType, HardState
 from kvorum.member.wal.encoder import Encoder
 from kvorum.member.wal.errors import SegmentLockedError
 from kvorum.member.wal.log import open_log
-from kvorum.member.wal.reading import find_latest_snapshot, read_log
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.member import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.rpc import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, GrpcClient
-from tests.harness.walfile import read_wal_snapshot_records
-from tests.unit.member.wal import wal_layout
+from kvorum.member.wal.reader import find_latest_snapshot, read_log
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import raftpb
+from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, GrpcClient
+from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.wal_frames import read_wal_snapshot_records
+from tests.unit.member.wal import reference_wal_parser
 
 FLAGS = [*FAST_ELECTION_FLAGS, "--unsafe-no-fsync"]
 VALUE_SIZE_BYTES = 1_000_000
@@ -53,10 +53,12 @@ def etcd_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
     return member.data_dir
 
 
-def decode_entries(records: list[wal_layout.ParsedRecord], after: int = 0) -> list[raftpb.Entry]:
+def decode_entries(
+    records: list[reference_wal_parser.ParsedRecord], after: int = 0
+) -> list[raftpb.Entry]:
     entries: list[raftpb.Entry] = []
     for record in records:
-        if record.kind == wal_layout.ENTRY_TYPE:
+        if record.kind == reference_wal_parser.ENTRY_TYPE:
             entry = raftpb.Entry.FromString(record.data or b"")
             del entries[max(0, entry.Index - 1) :]
             entries.append(entry)
@@ -65,28 +67,28 @@ def decode_entries(records: list[wal_layout.ParsedRecord], after: int = 0) -> li
 
 def test_layout_checker_accepts_etcd_wal_with_two_segments(etcd_data_dir: Path) -> None:
     directory = etcd_data_dir / "member" / "wal"
-    records = wal_layout.parse_and_verify_wal(directory, extend)
+    records = reference_wal_parser.parse_and_verify_wal(directory, extend)
     segments = sorted(directory.glob("*.wal"))
     assert len(segments) == 2
     assert 64_000_000 <= segments[0].stat().st_size < 64_000_000 + 2 * VALUE_SIZE_BYTES
     assert segments[1].stat().st_size == 64_000_000
-    kinds = [record.kind for record in wal_layout.parse_segment(segments[1])[:4]]
+    kinds = [record.kind for record in reference_wal_parser.parse_segment(segments[1])[:4]]
     assert kinds == [
-        wal_layout.CRC_TYPE,
-        wal_layout.METADATA_TYPE,
-        wal_layout.STATE_TYPE,
-        wal_layout.ENTRY_TYPE,
+        reference_wal_parser.CRC_TYPE,
+        reference_wal_parser.METADATA_TYPE,
+        reference_wal_parser.STATE_TYPE,
+        reference_wal_parser.ENTRY_TYPE,
     ]
     assert len(decode_entries(records)) > VALUE_COUNT + 60
 
 
 def test_reader_agrees_with_layout_checker(etcd_data_dir: Path) -> None:
     directory = etcd_data_dir / "member" / "wal"
-    records = wal_layout.parse_and_verify_wal(directory, extend)
+    records = reference_wal_parser.parse_and_verify_wal(directory, extend)
     result = read_log(directory)
     assert result.metadata == records[1].data
     assert pb.Metadata.FromString(result.metadata).NodeID
-    last = [record.data for record in records if record.kind == wal_layout.STATE_TYPE][-1]
+    last = [record.data for record in records if record.kind == reference_wal_parser.STATE_TYPE][-1]
     state = raftpb.HardState.FromString(last or b"")
     assert result.hard_state == HardState(state.term, state.vote, state.commit)
     expected = decode_entries(records)
@@ -115,13 +117,13 @@ def test_encoder_reproduces_etcd_wal_bytes(etcd_data_dir: Path) -> None:
     written = first.read_bytes()
     rebuilt = bytearray()
     crc = 0
-    for record in wal_layout.parse_segment(first):
-        if record.kind == wal_layout.ENTRY_TYPE:
+    for record in reference_wal_parser.parse_segment(first):
+        if record.kind == reference_wal_parser.ENTRY_TYPE:
             encoder = Encoder(b"", crc=crc, offset=len(rebuilt))
             entry = raftpb.Entry.FromString(record.data or b"")
             kvorum_entry = Entry(entry.Term, entry.Index, EntryType(entry.Type), entry.Data)
             rebuilt += b"".join(encoder.encode(None, [kvorum_entry]).chunks)
-        elif record.kind == wal_layout.STATE_TYPE:
+        elif record.kind == reference_wal_parser.STATE_TYPE:
             encoder = Encoder(b"", crc=crc, offset=len(rebuilt))
             state = raftpb.HardState.FromString(record.data or b"")
             hard_state = HardState(state.term, state.vote, state.commit)
@@ -150,7 +152,7 @@ def small_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
     for path in (data / "member" / "snap").iterdir():
         path.unlink()
     tail = max((data / "member" / "wal").glob("*.wal"))
-    os.truncate(tail, wal_layout.parse_segment(tail)[-1].end + 8192)
+    os.truncate(tail, reference_wal_parser.parse_segment(tail)[-1].end + 8192)
     return data
 
 
@@ -172,7 +174,7 @@ def test_etcd_applies_entries_appended_by_kvorum(
         log.write(log.encode(HardState(term, vote, index), entries))
     log.close()
     assert len(list(directory.glob("*.wal"))) == 2
-    wal_layout.parse_and_verify_wal(directory, extend)
+    reference_wal_parser.parse_and_verify_wal(directory, extend)
     with run_member(member) as client:
         for key, value in (
             (b"key59", bytes([60]) * 700),
@@ -181,7 +183,7 @@ def test_etcd_applies_entries_appended_by_kvorum(
         ):
             assert client.call(RANGE, key=key).kvs[0].value == value
         client.call(PUT, key=b"after", value=b"both")
-    wal_layout.parse_and_verify_wal(directory, extend)
+    reference_wal_parser.parse_and_verify_wal(directory, extend)
     new = read_log(directory).entries[index:]
     assert any(b"after" in entry.data for entry in new)
 

@@ -23,28 +23,20 @@ if TYPE_CHECKING:
     from kvorum.client.aio.admin import AsyncCluster as AsyncCluster
     from kvorum.client.aio.client import AsyncClient as AsyncClient
     from kvorum.client.aio.client import AsyncTransaction as AsyncTransaction
-    from kvorum.client.aio.handles import AsyncEphemeralKey as AsyncEphemeralKey
-    from kvorum.client.aio.handles import AsyncMirror as AsyncMirror
-    from kvorum.client.aio.held import AsyncManagedResource as AsyncManagedResource
-    from kvorum.client.aio.held import AsyncMutex as AsyncMutex
+    from kvorum.client.aio.managed_resource import AsyncManagedResource as AsyncManagedResource
+    from kvorum.client.aio.managed_resource import AsyncMutex as AsyncMutex
+    from kvorum.client.aio.resource_views import AsyncEphemeralKey as AsyncEphemeralKey
+    from kvorum.client.aio.resource_views import AsyncMirror as AsyncMirror
     from kvorum.client.aio.watch import AsyncWatch as AsyncWatch
     from kvorum.client.blocking.admin import Auth as Auth
     from kvorum.client.blocking.admin import Cluster as Cluster
     from kvorum.client.blocking.client import Client as Client
     from kvorum.client.blocking.client import Transaction as Transaction
-    from kvorum.client.blocking.handles import EphemeralKey as EphemeralKey
-    from kvorum.client.blocking.handles import Mirror as Mirror
-    from kvorum.client.blocking.held import ManagedResource as ManagedResource
-    from kvorum.client.blocking.held import Mutex as Mutex
+    from kvorum.client.blocking.managed_resource import ManagedResource as ManagedResource
+    from kvorum.client.blocking.managed_resource import Mutex as Mutex
+    from kvorum.client.blocking.resource_views import EphemeralKey as EphemeralKey
+    from kvorum.client.blocking.resource_views import Mirror as Mirror
     from kvorum.client.blocking.watch import Watch as Watch
-    from kvorum.client.data import CommitResult as CommitResult
-    from kvorum.client.data import Entry as Entry
-    from kvorum.client.data import Member as Member
-    from kvorum.client.data import MemberStatus as MemberStatus
-    from kvorum.client.data import Permission as Permission
-    from kvorum.client.data import PermissionType as PermissionType
-    from kvorum.client.data import StrOrBytes as StrOrBytes
-    from kvorum.client.data import WatchEvent as WatchEvent
     from kvorum.client.errors import AccessDenied as AccessDenied
     from kvorum.client.errors import Compacted as Compacted
     from kvorum.client.errors import Error as Error
@@ -58,14 +50,22 @@ if TYPE_CHECKING:
     from kvorum.client.errors import WaitTimeout as WaitTimeout
     from kvorum.client.lease import Lease as Lease
     from kvorum.client.lease import Lock as Lock
-    from kvorum.client.plans.transactions import TxnGuard as TxnGuard
-    from kvorum.client.steps import Condition as Condition
-    from kvorum.client.steps import Delete as Delete
-    from kvorum.client.steps import Get as Get
-    from kvorum.client.steps import Key as Key
-    from kvorum.client.steps import KeyField as KeyField
-    from kvorum.client.steps import Put as Put
-    from kvorum.client.steps import TxnOp as TxnOp
+    from kvorum.client.operations.transactions import TxnGuard as TxnGuard
+    from kvorum.client.results import CommitResult as CommitResult
+    from kvorum.client.results import Entry as Entry
+    from kvorum.client.results import Member as Member
+    from kvorum.client.results import MemberStatus as MemberStatus
+    from kvorum.client.results import Permission as Permission
+    from kvorum.client.results import PermissionType as PermissionType
+    from kvorum.client.results import StrOrBytes as StrOrBytes
+    from kvorum.client.results import WatchEvent as WatchEvent
+    from kvorum.client.txn_ops import Condition as Condition
+    from kvorum.client.txn_ops import Delete as Delete
+    from kvorum.client.txn_ops import Get as Get
+    from kvorum.client.txn_ops import Key as Key
+    from kvorum.client.txn_ops import KeyField as KeyField
+    from kvorum.client.txn_ops import Put as Put
+    from kvorum.client.txn_ops import TxnOp as TxnOp
 else:
     _EXPORTS_BY_MODULE = {
         "aio.admin": "AsyncAuth AsyncCluster",

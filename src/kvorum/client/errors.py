@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.core.status import RpcError
+from kvorum.http2.core.grpc_headers import RpcError
 
 
 class Error(Exception):

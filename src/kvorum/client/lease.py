@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from kvorum.client.arguments import check_seconds
+from kvorum.client.validation import check_seconds
 
 
 def boottime() -> float:

@@ -22,18 +22,18 @@ from kvorum.client.errors import (
     to_client_error,
     was_not_applied,
 )
-from kvorum.client.methods import AUTH_STATUS, AUTHENTICATE, MEMBER_LIST, WATCH, RpcMethod
+from kvorum.client.rpc_methods import AUTH_STATUS, AUTHENTICATE, MEMBER_LIST, WATCH, RpcMethod
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, ClientSettings, parse_endpoint
 from kvorum.common.errors import Code
-from kvorum.common.h2.core.limits import Limits
-from kvorum.common.h2.core.status import RpcError
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.http2.core.limits import Limits
+from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from kvorum.common.h2.client.calls import StreamCall
-    from kvorum.common.net.urls import URL
+    from kvorum.http2.client.calls import StreamCall
+    from kvorum.net.urls import URL
 
 T = TypeVar("T")
 M = TypeVar("M")
@@ -458,7 +458,7 @@ class RetryState:
             raise to_client_error(error) from None
         tls_failure = ""
         if TLS_ERROR_MARKER in error.message:
-            from kvorum.client.credentials import explain_tls_failure
+            from kvorum.client.tls_credentials import explain_tls_failure
 
             tls_failure = explain_tls_failure(session.settings.credentials, error.message)
             if not tls_failure:

@@ -7,15 +7,15 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from kvorum.client import arguments
+from kvorum.client import validation
 from kvorum.client.errors import InvalidRequest
-from kvorum.common.memberdir import DIR_ENV_VAR, read_member_client_env
-from kvorum.common.net.urls import URL
+from kvorum.common.member_env_file import DIR_ENV_VAR, read_member_client_env
+from kvorum.net.urls import URL
 
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-    from kvorum.common.net.credentials import TlsCredentials
+    from kvorum.net.tls_credentials import TlsCredentials
 
 StrPath: TypeAlias = str | os.PathLike[str]
 
@@ -101,11 +101,11 @@ def resolve_settings(
     # An argument that equals the default cannot be distinguished from one that was not passed.
     if timeout == DEFAULT_TIMEOUT_SECONDS and "timeout" in options:
         timeout = _parse_timeout(options["timeout"])
-    arguments.check_seconds("timeout", timeout, positive=True)
+    validation.check_seconds("timeout", timeout, positive=True)
     user, password = login
     for name, value in ("user", user), ("password", password):
         if value is not None:
-            arguments.check_str(name, value)
+            validation.check_str(name, value)
     userinfo = _get_unique_value("user", (spec.userinfo for spec in specs))
     if user is None and userinfo:
         # Split before decoding, because a name may contain a colon, written as %3A.
@@ -277,9 +277,9 @@ def _build_credentials(
     # Imported only when needed: Python's ssl module alone takes more than 10 ms.
     from ssl import SSLContext
 
-    from kvorum.client.credentials import ReloadingCredentials
-    from kvorum.common.net.credentials import SslContextCredentials
-    from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
+    from kvorum.client.tls_credentials import ReloadingCredentials
+    from kvorum.net.tls.config import TlsConfig, TlsConfigError
+    from kvorum.net.tls_credentials import SslContextCredentials
 
     if tls is not None:
         if not isinstance(tls, SSLContext):

@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple, NoReturn
 
-from kvorum.common import durations
+from kvorum.common.gocompat import durations
 
 NAMES: Final = frozenset(
     {

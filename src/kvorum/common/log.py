@@ -21,8 +21,8 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, NoReturn
 
-from kvorum.common import durations
-from kvorum.common.logsink import (
+from kvorum.common.gocompat import durations
+from kvorum.common.log_sinks import (
     FileSink,
     JournalSink,
     LogRotationConfig,

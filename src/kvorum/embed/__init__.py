@@ -28,12 +28,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvorum.common.config import ServerConfig
-    from kvorum.common.config import make_config as config
-    from kvorum.embed.blocking import BackgroundMember, run, start
+    from kvorum.config import ServerConfig
+    from kvorum.config import make_config as config
+    from kvorum.embed.background_member import BackgroundMember, run, start
     from kvorum.embed.cluster import Cluster
-    from kvorum.embed.joined import join, join_async
-    from kvorum.embed.logs import log_to
+    from kvorum.embed.cluster_join import join, join_async
+    from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
     # Names are imported at their first use. An application that calls `join` does not need the server,
@@ -54,7 +54,7 @@ else:
     def __getattr__(name):
         from importlib import import_module
 
-        from kvorum.installed import require_server_installed
+        from kvorum.server_install_check import require_server_installed
 
         if name not in _LAZY_EXPORTS:  # Python then looks for a submodule
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -11,12 +11,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, Unpack
 
-from kvorum.common.config import make_config
+from kvorum.config import make_config
 from kvorum.embed.member import Member, add_failure_note
 from kvorum.member.server.errors import MemberRemovedError
 
 if TYPE_CHECKING:
-    from kvorum.common.config.given import Settings
+    from kvorum.config.typed_kwargs import Settings
 
 
 class Cluster:

@@ -6,46 +6,46 @@ import asyncio
 from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Final, Self
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.config.logs import configure_logging
-from kvorum.common.config.ports import with_bound_ports
-from kvorum.common.failures import make_counting_error_reporter
-from kvorum.common.forks import CLOSE_ON_FORK, FORK_LOCK
-from kvorum.common.gotext import format_byte_size
-from kvorum.common.h2.server import GrpcMethod, GrpcServer, HttpHandler
-from kvorum.common.h2.server.http import RequestPredicate, too_large_response
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.current_process import can_spawn_python
+from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
-from kvorum.common.net.dialer import Dialer
-from kvorum.common.process import can_spawn_python
-from kvorum.common.telemetry import MemberMetrics
-from kvorum.embed import presence
-from kvorum.embed.forks import ForkGuard
-from kvorum.embed.green import reject_green_threads
-from kvorum.member.api.gateway.lazy import GATEWAY_PREFIX, LazyGateway
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.request_error_log import make_counting_error_reporter
+from kvorum.config import ServerConfig
+from kvorum.config.ephemeral_ports import with_bound_ports
+from kvorum.config.logging_setup import configure_logging
+from kvorum.embed import datadir_monitor
+from kvorum.embed.fork_safety import ForkGuard
+from kvorum.embed.gevent_check import reject_green_threads
+from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
+from kvorum.http2.server.http_messages import RequestPredicate, too_large_response
+from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
-from kvorum.member.api.peering import PeerNetwork
+from kvorum.member.api.peer_network import PeerNetwork
+from kvorum.member.api.request_limits import build_client_limits
 from kvorum.member.api.rpc.call_metrics import install_call_timers, register_call_metrics
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.interceptors import InterceptorChain
-from kvorum.member.api.rpc.services import build_method_table
-from kvorum.member.api.security import TlsManager
-from kvorum.member.api.sizes import build_client_limits
+from kvorum.member.api.rpc.service_registry import build_method_table
+from kvorum.member.api.tls import TlsManager
 from kvorum.member.backend import BackendError
 from kvorum.member.backend.errors import DatabaseLockedError
-from kvorum.member.backend.mapping import lock_memory
-from kvorum.member.bootstrap.start import bootstrap
+from kvorum.member.backend.mmap_control import lock_memory
+from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.booted import BootState
+from kvorum.member.server.boot_state import BootState
 from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
-from kvorum.member.server.repair.manifest import is_corruption_error
+from kvorum.member.server.maintenance.defragment import defragment
+from kvorum.member.server.repair.datadir_manifest import is_corruption_error
 from kvorum.member.server.server import Server
-from kvorum.member.server.upkeep.defragment import defragment
 from kvorum.member.wal.errors import WALError
+from kvorum.net.dialer import Dialer
 
 if TYPE_CHECKING:
-    from kvorum.common.net.tls.acceptor import TlsAcceptor
     from kvorum.member.api.rpc.tracing import RpcTracer
+    from kvorum.net.tls.acceptor import TlsAcceptor
 
 MAX_START_ATTEMPTS: Final = 3
 """Maximum number of startup attempts. Startup is retried if the member finds corruption while it
@@ -91,7 +91,7 @@ class Member:
         self._accepts_upgrade: RequestPredicate | None = None
         self._reject_oversized = too_large_response
         self._fork_guard: ForkGuard | None = None
-        self._data_dir_monitor: presence.DataDirMonitor | None = None
+        self._data_dir_monitor: datadir_monitor.DataDirMonitor | None = None
         self._released: asyncio.Future[None] | None = None
         self._loop_shutdown_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
@@ -184,7 +184,7 @@ class Member:
 
                 self._tracing = RpcTracer(self.config)
             if self.config.backup_to:
-                from kvorum.sidecar.backup.running import BackupConfig
+                from kvorum.sidecar.backup.service import BackupConfig
 
                 BackupConfig.from_server_config(self.config)  # invalid settings prevent the start
             # Bind the addresses before touching anything else, because they are the most common
@@ -276,7 +276,7 @@ class Member:
         try:
             await open_with_config(self.config)
         except (UnusableDatabaseError, *LOG_LOSS_ERRORS) as error:
-            from kvorum.member.server.repair.startup import repair_and_open
+            from kvorum.member.server.repair.startup_repair import repair_and_open
 
             await repair_and_open(self.config, http, open_with_config, error)
 
@@ -320,7 +320,7 @@ class Member:
         )
         await self._server.check_log_with_peers()
         if self.runs_sidecar_inline:
-            from kvorum.sidecar.inline import InProcessSidecarLauncher
+            from kvorum.sidecar.in_process import InProcessSidecarLauncher
 
             self._server.sidecar.launch = InProcessSidecarLauncher(self._server.state.store)
         if self.config.bootstrap_defrag_threshold_megabytes:
@@ -331,14 +331,14 @@ class Member:
             await self._server.corruption.initial_check()
         await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
-        self._data_dir_monitor = presence.DataDirMonitor(self.config, boot_state.backend)
+        self._data_dir_monitor = datadir_monitor.DataDirMonitor(self.config, boot_state.backend)
         self._server.tasks.spawn(self._monitor_data_dir(self._data_dir_monitor))
 
-    async def _monitor_data_dir(self, monitor: presence.DataDirMonitor) -> None:
+    async def _monitor_data_dir(self, monitor: datadir_monitor.DataDirMonitor) -> None:
         # The check runs in a thread, because it blocks if the disk hangs.
         error = None
         while error is None:
-            await asyncio.sleep(presence.CHECK_INTERVAL_SECONDS)
+            await asyncio.sleep(datadir_monitor.CHECK_INTERVAL_SECONDS)
             error = await asyncio.to_thread(monitor.detect_data_loss)
         self.server.events.on_fatal_error(error)
 

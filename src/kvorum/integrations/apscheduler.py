@@ -23,7 +23,11 @@ from apscheduler.triggers.date import DateTrigger
 from apscheduler.util import ref_to_obj
 
 from kvorum import Delete, Entry, Error, Get, InvalidRequest, Key, LeaseLost, Put, Transaction
-from kvorum.integrations._shared import UrlOrClient, check_json_round_trip, connect_with_prefix
+from kvorum.integrations._scheduler_utils import (
+    UrlOrClient,
+    check_json_round_trip,
+    connect_with_prefix,
+)
 
 _TRIGGER_TYPES = {
     "date": DateTrigger,

@@ -22,7 +22,7 @@ from celery.exceptions import Ignore, Reject
 
 from kvorum.client import Client, Delete, Get, Key, Lock, Mirror, Put
 from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
-from kvorum.integrations._shared import check_json_round_trip, connect_with_prefix
+from kvorum.integrations._scheduler_utils import check_json_round_trip, connect_with_prefix
 
 log = logging.getLogger(__name__)
 

@@ -17,13 +17,13 @@ from kvorum.client import (
     ManagedResource,
     WatchEvent,
 )
-from kvorum.client.aio.copy import RangeCache
-from kvorum.client.aio.lasting import log
-from kvorum.client.aio.mirror import MirrorUpdater
+from kvorum.client.aio.range_cache import RangeCache
+from kvorum.client.aio.range_cache_updater import MirrorUpdater
+from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import check_callback
 from kvorum.client.lease import boottime
-from kvorum.client.plans.keys import SessionView, get
+from kvorum.client.operations.kv import SessionView, get
+from kvorum.client.validation import check_callback
 
 T = TypeVar("T")
 

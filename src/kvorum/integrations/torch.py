@@ -17,7 +17,7 @@ from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.utils.store import barrier
 
 from kvorum import Client, Delete, Entry, Error, Get, Key, OutcomeUnknown, Put, Unavailable
-from kvorum.client.outages import OutageBackoff, log
+from kvorum.client.backoff import OutageBackoff, log
 
 
 class _RendezvousBackend(dynamic.RendezvousBackend):

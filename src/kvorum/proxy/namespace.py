@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum.common.keyranges import get_prefix_range_end
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum.pb import etcdserverpb as pb
 
 
 def add_prefix(prefix: bytes, message: Any) -> None:

@@ -14,12 +14,12 @@ from typing import Final
 from google.protobuf.message import Message
 
 from kvorum.client.errors import INVALID_TOKEN_MESSAGES
-from kvorum.client.methods import AUTHENTICATE, KEEP_ALIVE, LEASE_GRANT, PUT, RANGE
-from kvorum.common.h2.client.connection import Metadata
-from kvorum.common.h2.core.status import RpcError
-from kvorum.common.keyranges import prefix_range
+from kvorum.client.rpc_methods import AUTHENTICATE, KEEP_ALIVE, LEASE_GRANT, PUT, RANGE
+from kvorum.common.key_ranges import prefix_range
 from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.http2.client.connection import Metadata
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.pb import etcdserverpb as pb
 
 RETRY_SECONDS: Final = 1.0
 

@@ -10,17 +10,17 @@ from time import monotonic
 from typing import Final
 
 from kvorum.client.errors import was_not_applied
-from kvorum.client.methods import KEEP_ALIVE, MEMBER_LIST, WATCH
+from kvorum.client.rpc_methods import KEEP_ALIVE, MEMBER_LIST, WATCH
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.h2.client.channel import Channel
-from kvorum.common.h2.client.connection import Metadata
-from kvorum.common.h2.core.status import RpcError
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import URL, parse_url
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.pool import ConnectionPool, PooledConnection
+from kvorum.http2.client.calls import StreamCall
+from kvorum.http2.client.channel import Channel
+from kvorum.http2.client.connection import Metadata
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.net.urls import URL, parse_url
+from kvorum.pb import etcdserverpb as pb
+from kvorum.proxy.connection_pool import ConnectionPool, PooledConnection
 
 REQUIRE_LEADER: Final = ("hasleader", "true")
 NO_LEADER: Final = "etcdserver: no leader"

@@ -18,17 +18,17 @@ from __future__ import annotations
 
 from kvorum.recipes.aio.barriers import AsyncBarrier
 from kvorum.recipes.aio.counters import AsyncCounter
-from kvorum.recipes.aio.limiters import AsyncRateLimiter
-from kvorum.recipes.aio.locks import AsyncReadWriteLock, AsyncSemaphore
 from kvorum.recipes.aio.partitions import AsyncPartitionAssignment, AsyncPartitions
 from kvorum.recipes.aio.queues import AsyncQueue
+from kvorum.recipes.aio.rate_limiter import AsyncRateLimiter
+from kvorum.recipes.aio.shared_locks import AsyncReadWriteLock, AsyncSemaphore
 from kvorum.recipes.blocking.barriers import Barrier
 from kvorum.recipes.blocking.counters import Counter
-from kvorum.recipes.blocking.limiters import RateLimiter
-from kvorum.recipes.blocking.locks import ReadWriteLock, Semaphore
 from kvorum.recipes.blocking.partitions import PartitionAssignment, Partitions
 from kvorum.recipes.blocking.queues import Queue
-from kvorum.recipes.places import Claim, Job, Partition
+from kvorum.recipes.blocking.rate_limiter import RateLimiter
+from kvorum.recipes.blocking.shared_locks import ReadWriteLock, Semaphore
+from kvorum.recipes.claims import Claim, Job, Partition
 
 __all__ = [
     "AsyncBarrier",

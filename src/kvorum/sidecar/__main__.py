@@ -15,7 +15,7 @@ from typing import Final
 
 from kvorum.common import log
 from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.sidecar.functions import SidecarIpcHandlers
+from kvorum.sidecar.ipc_handlers import SidecarIpcHandlers
 
 NICENESS: Final = 10
 """Gives priority to the server process."""

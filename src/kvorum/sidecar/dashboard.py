@@ -16,8 +16,8 @@ from pathlib import Path
 from string import Template
 from typing import Final, NamedTuple
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.h2.server.http import (
+from kvorum.config import ServerConfig
+from kvorum.http2.server.http_messages import (
     NO_SNIFF,
     Headers,
     HttpResponse,

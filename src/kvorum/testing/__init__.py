@@ -14,6 +14,6 @@ watches received. Both work on histories, which consist of the types in `history
 from __future__ import annotations
 
 from kvorum.testing.members import Cluster, Factory, Member
-from kvorum.testing.processes import MemberError
+from kvorum.testing.process_control import MemberError
 
 __all__ = ["Cluster", "Factory", "Member", "MemberError"]

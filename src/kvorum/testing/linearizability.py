@@ -35,7 +35,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvorum.testing.evidence import (
+from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, is_key_in_range
+from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events, results_match
+from kvorum.testing.pending_operations import PendingOperationList
+from kvorum.testing.revision_constraints import (
     CandidateWriterIndex,
     RevisionConstraints,
     find_revision_order_violation,
@@ -43,9 +46,6 @@ from kvorum.testing.evidence import (
     is_serializable_read,
     iter_key_ranges,
 )
-from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, is_key_in_range
-from kvorum.testing.kvmodel import KeyspaceState, apply_request, derive_watch_events, results_match
-from kvorum.testing.linked import PendingOperationList
 from kvorum.testing.watch_guarantees import EventsByRevision
 
 MAX_STEPS: Final = 2_000_000

@@ -13,11 +13,11 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from kvorum.installed import require_server_installed
-from kvorum.testing.processes import ForkedMemberProcess, ForkServerClient, MemberError
+from kvorum.server_install_check import require_server_installed
+from kvorum.testing.process_control import ForkedMemberProcess, ForkServerClient, MemberError
 
 if TYPE_CHECKING:
-    from kvorum.common.config.given import Settings
+    from kvorum.config.typed_kwargs import Settings
 
 HOST: Final = "127.0.0.1"
 

@@ -21,51 +21,51 @@ from typing import Final
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.config import parse_urls
-from kvorum.common.net.credentials import TlsCredentials
-from kvorum.common.net.dialer import Dialer
-from kvorum.common.net.tls.rules import TlsConfig
+from kvorum.config import parse_urls
 from kvorum.member.peer.http_client import HttpClient
+from kvorum.net.dialer import Dialer
+from kvorum.net.tls.config import TlsConfig
+from kvorum.net.tls_credentials import TlsCredentials
+from tests.harness.auth_enabled_member import auth_rpc, run_member_with_auth
 from tests.harness.certificates import CertificateAuthority, write_atomically
-from tests.harness.embedded import (
+from tests.harness.embedded_member import (
     async_test,
     make_member_config,
     run_member_with_config,
     to_grpc_status,
 )
-from tests.harness.ports import free_port
-from tests.harness.project import ROOT
-from tests.harness.rpc import PUT, RANGE
-from tests.harness.users import auth_rpc, run_member_with_auth
-from tests.integration.common.tls.test_member import make_mtls_config, run_member
+from tests.harness.free_ports import free_port
+from tests.harness.grpc_client import PUT, RANGE
+from tests.harness.user_project import ROOT
+from tests.integration.net.tls.test_member_listeners import make_mtls_config, run_member
 
 THIS_FILE: Final = "auth/test_advisories.py"
-_GATEWAY_LOOP_TEST: Final = "proxy/test_gateway.py::test_its_own_address_is_refused"
-_SRV_TLS_TEST: Final = "proxy/test_gateway.py::test_srv_records_are_verified_with_tls"
-_ATTACK_TESTS: Final = "auth/test_hazards.py::test_"
-_ACCEPTOR_TESTS: Final = "tls/test_acceptor.py::test_"
-_DIFFERENTIAL_TEST: Final = "auth/test_like_etcd.py::test_everybody_gets_the_same_answers"
+_GATEWAY_LOOP_TEST: Final = "proxy/test_tcp_gateway.py::test_its_own_address_is_refused"
+_SRV_TLS_TEST: Final = "proxy/test_tcp_gateway.py::test_srv_records_are_verified_with_tls"
+_ATTACK_TESTS: Final = "auth/test_attacks.py::test_"
+_ACCEPTOR_TESTS: Final = "tests/integration/net/tls/test_acceptor.py::test_"
+_DIFFERENTIAL_TEST: Final = "auth/test_etcd_parity.py::test_everybody_gets_the_same_answers"
 
 TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     # Advisories
     "CVE-2018-1098, CVE-2018-1099, CVE-2018-5702: CSRF and DNS rebinding": (
         f"{THIS_FILE}::test_a_page_of_somebody_else_does_not_reach_the_gateway",
-        "api/test_http.py::test_other_host",
-        "api/test_http.py::test_some_origins",
+        "api/test_http_endpoints.py::test_other_host",
+        "api/test_http_endpoints.py::test_some_origins",
     ),
     "CVE-2018-16886: gateway requests use the identity of the gateway's certificate": (
-        "gateway/test_certificates.py::test_a_named_certificate_is_refused_once_users_are_checked",
-        "tls/test_member.py::test_a_gateways_certificate_names_nobody",
+        "gateway/test_client_cert_auth.py::test_a_named_certificate_is_refused_once_users_are_checked",
+        "tests/integration/net/tls/test_member_listeners.py::test_a_gateways_certificate_names_nobody",
     ),
     "CVE-2020-15106, CVE-2020-15112: invalid lengths and indexes in the WAL": (
-        "wal/test_damage.py::test_any_flipped_byte_is_noticed",
-        "wal/test_damage.py::test_junk_right_after_the_end",
+        "wal/test_corruption.py::test_any_flipped_byte_is_noticed",
+        "wal/test_corruption.py::test_junk_right_after_the_end",
         "wal/test_log.py::test_a_hole_between_entries",
-        "crash/test_damage.py::test_both_repair_or_both_refuse",
+        "crash/test_wal_corruption.py::test_both_repair_or_both_refuse",
     ),
     "CVE-2020-15113: world-readable data directory": (
-        "bootstrap/test_directories.py::test_others_may_look_at_the_data",
-        "bootstrap/test_directories.py::test_directories_are_private",
+        "bootstrap/test_datadir_states.py::test_others_may_look_at_the_data",
+        "bootstrap/test_datadir_states.py::test_directories_are_private",
     ),
     "CVE-2020-15114: the TCP gateway forwards to itself": (_GATEWAY_LOOP_TEST,),
     "CVE-2020-15136: the TCP gateway trusts SRV records": (_SRV_TLS_TEST,),
@@ -79,8 +79,8 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         f"{_ATTACK_TESTS}cve_2023_32082_the_keys_of_a_lease",
     ),
     "CVE-2026-33413: methods without an auth check": (
-        "auth/test_walk.py::test_no_method_serves_whom_it_should_not",
-        "auth/test_walk.py::test_what_any_user_may_have",
+        "auth/test_all_endpoints.py::test_no_method_serves_whom_it_should_not",
+        "auth/test_all_endpoints.py::test_what_any_user_may_have",
         _DIFFERENTIAL_TEST,
     ),
     "CVE-2026-33343: operations inside transactions": (
@@ -96,21 +96,21 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         f"{_ATTACK_TESTS}ghsa_xg4h_a_watch_to_the_end_is_no_watch_of_a_key",
     ),
     "GHSA-3wh4-j44w-pg92: CRL not enforced on all listeners": (
-        "tls/test_member.py::test_all_listeners_have_the_same_rules",
+        "tests/integration/net/tls/test_member_listeners.py::test_all_listeners_have_the_same_rules",
     ),
     "GHSA-6vch-q96h-7gc3: handshakes that never end": (
         f"{_ACCEPTOR_TESTS}the_silent_are_given_up",
         f"{_ACCEPTOR_TESTS}the_silent_keep_nobody_out",
     ),
     "GHSA-hrxh-6v49-42gf: rapid resets": (
-        "h2/test_abuse.py::test_what_a_hostile_peer_gets",
-        "h2/test_abuse.py::test_floods_are_counted_by_time",
+        "tests/integration/http2/test_protocol_violations.py::test_what_a_hostile_peer_gets",
+        "tests/integration/http2/test_protocol_violations.py::test_floods_are_counted_by_time",
     ),
     "3.7.1: limits on peer requests, headers and nested transaction costs": (
         "server/test_peer_routes.py::test_bad_requests_about_leases",
-        "h2/test_http.py::test_a_slow_head_ends",
+        "tests/integration/http2/test_http_requests.py::test_a_slow_head_ends",
         "server/test_quota.py::test_a_transaction_costs_its_dearer_branch_also_inside",
-        "peer/test_hostile.py::test_an_announced_message_that_never_comes_takes_no_memory",
+        "peer/test_malicious_peers.py::test_an_announced_message_that_never_comes_takes_no_memory",
     ),
     "3.5.28 to 3.5.33: tokens in the log; a member update promotes a learner": (
         f"{THIS_FILE}::test_no_signed_token_is_logged",
@@ -119,23 +119,25 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     # Findings of the 2020 audit, by number
     "1, 2, 4, 5: the TCP gateway": (_GATEWAY_LOOP_TEST, _SRV_TLS_TEST),
     "3: permissions of existing directories": (
-        "bootstrap/test_directories.py::test_others_may_look_at_the_data",
+        "bootstrap/test_datadir_states.py::test_others_may_look_at_the_data",
     ),
-    "6, 7: invalid numbers in the WAL": ("wal/test_damage.py::test_any_flipped_byte_is_noticed",),
+    "6, 7: invalid numbers in the WAL": (
+        "wal/test_corruption.py::test_any_flipped_byte_is_noticed",
+    ),
     "8: short passwords": (f"{THIS_FILE}::test_that_there_is_no_shortest_password_is_said",),
     "9: failed logins logged as successful": (
         f"{THIS_FILE}::test_the_log_tells_of_logins_as_they_were",
     ),
     "10: a metric that never changes": (
-        "api/test_every_metric.py::test_every_metric_is_moved_by_some_work",
+        "api/test_metric_coverage.py::test_every_metric_is_moved_by_some_work",
     ),
-    "11: negative retention": ("config/test_load.py::test_settings_that_cannot_be",),
+    "11: negative retention": ("tests/unit/config/test_loader.py::test_settings_that_cannot_be",),
     "12: passwords in the log": (f"{_ATTACK_TESTS}cve_2021_28235_no_password_is_kept_or_logged",),
     "13: reading a newly created WAL": ("wal/test_log.py::test_appending_after_reading",),
     "14: a cluster of -1 members": ("bootstrap/test_discovery_registry.py::test_bad_sizes",),
     "15: weak ciphers": (
         f"{_ACCEPTOR_TESTS}old_protocols",
-        "tls/test_credentials.py::test_cipher_suites",
+        "tests/integration/net/tls/test_tls_credentials.py::test_cipher_suites",
     ),
     "16: no warning about unencrypted traffic": (
         f"{THIS_FILE}::test_whoever_can_be_read_along_with_is_warned",
@@ -145,24 +147,24 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     # Findings of the 2022 fuzzing audit
     "unknown sort targets and other invalid enum values": (
-        "api/test_validate.py::test_ranges_that_may_not",
-        "api/test_any_request.py::test_no_request_ends_a_member_now_or_at_its_next_start",
+        "api/test_kv_validation.py::test_ranges_that_may_not",
+        "api/test_random_requests.py::test_no_request_ends_a_member_now_or_at_its_next_start",
     ),
     "invalid peer messages": (
         "server/test_message_filter.py::test_one_forged_message_changes_nothing",
-        "server/test_entry_check.py::test_what_nobody_could_apply",
+        "server/test_entry_validation.py::test_what_nobody_could_apply",
     ),
     "non-UTF-8 metadata in a metric label": (f"{THIS_FILE}::test_a_version_that_is_no_text",),
     "simple tokens without an index": (f"{_ATTACK_TESTS}a_token_that_no_member_knows_yet",),
     # Auth checklist
     "every method with every kind of caller": (
         _DIFFERENTIAL_TEST,
-        "auth/test_walk.py::test_the_walk_knows_every_method",
+        "auth/test_all_endpoints.py::test_the_walk_knows_every_method",
     ),
     "consistent permissions at every entry point": (
         f"{_ATTACK_TESTS}the_same_answer_at_every_door",
-        "auth/test_walk_http.py::test_the_gateway_serves_nobody_whom_grpc_does_not",
-        "auth/test_clusters.py::test_all_members_hold_the_same_whoever_asked_whom",
+        "auth/test_gateway_and_peer_endpoints.py::test_the_gateway_serves_nobody_whom_grpc_does_not",
+        "auth/test_mixed_cluster.py::test_all_members_hold_the_same_whoever_asked_whom",
     ),
     "revoked and expired tokens": (
         f"{_ATTACK_TESTS}tokens_end_with_what_they_stand_for",
@@ -172,7 +174,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     "JSON web tokens that are forged, stale, or from a future revision": (
         "auth/test_jwt.py::test_forged_tokens",
-        "auth/test_like_etcd.py::test_signed_tokens_get_the_same_answers",
+        "auth/test_etcd_parity.py::test_signed_tokens_get_the_same_answers",
         f"{THIS_FILE}::test_no_signed_token_is_logged",
     ),
     "floods of logins, and long passwords": (
@@ -189,23 +191,23 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     "plaintext on a TLS port, and vice versa": (
         f"{_ACCEPTOR_TESTS}plain_text",
-        "tls/test_member.py::test_http_beside_grpc",
+        "tests/integration/net/tls/test_member_listeners.py::test_http_beside_grpc",
     ),
     "renegotiation": (f"{THIS_FILE}::test_a_handshake_is_not_done_twice",),
     "files that change, or cannot be read": (
-        "tls/test_member.py::test_certificates_are_replaced_under_load",
-        "tls/test_peers.py::test_members_take_other_certificates_up_under_load",
-        "tls/test_credentials.py::test_files_that_cannot_be_used",
+        "tests/integration/net/tls/test_member_listeners.py::test_certificates_are_replaced_under_load",
+        "tests/integration/net/tls/test_peer_connections.py::test_members_take_other_certificates_up_under_load",
+        "tests/integration/net/tls/test_tls_credentials.py::test_files_that_cannot_be_used",
     ),
     "sessions that outlive a certificate": (
         f"{_ACCEPTOR_TESTS}a_session_does_not_outlive_its_certificate",
     ),
     "allowed names, with wildcards, dots and uppercase letters": (
         f"{_ACCEPTOR_TESTS}allowed_names",
-        "tls/test_credentials.py::test_whom_a_certificate_is_for",
+        "tests/integration/net/tls/test_tls_credentials.py::test_whom_a_certificate_is_for",
     ),
     "symlinked WAL directory": (f"{THIS_FILE}::test_a_log_may_lie_behind_a_link",),
-    "secrets on the command line": ("config/test_masking.py::test_command_lines",),
+    "secrets on the command line": ("tests/unit/config/test_redact.py::test_command_lines",),
 }
 
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from tests.e2e.chaos.cluster import ChaosCluster
-from tests.e2e.chaos.members import ChaosMember
-from tests.e2e.chaos.replacing import replace_member
-from tests.harness.network import NamespaceNetwork, make_bidirectional_links
-from tests.harness.rpc import DEFRAGMENT, MOVE_LEADER
+from tests.e2e.chaos.chaos_cluster import ChaosCluster
+from tests.e2e.chaos.chaos_member import ChaosMember
+from tests.e2e.chaos.member_replacement import replace_member
+from tests.harness.grpc_client import DEFRAGMENT, MOVE_LEADER
+from tests.harness.network_namespaces import NamespaceNetwork, make_bidirectional_links
 
 PANIC_FAILPOINTS: Final = (
     "raftBeforeSave",

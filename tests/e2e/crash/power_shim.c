@@ -1,6 +1,6 @@
 /* Keeps a journal from which a power cut can be simulated: before each write to a file whose path
  * holds POWER_SHIM_MATCH, what the write will cover; after each fsync, how far it reached. Loaded
- * with LD_PRELOAD; the journal goes to POWER_SHIM_JOURNAL. power.py reads it. Each fsync is made to
+ * with LD_PRELOAD; the journal goes to POWER_SHIM_JOURNAL. power_loss.py reads it. Each fsync is made to
  * take POWER_SHIM_SYNC_MICROSECONDS longer, so that the power is often cut in the middle of one.
  * An fsync by native asynchronous I/O (io_submit) has happened when io_getevents has told so.
  *

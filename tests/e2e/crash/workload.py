@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
-from tests.e2e.crash.history import (
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from tests.e2e.crash.client_history import (
     HistoryRecorder,
     KeyState,
     LeaseGrantOp,
@@ -20,7 +20,7 @@ from tests.e2e.crash.history import (
     WatchHistory,
     WriteOp,
 )
-from tests.harness.rpc import (
+from tests.harness.grpc_client import (
     COMPACT,
     DEFRAGMENT,
     DELETE_RANGE,

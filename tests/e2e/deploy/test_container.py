@@ -24,11 +24,11 @@ import pytest
 import yaml
 
 from kvorum.client import Client, OutcomeUnknown, Unavailable
-from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
-from tests.harness.need import skip_unless
-from tests.harness.ports import find_free_port_pair, free_port
-from tests.harness.project import ROOT
-from tests.harness.wait import wait_for
+from tests.harness.free_ports import find_free_port_pair, free_port
+from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.polling import wait_for
+from tests.harness.prerequisites import skip_unless
+from tests.harness.user_project import ROOT
 
 CONTAINERFILE: Final = ROOT / "deploy" / "Containerfile"
 

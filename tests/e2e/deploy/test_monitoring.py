@@ -13,10 +13,10 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from kvorum.common.telemetry import BackupMetrics, MemberMetrics
+from kvorum.common.metrics.definitions import BackupMetrics, MemberMetrics
 from kvorum.member.api.http.metrics import build_process_metrics
-from tests.harness.need import require_prerequisite
-from tests.harness.project import ROOT
+from tests.harness.prerequisites import require_prerequisite
+from tests.harness.user_project import ROOT
 
 DEPLOY_DIR: Final = ROOT / "deploy"
 RULES_PATH: Final = DEPLOY_DIR / "prometheus-rules.yaml"

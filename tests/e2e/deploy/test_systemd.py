@@ -18,11 +18,11 @@ from typing import Final
 import pytest
 
 from kvorum.client import Client
-from tests.harness.member import KVORUM_BINARY, wait_for_exit_code
-from tests.harness.need import require_prerequisite, skip_unless
-from tests.harness.ports import free_port
-from tests.harness.project import ROOT
-from tests.harness.wait import wait_for
+from tests.harness.free_ports import free_port
+from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from tests.harness.polling import wait_for
+from tests.harness.prerequisites import require_prerequisite, skip_unless
+from tests.harness.user_project import ROOT
 
 BOOT_SCRIPT: Final = """
 set -eu

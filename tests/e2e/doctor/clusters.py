@@ -14,10 +14,10 @@ from typing import Final
 import yaml
 
 from kvorum import Client
-from kvorum.client.data import Member
 from kvorum.client.errors import Error
-from tests.e2e.doctor.machines import EmulatedMachine, EmulatedNetwork, TerminalCommand
-from tests.harness.wait import wait_for
+from kvorum.client.results import Member
+from tests.e2e.doctor.emulated_machines import EmulatedMachine, EmulatedNetwork, TerminalCommand
+from tests.harness.polling import wait_for
 
 MEMBER_DIR: Final = "/var/lib/kvorum"
 Settings = dict[str, object]

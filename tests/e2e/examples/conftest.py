@@ -9,9 +9,9 @@ from functools import partial
 import pytest
 
 from kvorum import Client
-from tests.harness.member import MemberProcess
-from tests.harness.programs import ExampleProcess
-from tests.harness.stores import shared_server_factory, shared_server_kvorum  # noqa: F401 - fixtures
+from tests.harness.example_process import ExampleProcess
+from tests.harness.member_process import MemberProcess
+from tests.harness.server_fixtures import shared_server_factory, shared_server_kvorum  # noqa: F401 - fixtures
 
 ExampleRunner = Callable[..., ExampleProcess]
 

@@ -36,7 +36,7 @@ def macos_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     if sys.platform != "darwin":
         monkeypatch.setenv("PYTHONPATH", str(TEST_DIR / "fake_macos"), prepend=os.pathsep)
         # Compiled modules contain only the code for the platform on which they were built.
-        monkeypatch.setenv("KVORUM_PLAIN", "1")
+        monkeypatch.setenv("KVORUM_NO_EXTENSIONS", "1")
 
 
 def run_command(executable: str | Path, *arguments: str, exit_code: int | None = 0) -> str:
@@ -121,7 +121,7 @@ def test_member_and_cli_tools_work() -> None:
 
 def test_pytest_fixtures_and_embedding_work() -> None:
     options = ("--noconftest", f"--config-file={os.devnull}", "-p", "no:cacheprovider")
-    plugins = ("--disable-plugin-autoload", "-p", "kvorum.testing.plugin")
+    plugins = ("--disable-plugin-autoload", "-p", "kvorum.testing.pytest_plugin")
     run_command(
         sys.executable,
         "-m",

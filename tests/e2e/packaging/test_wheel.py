@@ -12,8 +12,8 @@ from sysconfig import get_path
 
 import pytest
 
-from tests.harness.hot import ROOT, replace_compiled_module_list
-from tests.harness.need import require_prerequisite
+from tests.harness.compiled_modules import ROOT, replace_compiled_module_list
+from tests.harness.prerequisites import require_prerequisite
 
 MODULES_TO_COMPILE = {"common": "keyranges rounds"}
 """A small subset, because compiling all modules takes minutes. `make setup` compiles them all with
@@ -33,11 +33,13 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
         for source in (ROOT / "src" / "kvorum" / directory).glob("*.py"):
             copy(source, package / directory)
     for name in ("pyproject.toml", "distributions.py", "README.md", "LICENSE"):
-        copy(ROOT / "server" / name, project)
+        copy(ROOT / "packages/kvorum-server" / name, project)
     (project / "setup.py").write_text(
-        replace_compiled_module_list((ROOT / "server" / "setup.py").read_text(), MODULES_TO_COMPILE)
+        replace_compiled_module_list(
+            (ROOT / "packages/kvorum-server" / "setup.py").read_text(), MODULES_TO_COMPILE
+        )
     )
-    environment = os.environ | {"KVORUM_COMPILE": "1", "KVORUM_PLAIN": ""}
+    environment = os.environ | {"KVORUM_COMPILE": "1", "KVORUM_NO_EXTENSIONS": ""}
     environment["PIP_COMPILE"] = "0"  # bytecode for all of mypy would take longer than the build
     environment.pop("PYTHONPATH", None)
     result = subprocess.run(

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from playwright.sync_api import Browser, Error, Locator, Page, Route, expect, sync_playwright
 
-from tests.e2e.ui.answers import HEALTHY_TIME, Json
-from tests.harness.project import ROOT
+from tests.e2e.ui.fake_responses import HEALTHY_TIME, Json
+from tests.harness.user_project import ROOT
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
 """Chromium's headless shell, which loads a page at half the cost of the full browser."""

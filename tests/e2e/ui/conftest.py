@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from kvorum.testing import Factory, Member
-from tests.harness.need import require_prerequisite
-from tools.ui.packages import NpmInstallError, install_npm_packages
+from scripts.ui.npm_packages import NpmInstallError, install_npm_packages
+from tests.harness.prerequisites import require_prerequisite
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.machines import SimulatedHostFactory
+from tests.harness.simulated_hosts import SimulatedHostFactory
 
 
 @pytest.fixture

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.commands.cli import service
-from kvorum.commands.up import backups
-from kvorum.commands.up.errors import SetupError
-from kvorum.commands.up.home import (
+from kvorum.cli.server import systemd_install
+from kvorum.cli.up import backup_setup
+from kvorum.cli.up.errors import SetupError
+from kvorum.cli.up.member_dir import (
     MemberDir,
     read_env_file_or_empty,
     read_text_or_empty,
     write_private_file,
 )
-from tests.harness.machines import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory
-from tests.harness.ports import free_port
-from tests.harness.wait import wait_for
+from tests.harness.free_ports import free_port
+from tests.harness.polling import wait_for
+from tests.harness.simulated_hosts import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_joining_machine_inherits_backup_settings(
     )
     second.up("--join", token)
     assert f"Backups go to {url}." in second.output
-    assert backups.load_backup_config(second.member_dir) == (
+    assert backup_setup.load_backup_config(second.member_dir) == (
         {"backup-to": url, "backup-keep": "9d"},
         {"AWS_SECRET_ACCESS_KEY": "secret"},
     )
@@ -86,14 +86,14 @@ def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedH
 @pytest.mark.parametrize("url", ["s3://id:very/secret@bucket", "s3://id:secret@bucket"])
 def test_credentials_in_url_are_rejected_and_redacted(member_dir: MemberDir, url: str) -> None:
     with pytest.raises(SetupError, match=r"s3://<hidden>@bucket: .* must not contain"):
-        backups.resolve_backup_config(member_dir, url)
+        backup_setup.resolve_backup_config(member_dir, url)
 
 
 def test_only_long_lived_credentials_for_chosen_store_are_saved(member_dir: MemberDir) -> None:
     write_private_file(member_dir.config_file, "backup-to: s3://bucket\n")
     os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b", AZURE_CLIENT_ID="c")
-    backups.save_backup_config(
-        member_dir, backups.resolve_backup_config(member_dir, "s3://bucket"), print
+    backup_setup.save_backup_config(
+        member_dir, backup_setup.resolve_backup_config(member_dir, "s3://bucket"), print
     )
     assert list(read_env_file_or_empty(member_dir.backup_env_file)) == [
         "AWS_ACCESS_KEY_ID",
@@ -102,7 +102,7 @@ def test_only_long_lived_credentials_for_chosen_store_are_saved(member_dir: Memb
     assert os.stat(member_dir.backup_env_file).st_mode & 0o777 == 0o600
     os.environ.update(AWS_SESSION_TOKEN="d", AWS_REGION="e")
     os.environ.update(AWS_ACCESS_KEY_ID="temporary")
-    assert backups.resolve_backup_config(member_dir, "s3://bucket").variables == {
+    assert backup_setup.resolve_backup_config(member_dir, "s3://bucket").variables == {
         "AWS_ACCESS_KEY_ID": "a",
         "AWS_SECRET_ACCESS_KEY": "b",
         "AWS_REGION": "e",
@@ -116,15 +116,15 @@ def test_service_owned_files_cannot_escalate_to_root(member_dir: MemberDir, tmp_
     write_private_file(member_dir.config_file, "backup-to: s3://bucket\n")
     assert victim.read_text() == "untouched"
     write_private_file(member_dir.backup_env_file, "LD_PRELOAD=evil.so\nAWS_REGION=e\n")
-    backups.resolve_backup_config(member_dir, "s3://bucket")
+    backup_setup.resolve_backup_config(member_dir, "s3://bucket")
     assert "LD_PRELOAD" not in os.environ
 
 
 def test_other_settings_and_comments_are_preserved(member_dir: MemberDir, tmp_path: Path) -> None:
     for name in "ab":
-        backups.save_backup_config(
+        backup_setup.save_backup_config(
             member_dir,
-            backups.resolve_backup_config(member_dir, f"file://{tmp_path}/{name}"),
+            backup_setup.resolve_backup_config(member_dir, f"file://{tmp_path}/{name}"),
             print,
         )
         assert (
@@ -134,8 +134,8 @@ def test_other_settings_and_comments_are_preserved(member_dir: MemberDir, tmp_pa
     write_private_file(
         member_dir.config_file, f"{read_text_or_empty(member_dir.config_file)}backup-keep: 9d\n"
     )
-    backups.save_backup_config(
-        member_dir, backups.resolve_backup_config(member_dir, backups.BACKUPS_OFF), print
+    backup_setup.save_backup_config(
+        member_dir, backup_setup.resolve_backup_config(member_dir, backup_setup.BACKUPS_OFF), print
     )
     assert read_text_or_empty(member_dir.config_file) == "# mine\nname: n1\n"
 
@@ -144,11 +144,11 @@ def test_systemd_unit_allows_writes_to_archive(
     member_dir: MemberDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     units = []
-    monkeypatch.setattr(service, "_install_unit", lambda unit, _: units.append(unit) or 0)
-    monkeypatch.setattr(service, "find_unreadable_path", lambda *_: None)
+    monkeypatch.setattr(systemd_install, "_install_unit", lambda unit, _: units.append(unit) or 0)
+    monkeypatch.setattr(systemd_install, "find_unreadable_path", lambda *_: None)
     os.mkdir(member_dir.data_dir)
     os.environ["KVORUM_DIR"] = member_dir.path
     for flags in (["--backup-to", f"file://{tmp_path}/archive"], []):
-        assert service.main(["install", *flags]) == 0
+        assert systemd_install.main(["install", *flags]) == 0
         assert f"ReadWritePaths={member_dir.path} -{tmp_path}/archive\n" in units[-1]
         assert " up\n" in units[-1]

@@ -21,10 +21,10 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvorum import AccessDenied, Client, Compacted, Error
-from tests.harness.cluster import start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.need import skip_unless
-from tests.harness.wait import wait_for
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.prerequisites import skip_unless
+from tests.harness.process_cluster import start_cluster
 
 WRITER_THREADS: Final = 4
 CATCH_UP_ENTRIES: Final = 2000

@@ -8,10 +8,10 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client
-from kvorum.client.methods import LEASE_REVOKE
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.member import MemberProcess
-from tests.harness.stores import (  # noqa: F401 - fixtures
+from kvorum.client.rpc_methods import LEASE_REVOKE
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.member_process import MemberProcess
+from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
     shared_server_etcd35,
     shared_server_etcd37,
     shared_server_factory,

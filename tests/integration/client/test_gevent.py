@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.certificates import CertificateAuthority
-from tests.harness.green import GEVENT_PATCH_LINE
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.ports import free_port
+from tests.harness.free_ports import free_port
+from tests.harness.gevent_support import GEVENT_PATCH_LINE
+from tests.harness.member_process import MemberFactory, MemberProcess
 
 
 @pytest.fixture(scope="module")

@@ -33,10 +33,10 @@ from kvorum import Client, OutcomeUnknown
 from kvorum.client.session import Session
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.testing import Factory
-from tests.harness.member import MemberProcess
-from tests.harness.project import ROOT
-from tests.harness.rough_way import FlakyProxy
-from tests.harness.wait import wait_for
+from tests.harness.flaky_proxy import FlakyProxy
+from tests.harness.member_process import MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.user_project import ROOT
 
 CALLS: list[object] = []
 UNBLOCK_JOBS = threading.Event()

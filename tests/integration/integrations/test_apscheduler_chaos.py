@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client
-from tests.harness.cluster import start_cluster, wait_for_leader
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.rough_way import FlakyProxy
-from tests.harness.wait import wait_for
+from tests.harness.flaky_proxy import FlakyProxy
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import start_cluster, wait_for_leader
 
 JOBS_PER_MODE, DURATION_SECONDS = 50, 200
 """Each job is due once per second for the whole duration."""

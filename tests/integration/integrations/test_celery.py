@@ -24,9 +24,9 @@ from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 from kvorum import AsyncClient, Client, OutcomeUnknown
 from kvorum.integrations.celery import Entries, Once, Scheduler, _RunPlan
-from tests.harness.member import MemberProcess
-from tests.harness.ports import free_port
-from tests.harness.wait import wait_for
+from tests.harness.free_ports import free_port
+from tests.harness.member_process import MemberProcess
+from tests.harness.polling import wait_for
 
 # --- due times ----------------------------------------------------------------------------------
 

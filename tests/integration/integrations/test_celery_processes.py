@@ -20,10 +20,10 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client
-from tests.harness.cluster import start_cluster
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.harness.rough_way import FlakyProxy
-from tests.harness.wait import wait_for
+from tests.harness.flaky_proxy import FlakyProxy
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import start_cluster
 
 DELIVERY_MODES: Final = ("most", "least")
 

@@ -6,8 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.integration.proxy.proxy_kit import ProxyProcess, start_grpc_proxy, start_single_member
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.integration.proxy.proxy_harness import (
+    ProxyProcess,
+    start_grpc_proxy,
+    start_single_member,
+)
 
 
 @pytest.fixture(scope="module")

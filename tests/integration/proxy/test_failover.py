@@ -11,11 +11,11 @@ from time import monotonic
 
 import pytest
 
-from kvorum.common.h2.core import Limits, RpcError
-from tests.harness.cluster import move_leader, start_members
-from tests.harness.loops import async_test, poll_until
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.integration.proxy.proxy_kit import (
+from kvorum.http2.core import Limits, RpcError
+from tests.harness.async_runner import async_test, poll_until
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.process_cluster import move_leader, start_members
+from tests.integration.proxy.proxy_harness import (
     REQUIRE_LEADER,
     WATCHER_COUNT_METRIC,
     RpcClient,

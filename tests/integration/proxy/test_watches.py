@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.core import RpcError
-from tests.harness.loops import async_test
-from tests.harness.member import MemberFactory, MemberProcess
-from tests.integration.proxy.proxy_kit import (
+from kvorum.http2.core import RpcError
+from tests.harness.async_runner import async_test
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.integration.proxy.proxy_harness import (
     REQUIRE_LEADER,
     RpcClient,
     count_grpc_calls,

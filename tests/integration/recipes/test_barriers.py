@@ -8,9 +8,9 @@ import pytest
 
 from kvorum import AsyncClient, Client
 from kvorum.recipes import AsyncBarrier, Barrier
-from tests.harness.crowd import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.member import MemberProcess
-from tests.harness.wait import wait_for
+from tests.harness.member_process import MemberProcess
+from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+from tests.harness.polling import wait_for
 
 ROUNDS = 3
 

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from kvorum import AsyncClient, Client, OutcomeUnknown, Unavailable, WaitTimeout
-from kvorum.client.methods import TXN
+from kvorum.client.rpc_methods import TXN
 from kvorum.client.session import SendStep
 from kvorum.common.errors import Code
-from kvorum.common.h2.core.status import RpcError
+from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.recipes import (
     AsyncSemaphore,
     Barrier,
@@ -29,7 +29,7 @@ from kvorum.recipes import (
     Semaphore,
 )
 from kvorum.testing import Factory, Member
-from tests.harness.wait import wait_for
+from tests.harness.polling import wait_for
 
 
 def enter_and_exit(context: AbstractContextManager[object]) -> None:

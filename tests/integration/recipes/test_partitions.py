@@ -9,8 +9,8 @@ import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost, Put, WaitTimeout
 from kvorum.recipes import AsyncPartitions, PartitionAssignment, Partitions
-from tests.harness.loops import async_test
-from tests.harness.member import MemberProcess
+from tests.harness.async_runner import async_test
+from tests.harness.member_process import MemberProcess
 
 
 def rebalance_all(assignments: list[PartitionAssignment]) -> list[set[int]]:

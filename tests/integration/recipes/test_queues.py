@@ -12,9 +12,9 @@ import pytest
 from kvorum import AsyncClient, Client, LeaseLost, Put
 from kvorum.recipes import AsyncQueue, Queue
 from kvorum.testing import Factory
-from tests.harness.crowd import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.member import MemberProcess
-from tests.harness.wait import wait_for
+from tests.harness.member_process import MemberProcess
+from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+from tests.harness.polling import wait_for
 
 JOBS = [str(number) for number in range(30)]
 STOP_JOB = "stop"

@@ -9,10 +9,10 @@ import pytest
 
 from kvorum import AsyncClient, Client, WaitTimeout
 from kvorum.recipes import AsyncSemaphore, Semaphore
-from tests.harness.crowd import run_clients_in_threads
-from tests.harness.loops import async_test
-from tests.harness.member import MemberProcess
-from tests.harness.wait import wait_for
+from tests.harness.async_runner import async_test
+from tests.harness.member_process import MemberProcess
+from tests.harness.parallel_clients import run_clients_in_threads
+from tests.harness.polling import wait_for
 
 PERMITS = 3
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.rpc import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.grpc_client import (
     COMPACT,
     HASH_KV,
     LEASE_GRANT,
@@ -17,15 +17,15 @@ from tests.harness.rpc import (
     RANGE,
     RpcResult,
 )
-from tests.interop.differential.compare import (
+from tests.interop.differential.request_generator import RequestGenerator
+from tests.interop.differential.response_comparison import (
     ResponseComparator,
     diff_watch_sessions,
     get_response_type,
 )
-from tests.interop.differential.generator import RequestGenerator
-from tests.interop.differential.picture import LEASE_IDS, UNKNOWN_LEASE_IDS
+from tests.interop.differential.server_driver import ServerDriver
 from tests.interop.differential.steps import RequestStep, StepKind, truncate_quoted_strings
-from tests.interop.differential.target import ServerDriver
+from tests.interop.differential.store_model import LEASE_IDS, UNKNOWN_LEASE_IDS
 
 STEPS_PER_CHUNK = 50
 CHECKPOINT_CHUNKS = 20

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.rpc import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH, RpcResult
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.grpc_client import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH, RpcResult
 
 
 class StepKind(Enum):

@@ -9,17 +9,17 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
-from tests.harness.binaries import EtcdBinaries, get_etcd_major_minor
-from tests.harness.cluster import start_members
-from tests.harness.member import MemberFactory
-from tests.harness.rpc import RANGE
-from tests.interop.differential import kv_requests
-from tests.interop.differential.generator import RequestGenerator
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.grpc_client import RANGE
+from tests.harness.member_process import MemberFactory
+from tests.harness.process_cluster import start_members
+from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
+from tests.interop.differential import random_kv_requests
+from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
+from tests.interop.differential.server_driver import ServerDriver
 from tests.interop.differential.shrink import shrink_failing_sequence
 from tests.interop.differential.steps import RequestStep
-from tests.interop.differential.target import ServerDriver
 
 DEFAULT_STEP_COUNT = 2_000
 """Each run generates different steps. 1,001 steps detect every fault in
@@ -96,7 +96,7 @@ def check_range_stream(target: ServerDriver, generator: RequestGenerator) -> Non
     """Check that RangeStream, which 3.5 lacks, returns the same results as Range."""
     compared = 0
     for _ in range(200):
-        request = kv_requests.make_range_request(generator.model)
+        request = random_kv_requests.make_range_request(generator.model)
         request.ClearField("sort_order")
         request.ClearField("sort_target")
         for name in ("min_mod", "max_mod", "min_create", "max_create"):

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from bench.load import ClosedLoopGenerator, LoadSession
-from bench.members import MemberProcess, ServerProgram
-from bench.sources import MixedReadWriteSource
-from tests.harness.binaries import EtcdBinaries
+from bench.loadgen.load_generators import ClosedLoopGenerator, LoadSession
+from bench.loadgen.request_templates import MixedReadWriteSource
+from bench.server_process import MemberProcess, ServerProgram
+from tests.harness.server_binaries import EtcdBinaries
 
 # A short election timeout speeds up restarts, and a low bcrypt cost speeds up logins.
 FAST_FLAGS = ("--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4")

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import hpack
 import pytest
 
-from bench.connection import Http2Connection, StreamFailure
-from bench.frames import (
+from bench.loadgen.http2_connection import Http2Connection, StreamFailure
+from bench.loadgen.http2_frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

@@ -10,11 +10,11 @@ import pytest
 
 from bench import __main__ as command
 from bench import report
-from bench.connection import StreamFailure
-from bench.measure import METRICS
-from bench.members import ServerProgram
+from bench.loadgen.http2_connection import StreamFailure
+from bench.loadgen.socket_loop import LoadError
+from bench.round_metrics import METRICS
 from bench.runner import WorkloadResult, WorkloadRunner
-from bench.wire import LoadError
+from bench.server_process import ServerProgram
 from bench.workloads import BenchmarkSettings, count_overload_rejections, list_standard_workloads
 
 SHORT_RUN_SETTINGS = BenchmarkSettings(rounds=2, seconds=0.15, warm_up=0.02)

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from bench import soak
-from bench.members import MemberProcess, ServerProgram
-from bench.soak_actors import WatchEventTracker
-from bench.soak_verdict import (
+from bench.server_process import MemberProcess, ServerProgram
+from bench.soak_checks import (
     CheckResult,
     ResourceSample,
     SoakLimits,
@@ -19,6 +18,7 @@ from bench.soak_verdict import (
     format_check_results,
     run_soak_checks,
 )
+from bench.soak_workloads import WatchEventTracker
 
 LIMITS = SoakLimits()
 BASELINE = ResourceSample(

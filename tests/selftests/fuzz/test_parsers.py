@@ -1,6 +1,6 @@
 """Parsers raise only their declared exceptions, whatever the input.
 
-Use ``python -m fuzz.guided`` for longer runs.
+Use ``python -m fuzz.coverage_guided`` for longer runs.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fuzz.parsers import PARSERS
+from fuzz.parser_targets import PARSERS
 
 
 @pytest.mark.parametrize("name", PARSERS)

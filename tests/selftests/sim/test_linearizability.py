@@ -28,7 +28,7 @@ from kvorum.testing.history import (
     Txn,
     TxnResult,
 )
-from kvorum.testing.kvmodel import KeyspaceState, apply_request, derive_watch_events, results_match
+from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events, results_match
 from kvorum.testing.linearizability import SearchLimitExceededError, check
 
 KEYS = [b"a", b"b", b"c", b"d"]

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.testing.history import Delete, Event, KeyValue, Put, Request, Revoke, Txn
-from kvorum.testing.kvmodel import KeyspaceState, apply_request, derive_watch_events
+from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events
 from kvorum.testing.watch_guarantees import (
     Response,
     Watch,

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, overload
 
-from kvorum.client import methods
+from kvorum.client import rpc_methods
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import check_int, check_str
-from kvorum.client.data import Member, MemberStatus, Permission, PermissionType, StrOrBytes
 from kvorum.client.errors import Error, InvalidRequest, Unavailable
-from kvorum.client.methods import RpcMethod
-from kvorum.client.plans.keys import SessionView
+from kvorum.client.namespace import MISSING, KeyNamespace, MissingType, key_to_str
+from kvorum.client.operations.kv import SessionView
+from kvorum.client.results import Member, MemberStatus, Permission, PermissionType, StrOrBytes
+from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.session import Endpoint
 from kvorum.client.settings import StrPath
-from kvorum.client.spaces import MISSING, KeyNamespace, MissingType, key_to_str
-from kvorum.common.keyranges import get_prefix_range_end
-from kvorum.common.pb import authpb
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.client.validation import check_int, check_str
+from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum.pb import authpb
+from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -51,17 +51,17 @@ class AsyncAuth(_AdminBase):
     async def enable(self) -> None:
         """Enable authentication, so that every client needs a user. First, create a user named
         ``root`` with the role ``root``."""
-        await self._call(methods.AUTH_ENABLE, pb.AuthEnableRequest())
+        await self._call(rpc_methods.AUTH_ENABLE, pb.AuthEnableRequest())
         # The client may not have a token yet, because none was needed until now.
         self._view.session.invalidate_token()
 
     async def disable(self) -> None:
         """Disable authentication, so that clients no longer need a user."""
-        await self._call(methods.AUTH_DISABLE, pb.AuthDisableRequest())
+        await self._call(rpc_methods.AUTH_DISABLE, pb.AuthDisableRequest())
 
     async def users(self) -> list[str]:
         """Return the names of all users."""
-        return list((await self._call(methods.USER_LIST, pb.AuthUserListRequest())).users)
+        return list((await self._call(rpc_methods.USER_LIST, pb.AuthUserListRequest())).users)
 
     async def add_user(self, name: str, *, password: str | None) -> None:
         """Create a user. If `password` is None, the user can only authenticate with a client
@@ -71,36 +71,36 @@ class AsyncAuth(_AdminBase):
             request.options.no_password = True
         else:
             request.password = check_str("password", password)
-        await self._call(methods.USER_ADD, request)
+        await self._call(rpc_methods.USER_ADD, request)
 
     async def change_password(self, name: str, password: str) -> None:
         """Change a user's password."""
         request = pb.AuthUserChangePasswordRequest(
             name=check_str("name", name), password=check_str("password", password)
         )
-        await self._call(methods.USER_PASSWORD, request)
+        await self._call(rpc_methods.USER_PASSWORD, request)
 
     async def delete_user(self, name: str) -> None:
         """Delete a user."""
         await self._call(
-            methods.USER_DELETE, pb.AuthUserDeleteRequest(name=check_str("name", name))
+            rpc_methods.USER_DELETE, pb.AuthUserDeleteRequest(name=check_str("name", name))
         )
 
     async def roles(self, *, user: str | None = None) -> list[str]:
         """Return the names of all roles, or of the roles that a `user` has."""
         if user is None:
-            return list((await self._call(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles)
+            return list((await self._call(rpc_methods.ROLE_LIST, pb.AuthRoleListRequest())).roles)
         request = pb.AuthUserGetRequest(name=check_str("user", user))
-        return list((await self._call(methods.USER_GET, request)).roles)
+        return list((await self._call(rpc_methods.USER_GET, request)).roles)
 
     async def add_role(self, name: str) -> None:
         """Create a role, which has no permissions yet."""
-        await self._call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=check_str("name", name)))
+        await self._call(rpc_methods.ROLE_ADD, pb.AuthRoleAddRequest(name=check_str("name", name)))
 
     async def delete_role(self, name: str) -> None:
         """Delete a role. Its users lose the role's permissions."""
         await self._call(
-            methods.ROLE_DELETE, pb.AuthRoleDeleteRequest(role=check_str("name", name))
+            rpc_methods.ROLE_DELETE, pb.AuthRoleDeleteRequest(role=check_str("name", name))
         )
 
     async def grant_role(self, user: str, role: str) -> None:
@@ -108,19 +108,19 @@ class AsyncAuth(_AdminBase):
         request = pb.AuthUserGrantRoleRequest(
             user=check_str("user", user), role=check_str("role", role)
         )
-        await self._call(methods.USER_GRANT, request)
+        await self._call(rpc_methods.USER_GRANT, request)
 
     async def revoke_role(self, user: str, role: str) -> None:
         """Take a role away from a user."""
         request = pb.AuthUserRevokeRoleRequest(
             name=check_str("user", user), role=check_str("role", role)
         )
-        await self._call(methods.USER_REVOKE, request)
+        await self._call(rpc_methods.USER_REVOKE, request)
 
     async def permissions(self, role: str) -> list[Permission]:
         """Return a role's permissions."""
         response = await self._call(
-            methods.ROLE_GET, pb.AuthRoleGetRequest(role=check_str("role", role))
+            rpc_methods.ROLE_GET, pb.AuthRoleGetRequest(role=check_str("role", role))
         )
         return [
             _permission_from_proto(self._view.namespace, permission) for permission in response.perm
@@ -156,7 +156,7 @@ class AsyncAuth(_AdminBase):
         perm_type = authpb.Permission.Type.Value(access.upper())
         permission = authpb.Permission(permType=perm_type, key=range_start, range_end=range_end)
         request = pb.AuthRoleGrantPermissionRequest(name=check_str("role", role), perm=permission)
-        await self._call(methods.ROLE_GRANT, request)
+        await self._call(rpc_methods.ROLE_GRANT, request)
 
     @overload
     async def revoke_permission(self, role: str, key: StrOrBytes) -> None: ...
@@ -181,7 +181,7 @@ class AsyncAuth(_AdminBase):
         request = pb.AuthRoleRevokePermissionRequest(
             role=check_str("role", role), key=range_start, range_end=range_end
         )
-        await self._call(methods.ROLE_REVOKE, request)
+        await self._call(rpc_methods.ROLE_REVOKE, request)
 
 
 def _permission_from_proto(namespace: KeyNamespace, permission: authpb.Permission) -> Permission:
@@ -206,7 +206,9 @@ class AsyncCluster(_AdminBase):
 
     async def members(self) -> list[Member]:
         """Return all members of the cluster."""
-        response = await self._call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
+        response = await self._call(
+            rpc_methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True)
+        )
         return list(map(_member_from_proto, response.members))
 
     async def add_member(self, *peer_urls: str, learner: bool = False) -> Member:
@@ -214,23 +216,25 @@ class AsyncCluster(_AdminBase):
         new server. A `learner` receives all data, but cannot vote until you promote it."""
         urls = [check_str("a peer URL", url) for url in peer_urls]
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=learner)
-        return _member_from_proto((await self._call(methods.MEMBER_ADD, request)).member)
+        return _member_from_proto((await self._call(rpc_methods.MEMBER_ADD, request)).member)
 
     async def promote_member(self, member: int) -> None:
         """Turn a learner into a voting member."""
         await self._call(
-            methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_check_member_id(member))
+            rpc_methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_check_member_id(member))
         )
 
     async def update_member(self, member: int, *peer_urls: str) -> None:
         """Change the URLs at which the other members can reach a member."""
         urls = [check_str("a peer URL", url) for url in peer_urls]
         request = pb.MemberUpdateRequest(ID=_check_member_id(member), peerURLs=urls)
-        await self._call(methods.MEMBER_UPDATE, request)
+        await self._call(rpc_methods.MEMBER_UPDATE, request)
 
     async def remove_member(self, member: int) -> None:
         """Remove a member from the cluster."""
-        await self._call(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=_check_member_id(member)))
+        await self._call(
+            rpc_methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=_check_member_id(member))
+        )
 
     async def move_leader(self, member: int) -> None:
         """Make another member the leader. Raises Unavailable if there is no leader at the
@@ -238,7 +242,7 @@ class AsyncCluster(_AdminBase):
         request = pb.MoveLeaderRequest(targetID=_check_member_id(member))
         for endpoint, response in (await self._fetch_member_statuses()).values():
             if response.leader == response.header.member_id:  # only the leader accepts this request
-                await self._call(methods.MOVE_LEADER, request, at=endpoint)
+                await self._call(rpc_methods.MOVE_LEADER, request, at=endpoint)
                 return
         raise Unavailable("the cluster has no leader, or its leader is not responding")
 
@@ -260,7 +264,7 @@ class AsyncCluster(_AdminBase):
     async def compact(self, revision: int) -> None:
         """Delete the history before `revision`. The current value of each key is kept."""
         await self._call(
-            methods.COMPACT, pb.CompactionRequest(revision=check_int("revision", revision))
+            rpc_methods.COMPACT, pb.CompactionRequest(revision=check_int("revision", revision))
         )
 
     async def defragment(self, member: int) -> None:
@@ -271,7 +275,7 @@ class AsyncCluster(_AdminBase):
         if member not in statuses:
             raise InvalidRequest(f"no member with the ID {member:x} responds")
         await self._call(
-            methods.DEFRAGMENT,
+            rpc_methods.DEFRAGMENT,
             pb.DefragmentRequest(),
             at=statuses[member][0],
             timeout=_DEFRAGMENT_TIMEOUT_SECONDS,
@@ -279,11 +283,11 @@ class AsyncCluster(_AdminBase):
 
     async def disarm(self) -> None:
         """Disarm all alarms."""
-        for alarm in (await self._call(methods.ALARM, pb.AlarmRequest())).alarms:
+        for alarm in (await self._call(rpc_methods.ALARM, pb.AlarmRequest())).alarms:
             request = pb.AlarmRequest(
                 action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
             )
-            await self._call(methods.ALARM, request)
+            await self._call(rpc_methods.ALARM, request)
 
     async def snapshot(self, path: StrPath) -> int:
         """Save a backup to the file `path`, and return the backup's revision. The file appears, or
@@ -297,12 +301,12 @@ class AsyncCluster(_AdminBase):
     async def _fetch_member_statuses(self) -> dict[int, tuple[Endpoint, pb.StatusResponse]]:
         """Return the members that respond, by ID. Raises Unavailable if none does."""
         # This also finds the addresses of all members. It does not require a majority.
-        await self._call(methods.STATUS, pb.StatusRequest())
+        await self._call(rpc_methods.STATUS, pb.StatusRequest())
         statuses: dict[int, tuple[Endpoint, pb.StatusResponse]] = {}
         last_error: Error = Unavailable("no member responds")
         for endpoint in tuple(self._view.session.endpoints):
             try:
-                response = await self._call(methods.STATUS, pb.StatusRequest(), at=endpoint)
+                response = await self._call(rpc_methods.STATUS, pb.StatusRequest(), at=endpoint)
             except Error as error:
                 last_error = error
             else:

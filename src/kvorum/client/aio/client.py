@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
 from kvorum.client.aio.transport import Transport
-from kvorum.client.data import CommitResult, Entry, StrOrBytes, V, WatchEvent
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
-from kvorum.client.methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
-from kvorum.client.plans import keys, transactions
-from kvorum.client.plans.keys import BatchWriter, RangePaginator, SessionView
-from kvorum.client.plans.leases import resolve_lease_id
-from kvorum.client.plans.transactions import ConflictBackoff, TxnGuard
+from kvorum.client.namespace import MISSING, KeyNamespace, MissingType, RequestRange, key_to_bytes
+from kvorum.client.operations import kv, transactions
+from kvorum.client.operations.kv import BatchWriter, RangePaginator, SessionView
+from kvorum.client.operations.shared_leases import resolve_lease_id
+from kvorum.client.operations.transactions import ConflictBackoff, TxnGuard
+from kvorum.client.results import CommitResult, Entry, StrOrBytes, V, WatchEvent
+from kvorum.client.rpc_methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
 from kvorum.client.session import Session
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
-from kvorum.client.spaces import MISSING, KeyNamespace, MissingType, RequestRange, key_to_bytes
-from kvorum.client.steps import Delete, Key, Put, TxnOp
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.client.txn_ops import Delete, Key, Put, TxnOp
+from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-    from kvorum.client.aio.handles import AsyncEphemeralKey, AsyncMirror
-    from kvorum.client.aio.held import AsyncManagedResource, AsyncMutex
+    from kvorum.client.aio.managed_resource import AsyncManagedResource, AsyncMutex
+    from kvorum.client.aio.resource_views import AsyncEphemeralKey, AsyncMirror
     from kvorum.client.aio.watch import AsyncWatch
 
 P = ParamSpec("P")
@@ -198,7 +198,7 @@ class AsyncClient(Generic[V]):
         A stored value is converted when you read ``entry.value``, which raises InvalidValue if the value
         does not match the type.
         """
-        from kvorum.client.models import require_model_library
+        from kvorum.client.serialization import require_model_library
 
         return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
@@ -222,7 +222,7 @@ class AsyncClient(Generic[V]):
         """Return the key's entry, as it is now or as it was at `revision`. If the key does not
         exist, return None, or an entry with the `default` value. Raises Compacted if the server no
         longer has that revision."""
-        return await self._transport.run(keys.get(self._view, key, default, revision))
+        return await self._transport.run(kv.get(self._view, key, default, revision))
 
     async def put(
         self,
@@ -242,7 +242,7 @@ class AsyncClient(Generic[V]):
         Pass ``retry=True`` to send the write again instead, if writing twice does no harm.
         """
         return await self._transport.run(
-            keys.put(self._view, key, value, ttl=ttl, lease=lease, retry=retry)
+            kv.put(self._view, key, value, ttl=ttl, lease=lease, retry=retry)
         )
 
     async def put_many(
@@ -285,7 +285,7 @@ class AsyncClient(Generic[V]):
         An empty prefix raises ValueError. To delete all keys, pass ``start="", end=None``. `retry`
         works as in `put`. Keys deleted by an attempt whose response was lost are not counted.
         """
-        key_range = keys.resolve_delete_range(
+        key_range = kv.resolve_delete_range(
             self._view.namespace, key=key, prefix=prefix, start=start, end=end
         )
         request = pb.DeleteRangeRequest(key=key_range[0], range_end=key_range[1])
@@ -451,8 +451,8 @@ class AsyncClient(Generic[V]):
         ``previous=True``, each change includes the entry before it. Iterating raises Compacted if
         the server no longer has all changes since `after`.
         """
-        from kvorum.client.aio.changes import WatchStream
         from kvorum.client.aio.watch import AsyncWatch
+        from kvorum.client.aio.watch_stream import WatchStream
 
         key_range = self._view.namespace.resolve_range_or_all(prefix, start, end, key)
         return AsyncWatch(
@@ -463,7 +463,7 @@ class AsyncClient(Generic[V]):
         """Return an iterator over the leaders of an election. It yields the current leader's entry,
         then each new one, and None whenever there is no leader. The entry's value is what the
         leader passed to `lead`."""
-        from kvorum.client.aio.leaders import ElectionObserver
+        from kvorum.client.aio.election_observer import ElectionObserver
         from kvorum.client.aio.watch import AsyncWatch
 
         view = self._view.replace(model=bytes)
@@ -488,10 +488,10 @@ class AsyncClient(Generic[V]):
         old, and `on_fresh` when it is up to date again. These functions must return quickly, and
         must not wait for calls of this client.
         """
-        from kvorum.client.aio.copy import RangeCache
-        from kvorum.client.aio.handles import AsyncMirror
-        from kvorum.client.aio.held import AsyncManagedResource
-        from kvorum.client.aio.mirror import MirrorUpdater
+        from kvorum.client.aio.managed_resource import AsyncManagedResource
+        from kvorum.client.aio.range_cache import RangeCache
+        from kvorum.client.aio.range_cache_updater import MirrorUpdater
+        from kvorum.client.aio.resource_views import AsyncMirror
 
         view, key_range = self._view, self._view.namespace.resolve_range(prefix=prefix)
         return AsyncManagedResource(
@@ -517,9 +517,9 @@ class AsyncClient(Generic[V]):
         again. If the application dies, the key is deleted after `ttl` seconds. To change the value,
         call `update` on the announcement, because `put` raises InvalidRequest for this key.
         """
-        from kvorum.client.aio.handles import AsyncEphemeralKey
-        from kvorum.client.aio.held import AsyncManagedResource
-        from kvorum.client.aio.holding import EphemeralKeyResource
+        from kvorum.client.aio.leased_resources import EphemeralKeyResource
+        from kvorum.client.aio.managed_resource import AsyncManagedResource
+        from kvorum.client.aio.resource_views import AsyncEphemeralKey
 
         factory = partial(EphemeralKeyResource, view=self._view, key=key, value=value, ttl=ttl)
         return AsyncManagedResource(self._transport, factory, AsyncEphemeralKey)
@@ -533,8 +533,8 @@ class AsyncClient(Generic[V]):
 
         `on_lost` is called if the lease is lost before the end.
         """
-        from kvorum.client.aio.held import AsyncManagedResource, identity
-        from kvorum.client.aio.holding import LeaseResource
+        from kvorum.client.aio.leased_resources import LeaseResource
+        from kvorum.client.aio.managed_resource import AsyncManagedResource, identity
 
         factory = partial(LeaseResource, view=self._view, ttl=ttl)
         return AsyncManagedResource(self._transport, factory, identity, on_lost)
@@ -564,7 +564,7 @@ class AsyncClient(Generic[V]):
         `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
         start with the lock's name and a slash.
         """
-        from kvorum.client.aio.holding import get_host_and_pid
+        from kvorum.client.aio.leased_resources import get_host_and_pid
 
         return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -583,8 +583,8 @@ class AsyncClient(Generic[V]):
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.held import AsyncMutex
-        from kvorum.client.aio.holding import LockResource
+        from kvorum.client.aio.leased_resources import LockResource
+        from kvorum.client.aio.managed_resource import AsyncMutex
 
         factory = partial(
             LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout

@@ -8,14 +8,14 @@ from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from kvorum.client.aio.background import BackgroundRunner
-from kvorum.client.methods import TXN
+from kvorum.client.aio.background_runner import BackgroundRunner
+from kvorum.client.rpc_methods import TXN
 from kvorum.client.session import KEEP_STREAM_OPEN, Plan, SendStep, Session, format_unclosed_warning
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall, UnaryCall
-from kvorum.common.h2.client.channel import Channel
-from kvorum.common.h2.core.status import RpcError
-from kvorum.common.net.urls import URL
+from kvorum.http2.client.calls import StreamCall, UnaryCall
+from kvorum.http2.client.channel import Channel
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.net.urls import URL
 
 T = TypeVar("T")
 

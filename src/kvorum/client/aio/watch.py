@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
-from kvorum.client.arguments import check_seconds
-from kvorum.client.plans.changes import PROGRESS_MARKER, WatchBatch
+from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.session import DeadlineExceeded
+from kvorum.client.validation import check_seconds
 
 T_co = TypeVar("T_co", covariant=True)
 

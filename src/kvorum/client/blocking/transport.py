@@ -10,8 +10,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
-from kvorum.client.blocking.line import Connection
-from kvorum.client.blocking.streams import StreamingCall
+from kvorum.client.blocking.connection import Connection
+from kvorum.client.blocking.streaming_calls import StreamingCall
 from kvorum.client.session import (
     KEEP_STREAM_OPEN,
     DeadlineExceeded,
@@ -21,11 +21,11 @@ from kvorum.client.session import (
     format_unclosed_warning,
 )
 from kvorum.common.errors import Code
-from kvorum.common.h2.core.status import RpcError
-from kvorum.common.net.urls import URL
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.net.urls import URL
 
 if TYPE_CHECKING:
-    from kvorum.client.blocking.background import BackgroundRunner
+    from kvorum.client.blocking.background_runner import BackgroundRunner
 
 T = TypeVar("T")
 
@@ -144,7 +144,7 @@ class Transport:
             if self._closed:
                 raise RuntimeError("the client is closed")
             if self._background is None:
-                from kvorum.client.blocking.background import BackgroundRunner
+                from kvorum.client.blocking.background_runner import BackgroundRunner
 
                 self._background = BackgroundRunner(self.session)
             return self._background

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import BucketStore, MemberID
+from kvorum.pb import etcdserverpb as pb
 
 _ALARM_NAMES: Final[dict[int, str]] = {number: name for name, number in pb.AlarmType.items()}
 

@@ -15,15 +15,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.h2.server import GrpcServer
 from kvorum.common.log import get_logger
-from kvorum.common.net.accepting import LISTEN_BACKLOG
-from kvorum.common.net.keepalive import enable_tcp_keepalive
-from kvorum.common.net.urls import URL, encode_host_for_lookup
+from kvorum.http2.server import GrpcServer
 from kvorum.member.server.errors import ListenError
+from kvorum.net.acceptor_interface import LISTEN_BACKLOG
+from kvorum.net.keepalive import enable_tcp_keepalive
+from kvorum.net.urls import URL, encode_host_for_lookup
 
 if TYPE_CHECKING:
-    from kvorum.common.net.tls.acceptor import TlsAcceptor
+    from kvorum.net.tls.acceptor import TlsAcceptor
 
 DRAIN_TIMEOUT_SECONDS: Final = 0.5
 """Seconds that running requests have to finish when a member stops."""

@@ -4,7 +4,7 @@ This package does no I/O, has no clock, and does not know about requests. `serve
 the user who makes a request, and `server.kv.touches` determines which keys it accesses.
 """
 
-from kvorum.member.auth.rights import UserPermissions
+from kvorum.member.auth.range_perms import UserPermissions
 from kvorum.member.auth.store import ROOT, AuthStore, check_authenticated
 from kvorum.member.auth.tokens import SimpleTokenProvider, TokenProvider
 

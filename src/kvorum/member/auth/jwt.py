@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from kvorum.common import durations
 from kvorum.common.errors import Code, EtcdError
+from kvorum.common.gocompat import durations
 from kvorum.common.types import Index, Principal
 
 _HASH_BITS: Final = (256, 384, 512)

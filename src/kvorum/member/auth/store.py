@@ -14,10 +14,10 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.pb import authpb
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import ANONYMOUS, UNAUTHENTICATED_PRINCIPAL, BucketStore, Principal
-from kvorum.member.auth.rights import OPEN_RANGE_END, UserPermissions
+from kvorum.member.auth.range_perms import OPEN_RANGE_END, UserPermissions
+from kvorum.pb import authpb
+from kvorum.pb import etcdserverpb as pb
 
 ROOT: Final = "root"
 """The name of a user and of its role. Both are required while authentication is enabled."""

@@ -7,10 +7,9 @@ Start reading with ``bucket.py`` (how keys are stored), then ``database.py`` (ho
 and written), ``write_buffer.py``, ``committer.py`` and ``backend.py``.
 """
 
-from kvorum.member.backend.aside import IndexSubprocess
 from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
 from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES, Bucket
-from kvorum.member.backend.derived import (
+from kvorum.member.backend.derived_index_file import (
     DerivedIndexFile,
     IndexTransaction,
     KeyValueColumns,
@@ -28,8 +27,9 @@ from kvorum.member.backend.errors import (
     DefragError,
     ViewClosedError,
 )
+from kvorum.member.backend.index_subprocess import IndexSubprocess
+from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.sorted_revisions import SortedRevisionReader, SortedRevisions
-from kvorum.member.backend.view import ReadView
 
 __all__ = [
     "DB_FILE_NAME",

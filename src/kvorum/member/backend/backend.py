@@ -24,8 +24,8 @@ from typing import Any, Final, TypeVar
 import lmdb
 
 from kvorum.common import errors, failpoint
-from kvorum.common.directories import fsync_directory
-from kvorum.common.threads import ThreadPool
+from kvorum.common.fsync import fsync_directory
+from kvorum.common.thread_pool import ThreadPool
 from kvorum.member.backend.committer import CommitBatches, Committer
 from kvorum.member.backend.database import INITIAL_MAP_BYTES, Database
 from kvorum.member.backend.defrag import (
@@ -35,7 +35,7 @@ from kvorum.member.backend.defrag import (
     get_lock_path,
     remove_defrag_leftovers,
 )
-from kvorum.member.backend.derived import DerivedIndexFile
+from kvorum.member.backend.derived_index_file import DerivedIndexFile
 from kvorum.member.backend.errors import (
     BackendError,
     CorruptRecordError,
@@ -44,9 +44,9 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
-from kvorum.member.backend.image import RawFileCopy
-from kvorum.member.backend.reading import BackendReader
-from kvorum.member.backend.view import ReadView
+from kvorum.member.backend.raw_file_copy import RawFileCopy
+from kvorum.member.backend.read_view import ReadView
+from kvorum.member.backend.reader import BackendReader
 
 DB_FILE_NAME: Final = "kvorum.mdb"
 """The name of the database file.

@@ -19,6 +19,7 @@ import lmdb
 
 from kvorum.common import failpoint
 from kvorum.member.backend.bucket import Bucket
+from kvorum.member.backend.commit_thread import CommitThread
 from kvorum.member.backend.database import (
     LMDB_CORRUPTION_ERRORS,
     BucketWrites,
@@ -31,7 +32,6 @@ from kvorum.member.backend.errors import (
     CommitError,
     CorruptDatabaseError,
 )
-from kvorum.member.backend.worker import CommitThread
 
 if TYPE_CHECKING:
     from kvorum.member.backend.backend import Backend

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 import lmdb
 
-from kvorum.common.directories import fsync_directory
+from kvorum.common.fsync import fsync_directory
 from kvorum.common.types import KeyValuePair
-from kvorum.member.backend import pages, totals
+from kvorum.member.backend import bucket_checksums, lmdb_pages
 from kvorum.member.backend.bucket import Bucket, encode_lmdb_item, encode_lmdb_key
 from kvorum.member.backend.errors import (
     BackendError,
@@ -29,8 +29,8 @@ from kvorum.member.backend.errors import (
     DatabaseLockedError,
     DatabaseOpenError,
 )
-from kvorum.member.backend.mapping import release_mapped_pages
-from kvorum.member.backend.sums import append_checksums
+from kvorum.member.backend.mmap_control import release_mapped_pages
+from kvorum.member.backend.row_checksums import append_checksums
 
 T = TypeVar("T")
 BucketWrites = Mapping[bytes, bytes | None]
@@ -127,7 +127,7 @@ class Database:
                 self._open_tables()
                 self._last_txn_id = self.env.info()["last_txnid"]
                 with self.env.begin() as txn:
-                    totals.verify_bucket_checksums(txn, self.totals_db, self.dbs)
+                    bucket_checksums.verify_bucket_checksums(txn, self.totals_db, self.dbs)
                     self.sizes = self._compute_sizes(self._count_bytes_in_use(txn))
             except BaseException:
                 close_environment(self.env)
@@ -147,10 +147,12 @@ class Database:
             self.dbs = {
                 name: self.env.open_db(name.encode(), txn, create=is_new) for name in Bucket
             }
-            self.totals_db = self.env.open_db(totals.TABLE_NAME.encode(), txn, create=is_new)
+            self.totals_db = self.env.open_db(
+                bucket_checksums.TABLE_NAME.encode(), txn, create=is_new
+            )
             # Files from before totals were introduced have an empty table, too.
             if not txn.stat(self.totals_db)["entries"]:
-                totals.init_bucket_checksums(txn, self.totals_db, self.dbs)
+                bucket_checksums.init_bucket_checksums(txn, self.totals_db, self.dbs)
         if is_new:
             fsync_directory(self.path.parent)  # so that the name survives a power failure
 
@@ -163,7 +165,7 @@ class Database:
         """
         if os.fstat(self._lock_fd).st_size < self._compute_sizes(0).total:
             try:
-                pages.check_page_headers(self.path, {})
+                lmdb_pages.check_page_headers(self.path, {})
             except CorruptDatabaseError as error:
                 raise CorruptDatabaseError(
                     "it is truncated, and some of its data is missing"
@@ -193,7 +195,7 @@ class Database:
                     self._write_key_bucket(txn, changes)
                 else:
                     checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, changes)
-            totals.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
+            bucket_checksums.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
             # Count the pages in this transaction, which already contains the new trees. Afterwards,
             # this would need another one.
             in_use = self._count_bytes_in_use(txn)
@@ -245,7 +247,7 @@ class Database:
                     self._put_records(txn, dict(items))
                 else:
                     checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, dict(items))
-            totals.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
+            bucket_checksums.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)
 
     def _write_key_bucket(self, txn: lmdb.Transaction[bytes], changes: BucketWrites) -> None:
         """Write the changes of bucket ``key``. Revisions are short enough to be stored
@@ -270,14 +272,15 @@ class Database:
         """Write the changes of a small bucket. Return the change of its total."""
         db = self.dbs[bucket]
         delta = -sum(
-            totals.extract_checksum(txn.get(encode_lmdb_key(key), None, db)) for key in changes
+            bucket_checksums.extract_checksum(txn.get(encode_lmdb_key(key), None, db))
+            for key in changes
         )
         for key in sorted(key for key, value in changes.items() if value is None):
             txn.delete(encode_lmdb_key(key), db=db)
         puts = dict(encode_lmdb_item(k, v) for k, v in changes.items() if v is not None)
         rows = list(append_checksums(puts))
         put_items(txn, db, rows, ascending=False)
-        return delta + sum(totals.extract_checksum(stored) for _, stored in rows)
+        return delta + sum(bucket_checksums.extract_checksum(stored) for _, stored in rows)
 
     def _count_bytes_in_use(self, txn: lmdb.Transaction[bytes]) -> int:
         return count_pages_in_use(txn, (*self.dbs.values(), self.totals_db)) * self._page_size

@@ -24,8 +24,8 @@ from typing import Final
 import lmdb
 
 from kvorum.common import failpoint
-from kvorum.common.directories import fsync_directory, sync_data, sync_file
-from kvorum.common.threads import ThreadPool
+from kvorum.common.fsync import fsync_directory, sync_data, sync_file
+from kvorum.common.thread_pool import ThreadPool
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import BackendError, DefragError

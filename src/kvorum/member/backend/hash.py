@@ -11,7 +11,7 @@ import google_crc32c
 
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import KVORUM_META_KEYS, Bucket
-from kvorum.member.backend.view import ReadView
+from kvorum.member.backend.read_view import ReadView
 
 T = TypeVar("T")
 IgnoredKeys = Set[tuple[str, bytes]]

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvorum.common.types import RevKey
-from kvorum.member.backend.derived import Throttle
+from kvorum.member.backend.derived_index_file import Throttle
 
 REVISION_BYTES: Final = 18
 MAX_IN_MEMORY_BYTES: Final = 1 << 23

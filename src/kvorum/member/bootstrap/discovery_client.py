@@ -9,15 +9,15 @@ from google.protobuf.message import Message
 
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable
-from kvorum.client.methods import RANGE, RETRYABLE_PUT, WATCH, RpcMethod
+from kvorum.client.rpc_methods import RANGE, RETRYABLE_PUT, WATCH, RpcMethod
 from kvorum.client.session import Session
 from kvorum.client.settings import MAX_RESPONSE_BYTES, ClientSettings, parse_login
-from kvorum.common.config import ServerConfig
-from kvorum.common.config.tls import build_discovery_tls_policy
-from kvorum.common.net.credentials import TlsCredentials
-from kvorum.common.net.tls.rules import TlsConfig, TlsConfigError
-from kvorum.common.net.urls import URL, parse_url
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.config import ServerConfig
+from kvorum.config.tls_policies import build_discovery_tls_policy
+from kvorum.net.tls.config import TlsConfig, TlsConfigError
+from kvorum.net.tls_credentials import TlsCredentials
+from kvorum.net.urls import URL, parse_url
+from kvorum.pb import etcdserverpb as pb
 
 MIN_KEEPALIVE_SECONDS: Final = 10.0
 """Minimum interval between two pings in seconds, as in grpc-go. etcd closes connections on which a

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import itertools
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import URL, urls_to_strings
-from kvorum.member.bootstrap.names import DnsResolver, SrvRecord
+from kvorum.config import ServerConfig
+from kvorum.member.bootstrap.dns_resolver import DnsResolver, SrvRecord
 from kvorum.member.server.errors import BadInitialClusterError
+from kvorum.net.urls import URL, urls_to_strings
 
 lg = get_logger()
 

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from kvorum.client.errors import Error
-from kvorum.common.config import ServerConfig
 from kvorum.common.errors import AuthFailed
-from kvorum.common.h2.core import RpcError
-from kvorum.common.keyranges import get_prefix_range_end
+from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID, Revision
+from kvorum.config import ServerConfig
+from kvorum.http2.core import RpcError
 from kvorum.member.bootstrap.discovery_client import DiscoveryClient, DiscoveryConfigError
 from kvorum.member.bootstrap.discovery_registry import (
     DiscoveryRegistry,

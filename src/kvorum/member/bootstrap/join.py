@@ -11,25 +11,25 @@ import asyncio
 from collections.abc import Iterable
 from typing import Final
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.initial import InitialCluster, validate_initial_cluster
+from kvorum.config import ServerConfig
+from kvorum.member.bootstrap.initial_cluster import InitialCluster, validate_initial_cluster
 from kvorum.member.bootstrap.peer_queries import (
     ClusterUnreachableError,
     PeerQueryClient,
     RunningClusterInfo,
 )
-from kvorum.member.bootstrap.same_urls import UrlMatcher, format_quoted_list, urls_equal_without_dns
+from kvorum.member.bootstrap.url_match import UrlMatcher, format_quoted_list, urls_equal_without_dns
 from kvorum.member.membership import ClusterMember
-from kvorum.member.membership.version import (
+from kvorum.member.membership.cluster_version import (
     MAX_SUPPORTED_VERSION,
     MIN_SUPPORTED_VERSION,
     Version,
     parse_version,
 )
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.booted import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrappedCluster
 from kvorum.member.server.errors import (
     TOO_MANY_LEARNERS_TEXT,
     BadInitialClusterError,

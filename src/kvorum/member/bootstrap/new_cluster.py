@@ -5,26 +5,26 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import parse_initial_cluster
-from kvorum.member.bootstrap.initial import (
+from kvorum.config import ServerConfig
+from kvorum.member.bootstrap.dns_resolver import DnsResolver
+from kvorum.member.bootstrap.initial_cluster import (
     InitialCluster,
     build_initial_cluster,
     check_advertised_peer_urls,
     has_duplicate_url,
     validate_initial_cluster,
 )
-from kvorum.member.bootstrap.names import DnsResolver
 from kvorum.member.bootstrap.peer_queries import ClusterUnreachableError, PeerQueryClient
-from kvorum.member.bootstrap.same_urls import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlMatcher
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.booted import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrappedCluster
 from kvorum.member.server.errors import (
     AlreadyBootstrappedError,
     BadInitialClusterError,
     DiscoveryError,
 )
+from kvorum.net.urls import parse_initial_cluster
 
 MEMBERS_TIMEOUT_SECONDS: Final = 1.0
 """Timeout in seconds for querying one URL of another member. Most of them are not running yet."""

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeVar
 
-from kvorum.common.jsontext import parse_json
+from kvorum.common.gocompat.json import parse_json
 from kvorum.common.log import get_logger
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import ClientResponse, HttpClient, fetch_from_member

@@ -8,18 +8,16 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import urls_to_strings
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, MemberID, Term
+from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, Backend, CorruptDatabaseError
-from kvorum.member.backend.check import check_file_integrity
-from kvorum.member.backend.image import is_lmdb_file
-from kvorum.member.bootstrap.begin import write_initial_entries
-from kvorum.member.bootstrap.force_new import build_forced_cluster_log, drop_stale_entries
+from kvorum.member.backend.integrity_check import check_file_integrity
+from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.bootstrap.force_new_cluster import build_forced_cluster_log, drop_stale_entries
+from kvorum.member.bootstrap.init_datadir import write_initial_entries
 from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
-from kvorum.member.membership.changes import find_removed_members
+from kvorum.member.membership.conf_changes import find_removed_members
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
@@ -31,8 +29,8 @@ from kvorum.member.raft.types import (
     SnapshotMetadata,
 )
 from kvorum.member.server.apply.confchange import sync_learners_with_raft
-from kvorum.member.server.apply.meta import read_conf_state, read_consistent_index
-from kvorum.member.server.booted import (
+from kvorum.member.server.apply.meta_bucket import read_conf_state, read_consistent_index
+from kvorum.member.server.boot_state import (
     BootState,
     BootstrappedCluster,
     MemberDirectories,
@@ -46,32 +44,34 @@ from kvorum.member.server.errors import (
     LogLossError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.applied_file import AppliedIndexFile, check_log_not_truncated
-from kvorum.member.server.repair.force_flag import (
-    record_force_new_cluster_flag,
-    should_force_new_cluster,
-)
-from kvorum.member.server.repair.history import (
+from kvorum.member.server.repair.applied_index_file import AppliedIndexFile, check_log_not_truncated
+from kvorum.member.server.repair.cluster_lineage import (
     check_applied_entry_matches_log,
     check_origin_matches_log,
 )
-from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.force_new_cluster import (
+    record_force_new_cluster_flag,
+    should_force_new_cluster,
+)
 from kvorum.member.server.repair.startup_check import (
     check_log_is_not_lost,
     check_member_identity,
     wrap_corruption_errors,
 )
-from kvorum.member.server.snapshots.goimport import (
+from kvorum.member.server.snapshots.bolt_import import (
     BOLT_FILE_NAME,
     convert_if_bolt,
     import_bolt_database,
 )
-from kvorum.member.snap.newest import open_wal_at_latest_snapshot
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
+from kvorum.member.snap.wal_loader import open_wal_at_latest_snapshot
 from kvorum.member.wal.errors import SegmentLockedError, WALError
 from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reading import INITIAL_SNAPSHOT, ReadResult, verify_complete_history
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, verify_complete_history
+from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum.net.urls import urls_to_strings
+from kvorum.pb import etcdserverpb as pb
 
 IdentityResolver = Callable[[], Awaitable[BootstrappedCluster]]
 

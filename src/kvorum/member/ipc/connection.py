@@ -16,7 +16,7 @@ from itertools import count
 from typing import Any, Final, cast
 
 from kvorum.common.errors import Code, EtcdError, status_for_exception
-from kvorum.common.failures import log_request_error
+from kvorum.common.request_error_log import log_request_error
 
 _LENGTH_PREFIX_BYTES: Final = 4
 # The kinds of messages.

@@ -21,11 +21,11 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from kvorum.common import errors
-from kvorum.common.instruments import MetricRegistry
-from kvorum.common.telemetry import LeaseMetrics
+from kvorum.common.metrics.definitions import LeaseMetrics
+from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import LeaseID
-from kvorum.member.lease.due import DeadlineQueue
-from kvorum.member.lease.records import decode_record, encode_record, encode_record_key
+from kvorum.member.lease.expiry_queue import DeadlineQueue
+from kvorum.member.lease.record_codec import decode_record, encode_record, encode_record_key
 
 MAX_TTL_SECONDS: Final = 9_000_000_000
 """etcd's longest lease, in seconds. In nanoseconds, it still fits into 64 bits."""

@@ -4,9 +4,9 @@ Start reading with ``member.py``, then ``cluster.py`` and ``reconfig_checks.py``
 """
 
 from kvorum.member.membership.cluster import RaftCluster, UnsupportedClusterVersionError
+from kvorum.member.membership.cluster_version import Version, parse_version
 from kvorum.member.membership.ids import compute_cluster_id, compute_member_id
 from kvorum.member.membership.member import ClusterMember
-from kvorum.member.membership.version import Version, parse_version
 
 __all__ = [
     "ClusterMember",

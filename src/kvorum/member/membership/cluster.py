@@ -9,10 +9,10 @@ from collections.abc import Container, Iterable
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.jsontext import encode_go_json, parse_json
+from kvorum.common.gocompat.json import encode_go_json, parse_json
 from kvorum.common.types import BucketStore, MemberID
+from kvorum.member.membership.cluster_version import MAX_SUPPORTED_VERSION, parse_version
 from kvorum.member.membership.member import ClusterMember
-from kvorum.member.membership.version import MAX_SUPPORTED_VERSION, parse_version
 from kvorum.version import ETCD_VERSION
 
 _PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"

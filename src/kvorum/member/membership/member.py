@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from kvorum.common.jsontext import encode_go_json, parse_json, parse_string_list
+from kvorum.common.gocompat.json import encode_go_json, parse_json, parse_string_list
 from kvorum.common.types import MemberID
 
 

@@ -16,7 +16,7 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from kvorum.common.jsontext import encode_go_json
+from kvorum.common.gocompat.json import encode_go_json
 from kvorum.common.types import MemberID
 from kvorum.member.membership.member import ClusterMember
 

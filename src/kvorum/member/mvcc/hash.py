@@ -27,7 +27,7 @@ from kvorum.member.backend import (
     SortedRevisions,
 )
 from kvorum.member.backend.hash import HASH_CHUNK_PAIRS, extend_crc, iter_throttled
-from kvorum.member.backend.view import DatabaseView
+from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
 
 

@@ -25,10 +25,14 @@ from kvorum.member.backend import (
 )
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.hash import HashSpec, KeyValueHash, hash_records
-from kvorum.member.mvcc.index import KEYS_PER_PAGE, OPEN_RANGE_END, DeletedKey, LayeredIndex
-from kvorum.member.mvcc.indexer import IndexFileManager
-from kvorum.member.mvcc.kv import encode_key_value
-from kvorum.member.mvcc.reading import NO_COMPACTION, KeyChange, StoreReader, StoreSnapshot
+from kvorum.member.mvcc.index.file_manager import IndexFileManager
+from kvorum.member.mvcc.index.layered_index import (
+    KEYS_PER_PAGE,
+    OPEN_RANGE_END,
+    DeletedKey,
+    LayeredIndex,
+)
+from kvorum.member.mvcc.kv_codec import encode_key_value
 from kvorum.member.mvcc.revision import (
     FINISHED_COMPACT_KEY,
     REV_SEPARATOR,
@@ -38,6 +42,7 @@ from kvorum.member.mvcc.revision import (
     pack_rev,
     rev_lower_bound,
 )
+from kvorum.member.mvcc.store_reader import NO_COMPACTION, KeyChange, StoreReader, StoreSnapshot
 
 MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from kvorum.common.types import MemberID
-from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
 from kvorum.member.membership import Version, parse_version
 from kvorum.version import ETCD_VERSION, MIN_CLUSTER_VERSION
 
@@ -23,7 +23,7 @@ MIN_CLUSTER_VERSION_HEADER: Final = "X-Min-Cluster-Version"
 RAFT_TO_HEADER: Final = "X-Raft-To"
 PEER_URLS_HEADER: Final = "X-PeerURLs"
 DB_FORMAT_HEADER: Final = "X-Kvorum-Database"
-"""The format of a database file (`kvorum.member.backend.image.RAW_COPY_FORMAT`). When a member opens a
+"""The format of a database file (`kvorum.member.backend.raw_file_copy.RAW_COPY_FORMAT`). When a member opens a
 stream, this header says which format it can use in addition to bbolt's. With a snapshot, it says
 which format the file has. etcd ignores this header."""
 HISTORY_HEADER: Final = "X-Kvorum-History"

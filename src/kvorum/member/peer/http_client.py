@@ -14,11 +14,11 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, TypeVar
 
 from kvorum.common.log import get_logger
-from kvorum.common.net.dialer import Dialer
-from kvorum.common.net.urls import URL, parse_url
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.errors import ResponseTooLargeError
 from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
+from kvorum.member.peer.http_errors import ResponseTooLargeError
+from kvorum.net.dialer import Dialer
+from kvorum.net.urls import URL, parse_url
 
 MAX_CONNECTIONS: Final = 64
 """Maximum number of connections to one server. Further requests wait for a connection, which counts

@@ -11,8 +11,8 @@ from typing import Final, Protocol, cast
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from kvorum.common.net.urls import URL
-from kvorum.member.peer.errors import HttpClientError
+from kvorum.member.peer.http_errors import HttpClientError
+from kvorum.net.urls import URL
 
 MAX_HEADER_BYTES: Final = 64 * 1024
 """Maximum size of a response's status line and headers. Go's client accepts 10 MiB, but no member

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.member.peer.framing import UINT64, FrameDecoder, check_frame_size
+from kvorum.member.peer.frame_decoder import UINT64, FrameDecoder, check_frame_size
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
 

@@ -19,7 +19,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.peer.framing import MAX_MESSAGE_BYTES, UINT64, FrameDecoder, check_frame_size
+from kvorum.member.peer.frame_decoder import (
+    MAX_MESSAGE_BYTES,
+    UINT64,
+    FrameDecoder,
+    check_frame_size,
+)
 from kvorum.member.raft import codec
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, Entry, Message, MsgType

@@ -5,16 +5,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvorum.common.h2.server.http import ResponseWriter
 from kvorum.common.types import MemberID
-from kvorum.member.peer.context import VOTE_MSGS, PeerState, TransportContext
+from kvorum.http2.server.http_messages import ResponseWriter
 from kvorum.member.peer.handshake import StreamKind
 from kvorum.member.peer.pipeline import Pipeline
 from kvorum.member.peer.prober import Prober
-from kvorum.member.peer.reverse import DialerSelector, ReverseDialer, ReverseDialResponder
+from kvorum.member.peer.reverse_dial import DialerSelector, ReverseDialer, ReverseDialResponder
 from kvorum.member.peer.snapshot_sender import SnapshotSender
 from kvorum.member.peer.stream_reader import StreamReader
 from kvorum.member.peer.stream_writer import StreamWriter
+from kvorum.member.peer.transport_context import VOTE_MSGS, PeerState, TransportContext
 from kvorum.member.raft.types import Message, MsgType
 
 

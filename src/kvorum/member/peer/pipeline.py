@@ -6,8 +6,8 @@ import asyncio
 from collections import deque
 from typing import Final
 
-from kvorum.member.peer.context import VOTE_MSGS, PeerState, TransportContext
-from kvorum.member.peer.posting import PostRejectedError, check_post_response
+from kvorum.member.peer.post_response import PostRejectedError, check_post_response
+from kvorum.member.peer.transport_context import VOTE_MSGS, PeerState, TransportContext
 from kvorum.member.raft.codec import encode_message
 from kvorum.member.raft.types import Message
 

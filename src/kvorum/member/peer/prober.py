@@ -9,8 +9,8 @@ from datetime import datetime
 from typing import Final
 
 from kvorum.common import log
-from kvorum.common.jsontext import parse_json
-from kvorum.member.peer.context import PeerState, TransportContext
+from kvorum.common.gocompat.json import parse_json
+from kvorum.member.peer.transport_context import PeerState, TransportContext
 
 PROBE_PATH: Final = "/raft/probing"
 

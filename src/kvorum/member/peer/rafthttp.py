@@ -10,13 +10,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvorum.common.log import Logger, get_logger
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetrics
 from kvorum.common.types import MemberID
-from kvorum.member.peer.context import TransportContext, TransportTiming
 from kvorum.member.peer.handshake import LocalIdentity
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import TransportHost
 from kvorum.member.peer.peers import Peer, UnknownPeer
+from kvorum.member.peer.transport_context import TransportContext, TransportTiming
+from kvorum.member.peer.transport_interface import TransportHost
 from kvorum.member.raft.types import NONE, Message, MsgType
 
 MAX_REMOTES: Final = 64

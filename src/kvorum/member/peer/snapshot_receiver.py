@@ -13,14 +13,14 @@ from typing import Final, TypeVar
 
 from google_crc32c import extend as crc32c_extend
 
-from kvorum.common.directories import sync_file
-from kvorum.common.durations import format_duration as format_duration
-from kvorum.common.gotext import format_byte_size
-from kvorum.common.h2.server.http import HttpResponse, text_response
-from kvorum.common.threads import ThreadPool
-from kvorum.member.peer.context import TransportContext
-from kvorum.member.peer.framing import UINT64, check_frame_size
-from kvorum.member.peer.interface import RemovedMemberError, WrongRecipientError
+from kvorum.common.fsync import sync_file
+from kvorum.common.gocompat.durations import format_duration as format_duration
+from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.thread_pool import ThreadPool
+from kvorum.http2.server.http_messages import HttpResponse, text_response
+from kvorum.member.peer.frame_decoder import UINT64, check_frame_size
+from kvorum.member.peer.transport_context import TransportContext
+from kvorum.member.peer.transport_interface import RemovedMemberError, WrongRecipientError
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import Message, MsgType, Snapshot

@@ -15,16 +15,16 @@ from typing import Final
 
 from google_crc32c import extend as crc32c_extend
 
-from kvorum.common.gotext import format_byte_size
-from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
 from kvorum.member.peer import prober
-from kvorum.member.peer.context import PeerState, TransportContext
 from kvorum.member.peer.handshake import DB_FORMAT_HEADER
 from kvorum.member.peer.http_client import ClientResponse, HttpClient
-from kvorum.member.peer.interface import OutgoingSnapshot
 from kvorum.member.peer.message_codec import encode_framed_message
-from kvorum.member.peer.posting import check_post_response
-from kvorum.member.peer.reverse import DialerSelector
+from kvorum.member.peer.post_response import check_post_response
+from kvorum.member.peer.reverse_dial import DialerSelector
+from kvorum.member.peer.transport_context import PeerState, TransportContext
+from kvorum.member.peer.transport_interface import OutgoingSnapshot
 from kvorum.member.raft.types import Message, MsgType
 
 SNAPSHOT_PATH: Final = "/raft/snapshot"

@@ -6,8 +6,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvorum.member.peer.context import PeerState, TransportContext
-from kvorum.member.peer.framing import FrameDecoder
+from kvorum.member.peer.frame_decoder import FrameDecoder
 from kvorum.member.peer.handshake import (
     CLUSTER_ID_HEADER,
     CLUSTER_ID_MISMATCH,
@@ -19,7 +18,8 @@ from kvorum.member.peer.handshake import (
 from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
 from kvorum.member.peer.message_codec import MessageDecoder
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
-from kvorum.member.peer.reverse import DialerSelector
+from kvorum.member.peer.reverse_dial import DialerSelector
+from kvorum.member.peer.transport_context import PeerState, TransportContext
 from kvorum.member.raft.errors import DecodeError
 
 _MAX_ERROR_BODY_BYTES: Final = 4096

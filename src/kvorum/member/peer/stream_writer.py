@@ -7,12 +7,12 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from kvorum.common.h2.server.http import ResponseWriter
+from kvorum.http2.server.http_messages import ResponseWriter
 from kvorum.member.peer import message_codec, msgapp_codec
-from kvorum.member.peer.context import PeerState, TransportContext
 from kvorum.member.peer.handshake import StreamKind
 from kvorum.member.peer.message_codec import MessageEncoder
 from kvorum.member.peer.msgapp_codec import MsgAppEncoder
+from kvorum.member.peer.transport_context import PeerState, TransportContext
 from kvorum.member.raft.types import Message
 
 MAX_QUEUED_MESSAGES: Final = 4096

@@ -13,8 +13,15 @@ from enum import IntEnum
 from typing import Final, TypeVar
 
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.common.varints import SHORT_VARINTS, VARINT_PREFIXES
 from kvorum.member.raft.errors import DecodeError
+from kvorum.member.raft.protobuf_wire import (
+    encode_bytes_field,
+    encode_uint_field,
+    encode_varint,
+    iter_fields,
+    read_repeated_uints,
+    read_varint,
+)
 from kvorum.member.raft.types import (
     AnyConfChange,
     ConfChange,
@@ -31,14 +38,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.raft.wire import (
-    encode_bytes_field,
-    encode_uint_field,
-    encode_varint,
-    iter_fields,
-    read_repeated_uints,
-    read_varint,
-)
+from kvorum.pb.varint import SHORT_VARINTS, VARINT_PREFIXES
 
 _E = TypeVar("_E", bound=IntEnum)
 

@@ -24,9 +24,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvorum.common.types import Index, Term
+from kvorum.member.raft.entry_size import slice_entries_by_size
 from kvorum.member.raft.errors import InvariantViolationError, LogCompactedError
 from kvorum.member.raft.logger import RaftLogger
-from kvorum.member.raft.sizes import slice_entries_by_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, Entry, EntryID, Snapshot
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvorum.common.types import Index
-from kvorum.member.raft import codec, confchange, reads, replication
+from kvorum.member.raft import codec, confchange, read_index, replication
 from kvorum.member.raft.confchange import ChangedConfig
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.errors import InvariantViolationError, ProposalDroppedError
@@ -166,9 +166,9 @@ def _advance_with_new_quorum(r: Raft) -> None:
 
     If the quorum is smaller now, it may already have confirmed more reads and stored more entries.
     """
-    reads.respond_to_confirmed_reads(r)
+    read_index.respond_to_confirmed_reads(r)
     if replication.maybe_commit(r):
-        reads.release_pending_reads(r)
+        read_index.release_pending_reads(r)
         replication.broadcast_append(r)
     else:
         for member in r.tracker.progress:

@@ -4,11 +4,11 @@ members."""
 from __future__ import annotations
 
 from kvorum.common.types import Index, MemberID
-from kvorum.member.raft import reads
+from kvorum.member.raft import read_index
 from kvorum.member.raft.core import Raft
+from kvorum.member.raft.entry_size import payload_size
 from kvorum.member.raft.errors import InvariantViolationError
 from kvorum.member.raft.progress import Progress, ProgressState
-from kvorum.member.raft.sizes import payload_size
 from kvorum.member.raft.types import NO_INDEX, NONE, Entry, EntryID, Message, MsgType, StateType
 
 
@@ -110,7 +110,7 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
     _on_append_accepted(r, m, pr)
     if maybe_commit(r):
         if r.pending_reads:
-            reads.release_pending_reads(r)
+            read_index.release_pending_reads(r)
         # Followers apply an entry only after they learn that it is committed.
         broadcast_append(r)
     elif m.from_ != r.id and pr.can_bump_commit(r.log.committed):
@@ -189,7 +189,7 @@ def on_heartbeat_response(r: Raft, m: Message, pr: Progress) -> None:
     # response ends the probing.
     if pr.match < r.log.last_index() or pr.state is ProgressState.PROBE:
         send_append(r, m.from_)
-    reads.on_heartbeat_response(r, m)
+    read_index.on_heartbeat_response(r, m)
 
 
 def on_snapshot_status(r: Raft, to: MemberID, pr: Progress, *, ok: bool, index: Index) -> None:

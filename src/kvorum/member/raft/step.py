@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.member.raft import election, following, heartbeat, membership, reads, replication
+from kvorum.member.raft import election, follower, heartbeat, membership, read_index, replication
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.election import CampaignType
 from kvorum.member.raft.errors import ProposalDroppedError
@@ -229,22 +229,22 @@ _COMMON_HANDLERS: Final[dict[MsgType, MessageHandler]] = {
 # These handlers are the same for candidates and pre-candidates.
 _CANDIDATE_HANDLERS: Final[dict[MsgType, MessageHandler]] = {
     MsgType.PROP: _reject_leaderless_proposal,
-    MsgType.APP: _wrap_with_step_down(following.on_append),
-    MsgType.HEARTBEAT: _wrap_with_step_down(following.on_heartbeat),
-    MsgType.SNAP: _wrap_with_step_down(following.on_snapshot),
+    MsgType.APP: _wrap_with_step_down(follower.on_append),
+    MsgType.HEARTBEAT: _wrap_with_step_down(follower.on_heartbeat),
+    MsgType.SNAP: _wrap_with_step_down(follower.on_snapshot),
     MsgType.TIMEOUT_NOW: _ignore_timeout_now,
 }
 
 _HANDLERS_BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     StateType.FOLLOWER: {
         MsgType.PROP: _forward_proposal,
-        MsgType.APP: _wrap_follower_handler(following.on_append),
-        MsgType.HEARTBEAT: _wrap_follower_handler(following.on_heartbeat),
-        MsgType.SNAP: _wrap_follower_handler(following.on_snapshot),
+        MsgType.APP: _wrap_follower_handler(follower.on_append),
+        MsgType.HEARTBEAT: _wrap_follower_handler(follower.on_heartbeat),
+        MsgType.SNAP: _wrap_follower_handler(follower.on_snapshot),
         MsgType.TRANSFER_LEADER: _forward_or_drop,
         MsgType.TIMEOUT_NOW: _on_timeout_now,
         MsgType.READ_INDEX: _forward_or_drop,
-        MsgType.READ_INDEX_RESP: reads.on_read_index_response,
+        MsgType.READ_INDEX_RESP: read_index.on_read_index_response,
     },
     # Each state counts only its own kind of vote, because a candidate may still receive late
     # pre-votes.
@@ -255,7 +255,7 @@ _HANDLERS_BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     StateType.CANDIDATE: {**_CANDIDATE_HANDLERS, MsgType.VOTE_RESP: election.on_vote_response},
     StateType.LEADER: {
         MsgType.PROP: lambda r, m: membership.propose(r, m.entries),
-        MsgType.READ_INDEX: reads.on_read_index,
+        MsgType.READ_INDEX: read_index.on_read_index,
     },
 }
 

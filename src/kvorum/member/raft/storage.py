@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvorum.common.types import Index, Term
+from kvorum.member.raft.entry_size import slice_entries_by_size
 from kvorum.member.raft.errors import (
     InvariantViolationError,
     LogCompactedError,
     LogUnavailableError,
     SnapshotOutOfDateError,
 )
-from kvorum.member.raft.sizes import slice_entries_by_size
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
     NO_INDEX,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.net.urls import URL
 from kvorum.member.backend import CorruptDatabaseError
 from kvorum.member.wal.errors import (
     CorruptLogError,
@@ -14,6 +13,7 @@ from kvorum.member.wal.errors import (
     SnapshotNotFoundError,
     UnexpectedEOFError,
 )
+from kvorum.net.urls import URL
 
 TOO_MANY_LEARNERS_TEXT: Final = "membership: too many learner members in cluster"
 """etcd's message for a member that starts and finds more learners than ``--max-learners``. Clients

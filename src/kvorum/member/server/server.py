@@ -12,36 +12,40 @@ from random import Random
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.config import ServerConfig
-from kvorum.common.config.diskfacts import DiskAndCertStatus
-from kvorum.common.failures import make_counting_error_reporter
-from kvorum.common.h2.server.budget import MemoryBudget
-from kvorum.common.h2.server.http import HttpHandler
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.common.types import MemberID
+from kvorum.config import ServerConfig
+from kvorum.config.disk_and_cert_status import DiskAndCertStatus
+from kvorum.http2.server.http_messages import HttpHandler
+from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.backend import BackendError, CorruptRecordError
-from kvorum.member.ipc.lastwords import EXIT_REPORT_PATH as EXIT_REPORT_PATH
+from kvorum.member.ipc.exit_report import EXIT_REPORT_PATH as EXIT_REPORT_PATH
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.interface import TransportFactory
-from kvorum.member.server import assembly
-from kvorum.member.server.assembly import ServerDependencies
-from kvorum.member.server.booted import BootState
-from kvorum.member.server.cluster.firstticks import advance_initial_election_ticks
-from kvorum.member.server.cluster.own_paths import require_peer_host_and_cluster_id
-from kvorum.member.server.cluster.peer_routes import PeerRoutes
-from kvorum.member.server.errors import StartError
-from kvorum.member.server.parts import ServerComponents
-from kvorum.member.server.reactions import EventDispatcher
-from kvorum.member.server.sidecar.process import REPORT_INTERVAL_SECONDS as REPORT_INTERVAL_SECONDS
-from kvorum.member.server.sidecar.requests import SidecarRequestForwarder
-from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
-from kvorum.member.server.tasks import TaskManager
-from kvorum.member.server.upkeep.expiry import EXPIRY_INTERVAL_SECONDS as EXPIRY_INTERVAL_SECONDS
-from kvorum.member.server.upkeep.metrics import bind_memory_budget_metrics
-from kvorum.member.server.users.callers import AUTH_TICK_SECONDS as AUTH_TICK_SECONDS
-from kvorum.member.server.users.tokenkinds import (
+from kvorum.member.peer.transport_interface import TransportFactory
+from kvorum.member.server import wiring
+from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS as AUTH_TICK_SECONDS
+from kvorum.member.server.authn.token_provider import (
     KEY_RELOAD_INTERVAL_SECONDS as KEY_RELOAD_INTERVAL_SECONDS,
 )
+from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
+from kvorum.member.server.cluster.peer_request_guard import require_peer_host_and_cluster_id
+from kvorum.member.server.cluster.peer_routes import PeerRoutes
+from kvorum.member.server.components import ServerComponents
+from kvorum.member.server.errors import StartError
+from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.maintenance.lease_expiry import (
+    EXPIRY_INTERVAL_SECONDS as EXPIRY_INTERVAL_SECONDS,
+)
+from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
+from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
+from kvorum.member.server.sidecar.supervisor import (
+    REPORT_INTERVAL_SECONDS as REPORT_INTERVAL_SECONDS,
+)
+from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
+from kvorum.member.server.task_manager import TaskManager
+from kvorum.member.server.wiring import ServerDependencies
 from kvorum.member.wal.errors import WALError, WALWriteError
 
 SWEEP_INTERVAL_SECONDS: Final = 0.5
@@ -117,20 +121,20 @@ class Server:
         self._create_components(deps)
 
     def _create_components(self, deps: ServerDependencies) -> None:
-        events, writer = deps.events, assembly.open_wal_writer(deps)
-        with assembly.close_files_on_error(deps.boot_state, writer):
-            self.state = state = assembly.make_member_state(deps, self._schedule_watch_sync)
-            self.consensus = consensus = assembly.make_consensus_components(deps, state, writer)
-            self.peers = peers = assembly.make_peer_components(deps, state, consensus)
-            self.maintenance = maintenance = assembly.make_maintenance_components(
+        events, writer = deps.events, wiring.open_wal_writer(deps)
+        with wiring.close_files_on_error(deps.boot_state, writer):
+            self.state = state = wiring.make_member_state(deps, self._schedule_watch_sync)
+            self.consensus = consensus = wiring.make_consensus_components(deps, state, writer)
+            self.peers = peers = wiring.make_peer_components(deps, state, consensus)
+            self.maintenance = maintenance = wiring.make_maintenance_components(
                 deps, state, consensus, peers
             )
-            self.coordinator = coordinator = assembly.make_cluster_coordinator(
+            self.coordinator = coordinator = wiring.make_cluster_coordinator(
                 deps, state, consensus, maintenance
             )
-            self.authn = authn = assembly.make_auth_components(deps, state, consensus)
-            self.corruption = assembly.make_corruption_checker(deps, state, consensus)
-            self.repair = repair = assembly.make_repair_service(
+            self.authn = authn = wiring.make_auth_components(deps, state, consensus)
+            self.corruption = wiring.make_corruption_checker(deps, state, consensus)
+            self.repair = repair = wiring.make_repair_service(
                 deps,
                 state,
                 consensus,
@@ -142,10 +146,10 @@ class Server:
                 state, consensus, peers, maintenance, coordinator, authn, repair
             )
             events.attach_components(components)
-            self.reporter, self.sidecar = assembly.make_sidecar(deps, components)
+            self.reporter, self.sidecar = wiring.make_sidecar(deps, components)
             self.insight = SidecarRequestForwarder(self.sidecar, state)
             self.disk = DiskAndCertStatus(deps.config)
-            assembly.subscribe_to_applied_batches(deps, components, self.reporter)
+            wiring.subscribe_to_applied_batches(deps, components, self.reporter)
             # Connected last, because a commit is reported to components that must exist by then.
             backend = state.backend
             backend.pre_commit = events.before_commit
@@ -251,7 +255,7 @@ class Server:
 
     async def _close_files(self) -> None:
         consensus = self.consensus
-        files = assembly.make_file_cleanup_stack(self._boot_state, consensus.writer)
+        files = wiring.make_file_cleanup_stack(self._boot_state, consensus.writer)
         if self.failure.done():
             # After a failure, nothing more is committed, because a change may be half done in
             # memory. The log contains every acknowledged write.

@@ -12,12 +12,12 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum.common.bolt.layout import NO_FREELIST, MetaPage
-from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.directories import sync_file
+from kvorum.bolt.layout import NO_FREELIST, MetaPage
+from kvorum.bolt.reader import BoltFile
+from kvorum.common.fsync import sync_file
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.database import BucketWrites
-from kvorum.member.snap.bolt_tree import (
+from kvorum.member.snap.bolt_tree_builder import (
     BoltTreeBuilder,
     PageEncoder,
     add_root_bucket,

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvorum.member.backend import Bucket, ReadView
 from kvorum.member.backend.bucket import exclude_kvorum_keys
-from kvorum.member.snap.bolt_tree import (
+from kvorum.member.snap.bolt_tree_builder import (
     PageAllocator,
     PageEncoder,
     encode_meta_pages,

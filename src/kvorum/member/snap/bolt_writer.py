@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvorum.common.directories import fsync_directory, sync_file
-from kvorum.member.snap.bolt_tree import (
+from kvorum.common.fsync import fsync_directory, sync_file
+from kvorum.member.snap.bolt_tree_builder import (
     BoltContent,
     PageEncoder,
     encode_meta_pages,

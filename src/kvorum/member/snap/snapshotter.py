@@ -16,13 +16,13 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 from google_crc32c import value as crc32c
 
-from kvorum.common.directories import durable_rename
+from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
-from kvorum.common.pb import snappb
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.snap.errors import CorruptSnapshotError, NoSnapshotError, SnapError
-from kvorum.member.wal.files import purge_oldest_files, remove_quietly
+from kvorum.member.wal.fileutil import purge_oldest_files, remove_quietly
+from kvorum.pb import snappb
 
 SNAP_SUFFIX: Final = ".snap"
 DB_SUFFIX: Final = ".snap.db"

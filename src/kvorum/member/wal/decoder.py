@@ -10,6 +10,7 @@ from typing import BinaryIO, Final, NamedTuple
 from google_crc32c import extend
 
 from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError, UnexpectedEOFError
+from kvorum.member.wal.frame_layout_cache import INVALID_LENGTH, ReadFrameLayoutCache
 from kvorum.member.wal.record import (
     FRAME_HEADER_SIZE,
     RecordType,
@@ -18,7 +19,6 @@ from kvorum.member.wal.record import (
     is_torn_write,
     parse_record,
 )
-from kvorum.member.wal.shapes import INVALID_LENGTH, ReadFrameLayoutCache
 
 READ_BUFFER_BYTES: Final = 1 << 20
 """The number of bytes to read from a segment at a time."""

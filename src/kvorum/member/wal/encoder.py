@@ -15,10 +15,10 @@ from google_crc32c import extend
 
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import EMPTY_HARD_STATE, Entry, HardState
-from kvorum.member.wal.names import SegmentName
+from kvorum.member.wal.frame_layout_cache import MIN_FIVE_BYTE_CRC, WriteFrameLayoutCache
 from kvorum.member.wal.record import RecordType, encode_crc_varint, encode_frame
-from kvorum.member.wal.shapes import MIN_FIVE_BYTE_CRC, WriteFrameLayoutCache
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.segment_names import SegmentName
+from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 SEGMENT_SIZE: Final = 64_000_000
 """The size in bytes at which a segment is full.

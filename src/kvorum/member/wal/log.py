@@ -29,25 +29,25 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from kvorum.common import failpoint
-from kvorum.common.directories import fsync_directory, sync_data, sync_file
+from kvorum.common.fsync import fsync_directory, sync_data, sync_file
 from kvorum.common.log import get_logger
 from kvorum.member.raft.types import Entry, HardState
-from kvorum.member.wal import names
-from kvorum.member.wal.creation import create_first_segment, fsync_directory_and_parent
+from kvorum.member.wal import segment_names
+from kvorum.member.wal.create import create_first_segment, fsync_directory_and_parent
 from kvorum.member.wal.decoder import open_segment_for_reading
 from kvorum.member.wal.encoder import SEGMENT_SIZE, Encoder, SegmentCut, WriteBatch
 from kvorum.member.wal.errors import UnexpectedEOFError, WALError, WALWriteError
-from kvorum.member.wal.files import (
+from kvorum.member.wal.fileutil import (
     open_locked,
     purge_oldest_files,
     rewrite_to_mark_dirty,
     zero_to_end,
 )
-from kvorum.member.wal.names import SegmentName
 from kvorum.member.wal.preallocator import Preallocator
-from kvorum.member.wal.reading import INITIAL_SNAPSHOT, ReadResult, RecordCollector
+from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, RecordCollector
 from kvorum.member.wal.repair import repair_torn_tail
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.segment_names import SegmentName
+from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 MAX_BUFFERED_BYTES: Final = 128 * 1024
 """How many bytes can wait in memory for the next batch that needs a sync, as in etcd.
@@ -180,7 +180,9 @@ class WAL:
         """
         return cls(
             directory,
-            _lock_segments(directory, names.select_segments_after(directory, snapshot.index)),
+            _lock_segments(
+                directory, segment_names.select_segments_after(directory, snapshot.index)
+            ),
             start=snapshot,
             segment_size=segment_size,
             unsafe_no_fsync=unsafe_no_fsync,

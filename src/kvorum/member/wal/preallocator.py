@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from kvorum.common.log import get_logger
-from kvorum.member.wal.files import open_preallocated, remove_quietly
+from kvorum.member.wal.fileutil import open_preallocated, remove_quietly
 
 lg = get_logger()
 

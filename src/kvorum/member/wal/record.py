@@ -21,8 +21,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from google_crc32c import extend
 
-from kvorum.common.pb import walpb
-from kvorum.member.raft.wire import encode_varint, read_varint
+from kvorum.member.raft.protobuf_wire import encode_varint, read_varint
+from kvorum.pb import walpb
 
 FRAME_HEADER_SIZE: Final = 8
 SECTOR_SIZE: Final = 512

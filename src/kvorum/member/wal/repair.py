@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from kvorum.common.directories import sync_file
+from kvorum.common.fsync import sync_file
 from kvorum.common.log import get_logger
-from kvorum.member.wal import names
+from kvorum.member.wal import segment_names
 from kvorum.member.wal.decoder import Decoder, open_segment_for_reading
 from kvorum.member.wal.errors import UnexpectedEOFError
-from kvorum.member.wal.files import open_locked
+from kvorum.member.wal.fileutil import open_locked
 
 lg = get_logger()
 
@@ -22,7 +22,7 @@ def repair_torn_tail(directory: Path) -> bool:
     interrupted write cannot explain the corruption. Also raises `LogNotFoundError`, `SegmentLockedError` and
     OSError.
     """
-    path = directory / str(names.list_segments(directory)[-1])
+    path = directory / str(segment_names.list_segments(directory)[-1])
     # The lock prevents this from modifying the log of a running member, whose last record may be
     # incomplete without being corrupt.
     fd = open_locked(path, os.O_RDWR)

@@ -19,8 +19,8 @@ from kvorum.client import (
     Put,
     WaitTimeout,
 )
-from kvorum.client.arguments import check_int, check_nonempty_str
-from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
+from kvorum.client.validation import check_int, check_nonempty_str
+from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 
 _MAX_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""

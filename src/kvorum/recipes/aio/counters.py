@@ -6,8 +6,8 @@ from secrets import token_hex
 from typing import Any
 
 from kvorum.client import AsyncClient, CommitResult, Get, Key, Put
-from kvorum.client.arguments import INT64_MIN, check_int, check_nonempty_str
-from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
+from kvorum.client.validation import INT64_MIN, check_int, check_nonempty_str
+from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 
 
 class AsyncCounter:

@@ -20,9 +20,9 @@ from kvorum.client import (
     LeaseLost,
     Put,
 )
-from kvorum.client.arguments import check_int, check_nonempty_str
-from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
-from kvorum.recipes.places import Partition
+from kvorum.client.validation import check_int, check_nonempty_str
+from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
+from kvorum.recipes.claims import Partition
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `AsyncPartitionAssignment.rebalance` reads one key for each partition."""

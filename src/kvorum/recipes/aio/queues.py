@@ -20,11 +20,11 @@ from kvorum.client import (
     LeaseLost,
     Put,
 )
-from kvorum.client.arguments import check_nonempty_str
-from kvorum.client.data import V
-from kvorum.client.plans.keys import TOO_MANY_OPS_MESSAGE
-from kvorum.recipes.aio.waiting import RecipeCallContext, check_client_type
-from kvorum.recipes.places import Job
+from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
+from kvorum.client.results import V
+from kvorum.client.validation import check_nonempty_str
+from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
+from kvorum.recipes.claims import Job
 
 _CANDIDATE_JOBS: Final = 8
 """How many free jobs a worker reads, because other workers may take the first ones."""

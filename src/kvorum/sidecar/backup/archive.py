@@ -20,15 +20,15 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, CorruptBackupError
-from kvorum.sidecar.backup.names import ENCRYPTED_SUFFIX, BackupObject
-from kvorum.sidecar.backup.packing import (
+from kvorum.sidecar.backup.compression_encryption import (
     MISSING_LIBRARIES_MESSAGE,
     create_private_file,
     decrypt_file,
     encrypt_file,
     validate_age_recipient,
 )
+from kvorum.sidecar.backup.errors import ArchiveError, BackupError, CorruptBackupError
+from kvorum.sidecar.backup.object_names import ENCRYPTED_SUFFIX, BackupObject
 from kvorum.sidecar.backup.signing import SigningKey, encode_digest
 
 # Imported inside the methods, because the library is installed only where backups are used.

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.sidecar.backup.archive import Archive, StoredObjectInfo
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.names import (
+from kvorum.sidecar.backup.object_names import (
     ENCRYPTED_SUFFIX,
     BackupKind,
     BackupObject,

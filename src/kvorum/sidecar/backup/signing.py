@@ -26,10 +26,10 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from kvorum.common.directories import durable_rename
+from kvorum.common.fsync import durable_rename
+from kvorum.sidecar.backup.compression_encryption import create_private_file
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.names import SIGNATURE_LENGTH, SIGNER_LENGTH, BackupObject
-from kvorum.sidecar.backup.packing import create_private_file
+from kvorum.sidecar.backup.object_names import SIGNATURE_LENGTH, SIGNER_LENGTH, BackupObject
 
 KEYS_DIRECTORY: Final = "keys"
 """Name of the directory for key endorsements."""

@@ -8,7 +8,7 @@ quorum.
 
 All of this runs in the member's sidecar process, so that it never delays a client. It reads the
 store from the member's files, and the server reports the rest every second
-(`kvorum.member.ipc.observed`).
+(`kvorum.member.ipc.sidecar_messages`).
 
 Start with `service.py`. `handlers/base.py` lists the handler for each method.
 """

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from kvorum.common.errors import CorruptRecord
-from kvorum.common.pb import authpb
-from kvorum.common.pb import etcdserverpb as pb
-from tests.e2e.corruption.matrix.node import AuthenticatedMember
-from tests.harness.rpc import (
+from kvorum.pb import authpb
+from kvorum.pb import etcdserverpb as pb
+from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
+from tests.harness.grpc_client import (
     ALARM,
     AUTH_ENABLE,
     COMPACT,

@@ -13,14 +13,14 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.core import RpcError
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, MemberID
 from kvorum.embed import Member
-from kvorum.member.api.methods import METHODS
+from kvorum.http2.core import RpcError
+from kvorum.member.api.method_table import METHODS
 from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor
-from tests.harness.channels import CALL_TIMEOUT_SECONDS
-from tests.harness.embedded import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.async_grpc_client import CALL_TIMEOUT_SECONDS
+from tests.harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
@@ -28,8 +28,8 @@ from tests.harness.embedded import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.rpc import MEMBER_LIST, PUT, RANGE, STATUS
-from tests.harness.streams import open_server_stream
+from tests.harness.grpc_client import MEMBER_LIST, PUT, RANGE, STATUS
+from tests.harness.grpc_streams import open_server_stream
 
 WATCH_PATH = "/etcdserverpb.Watch/Watch"
 KEEP_ALIVE_PATH = "/etcdserverpb.Lease/LeaseKeepAlive"

@@ -10,15 +10,15 @@ import pytest
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import LeaseID
+from kvorum.http2.client.calls import StreamCall
 from kvorum.member.api.rpc import kv
-from kvorum.member.server.kv import longreads
-from kvorum.member.server.kv.ranges import KEYS_PER_STEP
-from kvorum.member.server.kv.refusals import TooManyLeaseKeysError
+from kvorum.member.server.kv import chunked_reads
+from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.member.server.kv.request_limits import TooManyLeaseKeysError
 from kvorum.member.wal.log import WriteSyncDurations
-from tests.harness.embedded import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
@@ -27,8 +27,8 @@ from tests.harness.embedded import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.rpc import COMPACT, DELETE_RANGE, HASH_KV, LEASE_GRANT, PUT, RANGE, TXN
-from tests.harness.streams import open_server_stream
+from tests.harness.grpc_client import COMPACT, DELETE_RANGE, HASH_KV, LEASE_GRANT, PUT, RANGE, TXN
+from tests.harness.grpc_streams import open_server_stream
 
 RANGE_STREAM_PATH = "/etcdserverpb.KV/RangeStream"
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -58,7 +58,7 @@ async def test_response_header_has_member_id_and_revision(tmp_path: Path) -> Non
 async def test_large_range_does_not_block_other_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(longreads, "TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(chunked_reads, "TIME_SLICE_SECONDS", 0.0)
     async with run_embedded_member(tmp_path) as (member, client):
         store = member.server.state.store
         for number in range(KEYS_PER_STEP + 1):

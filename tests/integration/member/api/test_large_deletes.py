@@ -10,13 +10,13 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.common.h2.core import RpcError
-from kvorum.member.api.rpc import kv, large_deletes
-from kvorum.member.mvcc import index
-from kvorum.member.server.kv import refusals, validate
-from tests.harness.embedded import async_test, run_embedded_member, to_grpc_status, txn_op
-from tests.harness.loops import poll_until
-from tests.harness.rpc import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, TXN
+from kvorum.http2.core import RpcError
+from kvorum.member.api.rpc import kv, large_delete_queue
+from kvorum.member.mvcc.index import layered_index
+from kvorum.member.server.kv import request_limits, validate
+from tests.harness.async_runner import poll_until
+from tests.harness.embedded_member import async_test, run_embedded_member, to_grpc_status, txn_op
+from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, TXN
 
 pytestmark = pytest.mark.interpreted_only
 PUT_OPS = [txn_op("put", key=b"k%03d" % number) for number in range(100)]
@@ -25,14 +25,14 @@ PUT_OPS = [txn_op("put", key=b"k%03d" % number) for number in range(100)]
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "LARGE_DELETE_MIN_KEYS", 50)
-    monkeypatch.setattr(large_deletes, "LARGE_DELETE_MIN_KEYS", 50)
-    monkeypatch.setattr(large_deletes, "THROTTLE_MIN_KEYS", 50)
-    monkeypatch.setattr(index, "KEYS_PER_PAGE", 10)
-    monkeypatch.setattr(large_deletes, "PREPARE_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(large_delete_queue, "LARGE_DELETE_MIN_KEYS", 50)
+    monkeypatch.setattr(large_delete_queue, "THROTTLE_MIN_KEYS", 50)
+    monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", 10)
+    monkeypatch.setattr(large_delete_queue, "PREPARE_TIMEOUT_SECONDS", 60.0)
 
 
 @contextmanager
-def stall_delete_preparation(key_index: index.LayeredIndex) -> Iterator[None]:
+def stall_delete_preparation(key_index: layered_index.LayeredIndex) -> Iterator[None]:
     prepare = key_index.prepare_delete
     with patch.object(key_index, "prepare_delete", lambda *bounds: prepare(*bounds) and False):
         yield
@@ -87,8 +87,8 @@ async def test_delete_in_untaken_txn_branch_is_not_prepared(tmp_path: Path) -> N
 async def test_repeated_deletes_wait_only_while_others_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(large_deletes, "THROTTLE_KEYS_PER_SECOND", 0.001)
-    monkeypatch.setattr(large_deletes, "MAX_THROTTLE_SECONDS", 3600.0)
+    monkeypatch.setattr(large_delete_queue, "THROTTLE_KEYS_PER_SECOND", 0.001)
+    monkeypatch.setattr(large_delete_queue, "MAX_THROTTLE_SECONDS", 3600.0)
     now = asyncio.get_running_loop().time
     async with run_embedded_member(tmp_path) as (member, client):
         for _ in range(2):
@@ -133,11 +133,11 @@ async def test_total_key_size_is_limited_for_deletes_and_leases(
         await client.call(LEASE_GRANT, ID=5, TTL=600)
         await client.call(TXN, success=[txn_op("put", key=key, lease=5) for key in (a, b)])
         assert await client.expect_error(PUT, key=c, lease=5) == to_grpc_status(
-            refusals.TooManyLeaseKeysError
+            request_limits.TooManyLeaseKeysError
         )
         await client.put(c)
         error = await client.expect_error(DELETE_RANGE, key=b"a", range_end=b"z")
-        assert error == to_grpc_status(refusals.DeletedKeysTooLargeError)
+        assert error == to_grpc_status(request_limits.DeletedKeysTooLargeError)
         await client.call(DELETE_RANGE, key=a)
         await client.call(PUT, key=c, lease=5)
         assert (await client.call(DELETE_RANGE, key=b"a", range_end=b"z")).deleted == 2

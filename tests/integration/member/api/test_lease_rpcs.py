@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors, failpoint
-from kvorum.common.config import parse_feature_gates
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import LeaseID
+from kvorum.config import parse_feature_gates
+from kvorum.http2.client.calls import StreamCall
 from kvorum.member.lease.lessor import Lessor, LessorLimits
-from tests.harness.embedded import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import (
     async_test,
     make_member_config,
     read_stream_message,
@@ -24,7 +24,7 @@ from tests.harness.embedded import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.rpc import (
+from tests.harness.grpc_client import (
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_LEASES,

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvorum.common.h2.server import GrpcServer
-from kvorum.common.net import keepalive
-from kvorum.common.net.urls import URL, parse_url
+from kvorum.http2.server import GrpcServer
 from kvorum.member.api.listeners import ListenerGroup
-from tests.harness.loops import async_test, poll_until, run_async
+from kvorum.net import keepalive
+from kvorum.net.urls import URL, parse_url
+from tests.harness.async_runner import async_test, poll_until, run_async
 
 LOOP_FACTORIES = [asyncio.new_event_loop, uvloop.new_event_loop]
 

@@ -10,9 +10,9 @@ import pytest
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import Code
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import healthpb
-from tests.harness.embedded import (
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import healthpb
+from tests.harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -23,7 +23,7 @@ from tests.harness.embedded import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.rpc import (
+from tests.harness.grpc_client import (
     ALARM,
     COMPACT,
     DEFRAGMENT,
@@ -33,7 +33,7 @@ from tests.harness.rpc import (
     STATUS,
     RpcMethod,
 )
-from tests.harness.streams import open_server_stream
+from tests.harness.grpc_streams import open_server_stream
 
 HEALTH_CHECK = RpcMethod(
     "/grpc.health.v1.Health/Check", healthpb.HealthCheckRequest, healthpb.HealthCheckResponse

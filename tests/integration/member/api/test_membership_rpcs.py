@@ -12,10 +12,15 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.cluster import cluster_work
-from tests.harness.embedded import MemberClient, async_test, run_embedded_member, to_grpc_status
-from tests.harness.rpc import (
+from kvorum.member.server.cluster import coordinator
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import (
+    MemberClient,
+    async_test,
+    run_embedded_member,
+    to_grpc_status,
+)
+from tests.harness.grpc_client import (
     DOWNGRADE,
     MEMBER_LIST,
     MOVE_LEADER,
@@ -118,7 +123,7 @@ async def test_max_learners_flag_raises_learner_limit(tmp_path: Path) -> None:
 async def test_downgrade_is_enabled_and_canceled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_work, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_embedded_member(tmp_path) as (member, client):
         validate, enable, cancel = (
             getattr(pb.DowngradeRequest, name) for name in ("VALIDATE", "ENABLE", "CANCEL")

@@ -11,9 +11,9 @@ import prometheus_client
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse
-from kvorum.common.instruments import MAX_CHILDREN, Histogram, MetricRegistry, exponential_buckets
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.types import MAX_CHILDREN, Histogram, MetricRegistry, exponential_buckets
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.api.http.metrics import (
     MetricsHandler,
     PrometheusCollector,

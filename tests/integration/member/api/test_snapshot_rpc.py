@@ -9,16 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.bolt.reader import BoltFile
 from kvorum.common import errors
-from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.http2.client.calls import StreamCall
 from kvorum.member.api.rpc import snapshot as snapshot_module
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
-from kvorum.member.snap.convert import convert_bolt_to_backend
-from tests.harness.embedded import (
+from kvorum.member.snap.bolt_convert import convert_bolt_to_backend
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.async_runner import poll_until
+from tests.harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
@@ -26,8 +27,7 @@ from tests.harness.embedded import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.loops import poll_until
-from tests.harness.rpc import COMPACT, HASH_KV, LEASE_GRANT
+from tests.harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT
 
 SNAPSHOT_PATH = "/etcdserverpb.Maintenance/Snapshot"
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.http2.client.calls import StreamCall
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.harness.embedded import (
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -26,7 +26,7 @@ from tests.harness.embedded import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.rpc import COMPACT, DELETE_RANGE, TXN, WATCH_PATH
+from tests.harness.grpc_client import COMPACT, DELETE_RANGE, TXN, WATCH_PATH
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 

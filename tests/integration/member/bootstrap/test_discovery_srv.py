@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvorum.common.config import ServerConfig, parse_urls
+from kvorum.config import ServerConfig, parse_urls
 from kvorum.member.bootstrap.discovery_srv import discover_members_by_srv
-from kvorum.member.bootstrap.names import DnsLookupError
+from kvorum.member.bootstrap.dns_resolver import DnsLookupError
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_member_id
-from kvorum.member.server.booted import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrappedCluster
 from kvorum.member.server.errors import BadInitialClusterError
+from tests.harness.async_runner import async_test
 from tests.harness.dns_server import run_dns_server
-from tests.harness.loops import async_test
-from tests.integration.member.bootstrap.boot_kit import make_member_config
-from tests.integration.member.bootstrap.peer_fakes import FakeHttpClient
+from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
+from tests.integration.member.bootstrap.network_fakes import FakeHttpClient
 
 HTTP_SERVICE, HTTPS_SERVICE = "_etcd-server._tcp.example.", "_etcd-server-ssl._tcp.example."
 A_RECORDS = {(f"{name}.example.", "A"): [f"10.0.0.{i}"] for i, name in enumerate("abc", 1)}

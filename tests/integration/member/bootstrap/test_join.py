@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.config import parse_urls
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.initial import build_initial_cluster
+from kvorum.config import parse_urls
+from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.bootstrap.join import join_existing_cluster
-from kvorum.member.bootstrap.same_urls import UrlMatcher
-from kvorum.member.bootstrap.start import bootstrap
+from kvorum.member.bootstrap.startup import bootstrap
+from kvorum.member.bootstrap.url_match import UrlMatcher
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.raft.types import EMPTY_HARD_STATE, ConfState
-from kvorum.member.server.booted import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrappedCluster
 from kvorum.member.server.errors import ClusterJoinError
-from tests.integration.member.bootstrap.boot_kit import make_member_config
-from tests.integration.member.bootstrap.peer_fakes import (
+from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
+from tests.integration.member.bootstrap.network_fakes import (
     FakeHttpClient,
     FakeResolver,
     make_members_response,

@@ -10,10 +10,14 @@ import pytest
 from kvorum.common.types import MemberID
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import ClusterMember
-from kvorum.member.server.booted import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrappedCluster
 from kvorum.member.server.errors import BadInitialClusterError
-from tests.integration.member.bootstrap.boot_kit import LOCAL_ID, PEER_URL, make_member_config
-from tests.integration.member.bootstrap.peer_fakes import (
+from tests.integration.member.bootstrap.datadir_fixtures import (
+    LOCAL_ID,
+    PEER_URL,
+    make_member_config,
+)
+from tests.integration.member.bootstrap.network_fakes import (
     FakeHttpClient,
     FakeResolver,
     make_members_response,

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.member.raft.types import MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
-from tests.harness.embedded import async_test
+from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import run_inprocess_cluster
 
 

@@ -9,11 +9,11 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
-from kvorum.member.server import assembly, reactions
+from kvorum.member.server import event_dispatcher, wiring
 from kvorum.member.server.consensus import raftnode
-from tests.harness.embedded import async_test
+from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
-from tests.harness.stalling import stall_commits
+from tests.harness.stalled_disk import stall_commits
 
 LIMIT_BYTES = 100_000
 LARGE_VALUE = "v" * 5_000
@@ -28,8 +28,8 @@ SHORT_LOG_SETTINGS = {
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the limit on uncommitted bytes, and check it after every entry."""
-    monkeypatch.setattr(reactions, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
-    monkeypatch.setattr(assembly, "MAX_APPLY_BATCH_BYTES", 1)
+    monkeypatch.setattr(event_dispatcher, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(wiring, "MAX_APPLY_BATCH_BYTES", 1)
 
 
 async def write_past_limit(node: InProcessNode) -> None:

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.common.h2.server import HttpRequest, HttpResponse
+from kvorum.http2.server import HttpRequest, HttpResponse
 from kvorum.member.peer.handshake import (
     HistoryID,
     LocalIdentity,
@@ -21,14 +21,14 @@ from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.peer.rafthttp import MAX_REMOTES
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
-from tests.harness.loops import async_test, poll_until, run_async
-from tests.integration.member.peer.peerlab import (
+from tests.harness.async_runner import async_test, poll_until, run_async
+from tests.integration.member.peer.fake_servers import run_scripted_server
+from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
     RemovedMemberError,
     TransportNode,
     WrongRecipientError,
 )
-from tests.integration.member.peer.peersite import run_scripted_server
 
 LOCAL_IDENTITY = LocalIdentity(0xA1, CLUSTER_ID, ("http://h:1", "http://h:2"), version="3.7.1")
 PEER_HEADERS = {

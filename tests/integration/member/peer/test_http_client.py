@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer.errors import HttpClientError, ResponseTooLargeError
 from kvorum.member.peer.http_client import ClientResponse, HttpClient
 from kvorum.member.peer.http_connection import MAX_HEADER_BYTES
-from tests.harness.loops import async_test, poll_until, run_async
-from tests.integration.member.peer.peersite import (
+from kvorum.member.peer.http_errors import HttpClientError, ResponseTooLargeError
+from tests.harness.async_runner import async_test, poll_until, run_async
+from tests.integration.member.peer.fake_servers import (
     ScriptedHttpServer,
     run_scripted_server,
     run_tcp_server,

@@ -10,8 +10,8 @@ from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.peer.pipeline import MAX_QUEUED_MESSAGES, MAX_WORKERS
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.types import Message
-from tests.harness.loops import async_test, poll_until
-from tests.integration.member.peer.peerlab import TransportNode
+from tests.harness.async_runner import async_test, poll_until
+from tests.integration.member.peer.transport_harness import TransportNode
 
 DROPPED_MESSAGE = "dropped internal Raft message since sending buffer is full"
 

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from kvorum.member.peer import stream_writer
-from kvorum.member.peer.service import PEER_LIMITS
+from kvorum.member.peer.http_handler import PEER_LIMITS
 from kvorum.member.peer.stream_writer import MAX_QUEUED_MESSAGES
 from kvorum.member.raft.types import Entry, Message, MsgType
-from tests.harness.deafening import drop_incoming_packets
-from tests.harness.loops import async_test, poll_until
-from tests.harness.ports import free_port
-from tests.integration.member.peer.peerlab import FAST_TIMING, TransportNode, start_nodes
-from tests.integration.member.peer.peersite import run_tcp_server
+from tests.harness.async_runner import async_test, poll_until
+from tests.harness.free_ports import free_port
+from tests.harness.socket_blackhole import drop_incoming_packets
+from tests.integration.member.peer.fake_servers import run_tcp_server
+from tests.integration.member.peer.transport_harness import FAST_TIMING, TransportNode, start_nodes
 
 STREAM_LOST_MESSAGE = "lost TCP streaming connection with remote peer"
 

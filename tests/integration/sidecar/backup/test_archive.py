@@ -15,8 +15,8 @@ from kvorum.sidecar.backup import archive as archive_module
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import ArchiveError
 from kvorum.sidecar.backup.listing import list_backups
-from kvorum.sidecar.backup.names import BackupKind, BackupObject, generate_timeline_name
-from tests.harness.ports import free_port
+from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from tests.harness.free_ports import free_port
 
 
 def test_unreadable_backup_is_uploaded_only_once(

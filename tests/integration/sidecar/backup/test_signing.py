@@ -12,22 +12,22 @@ from typing import Any
 
 import pytest
 
-from kvorum.commands.tools import program
-from kvorum.commands.tools.utl.main import ROOT_COMMAND
+from kvorum.cli.framework import runner
+from kvorum.cli.utl.main import ROOT_COMMAND
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.contents import summarize_timelines
+from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.keeping import parse_retention_policy
 from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
-from kvorum.sidecar.backup.names import (
+from kvorum.sidecar.backup.object_names import (
     BackupKind,
     BackupObject,
     format_compact_timestamp,
     generate_timeline_name,
 )
+from kvorum.sidecar.backup.retention import parse_retention_policy
+from kvorum.sidecar.backup.scheduler import BackupSchedule, BackupScheduler
 from kvorum.sidecar.backup.signing import SigningKey
-from kvorum.sidecar.backup.taking import BackupSchedule, BackupScheduler
-from tests.integration.sidecar.backup.histories import START_TIME, SyntheticHistory
+from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
 
 REAL_HISTORY, FORGED_HISTORY = SyntheticHistory(21), SyntheticHistory(22, revisions=80)
 FORGED_HISTORY.timeline = generate_timeline_name(START_TIME + 1)
@@ -77,7 +77,7 @@ class SignedArchiveFixture:
     def run_export(self, *args: str) -> tuple[str, str]:
         """Run `kvorumutl export` on the archive, and return its stdout and stderr."""
         self._capture.readouterr()
-        program.main(ROOT_COMMAND, ["export", self.url, "--leased", *args])
+        runner.main(ROOT_COMMAND, ["export", self.url, "--leased", *args])
         out, error = self._capture.readouterr()
         return out, error
 

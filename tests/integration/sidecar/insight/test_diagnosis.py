@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from kvorum import Client
-from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.traffic_past import TrafficSource, TrafficUsage
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.traffic_history import TrafficSource, TrafficUsage
 from kvorum.testing import Cluster, Member
 from kvorum.testing.members import Factory
-from tests.harness.embedded import async_test, run_embedded_member
-from tests.harness.observing import get_sidecar_insight
-from tests.harness.rpc import RANGE
-from tests.harness.wait import wait_for
-from tests.integration.sidecar.insight.asking import call_insight, fill_database
+from tests.harness.embedded_member import async_test, run_embedded_member
+from tests.harness.grpc_client import RANGE
+from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.polling import wait_for
+from tests.integration.sidecar.insight.blocking_insight_client import call_insight, fill_database
 
 
 def fetch_diagnosis(member: Member) -> pb.DiagnoseResponse:

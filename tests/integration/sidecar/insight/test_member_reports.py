@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from kvorum import Client, OutcomeUnknown
-from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.members import RELEASE
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.handlers.members import RELEASE
 from kvorum.testing import Cluster
 from kvorum.testing.members import Factory
 from kvorum.version import ETCD_VERSION
-from tests.harness.wait import wait_for
-from tests.integration.sidecar.insight.asking import (
+from tests.harness.polling import wait_for
+from tests.integration.sidecar.insight.blocking_insight_client import (
     call_insight,
     fetch_member_reports,
     fill_database,

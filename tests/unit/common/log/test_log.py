@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from kvorum.common import log
-from kvorum.common.logsink import StreamSink
-from tests.harness.binaries import EtcdBinaries
-from tests.harness.hot import ROOT, list_compiled_modules
+from kvorum.common.log_sinks import StreamSink
+from tests.harness.compiled_modules import ROOT, list_compiled_modules
+from tests.harness.server_binaries import EtcdBinaries
 
 TIMESTAMP_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{4})")
 
@@ -71,10 +71,10 @@ def default_log() -> Iterator[log.LogCore]:
 def test_caller_falls_back_to_module_path_in_compiled_code(
     captured_log: log.LogCore, sink: MemorySink
 ) -> None:
-    log.Logger(captured_log, module_path="apply/entries.py").bind(a=1).warn("alarm raised")
+    log.Logger(captured_log, module_path="apply/state_machine.py").bind(a=1).warn("alarm raised")
     log.Logger(captured_log, module_path="log/test_log.py").warn("here")
     callers = [record["caller"] for record in sink.records()]
-    assert callers[0] == "apply/entries.py:0"
+    assert callers[0] == "apply/state_machine.py:0"
     assert re.fullmatch(r"log/test_log\.py:[1-9]\d*", callers[1])
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.logsink import (
+from kvorum.common.log_sinks import (
     JournalSink,
     LogRotationConfig,
     RotatingFileSink,
@@ -161,7 +161,7 @@ def test_stream_sink_waits_for_slow_reader() -> None:
 
 
 def test_stream_sink_drops_line_when_reader_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.common.logsink.STALL_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("kvorum.common.log_sinks.STALL_TIMEOUT_SECONDS", 0.01)
     read_fd, write_fd = os.pipe()
     os.set_blocking(write_fd, False)
     sink = StreamSink(write_fd)

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
 from kvorum.member.alarm import AlarmStore, get_alarm_name
+from kvorum.pb import etcdserverpb as pb
 
 MEMBER_1, MEMBER_2 = MemberID(1), MemberID(2**64 - 1)
 

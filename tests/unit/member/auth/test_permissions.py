@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import (
     INVALID_TOKEN_PRINCIPAL,
     UNAUTHENTICATED_PRINCIPAL,
@@ -16,11 +15,12 @@ from kvorum.common.types import (
 )
 from kvorum.member.auth import AuthStore
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.consensus.request import REQUEST_TAGS
-from kvorum.member.server.kv.operations import flatten_txn
+from kvorum.member.server.consensus.request_codec import REQUEST_TAGS
+from kvorum.member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
 from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.touches import KV_REQUEST_KINDS, get_key_accesses
-from tests.unit.member.auth.auth_kit import (
+from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.pb import etcdserverpb as pb
+from tests.unit.member.auth.auth_store_helpers import (
     READ,
     READWRITE,
     WRITE,

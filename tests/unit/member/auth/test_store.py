@@ -8,7 +8,6 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import (
     ANONYMOUS,
     INVALID_TOKEN_PRINCIPAL,
@@ -17,7 +16,8 @@ from kvorum.common.types import (
 )
 from kvorum.member.auth import ROOT, AuthStore
 from kvorum.member.auth.store import NoPasswordUserError, check_authenticated
-from tests.unit.member.auth.auth_kit import (
+from kvorum.pb import etcdserverpb as pb
+from tests.unit.member.auth.auth_store_helpers import (
     PASSWORD_HASH,
     READ,
     READWRITE,

@@ -24,7 +24,7 @@ from kvorum.member.backend import (
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import Database, DatabaseSizes
-from tests.harness.databases import COMMIT_FAILPOINTS, read_meta_bucket, run_with_backend
+from tests.harness.backend_helpers import COMMIT_FAILPOINTS, read_meta_bucket, run_with_backend
 
 
 class CommitGate:
@@ -406,7 +406,7 @@ def test_commit_hits_all_its_failpoints(tmp_path: Path) -> None:
 _READER_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend.foreign import foreign_view
+from kvorum.member.backend.readonly_database import foreign_view
 with foreign_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
     for _ in range(2):
         print(len(list(view.items("meta"))), flush=True)

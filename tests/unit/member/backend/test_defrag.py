@@ -13,11 +13,11 @@ import pytest
 
 from kvorum.common import failpoint
 from kvorum.member.backend import Backend, BackendError, Bucket, CommitError, DefragError, defrag
-from kvorum.member.backend.bulk import write_database
+from kvorum.member.backend.bulk_load import write_database
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import Database, DatabaseSizes
 from kvorum.member.backend.defrag import DefragJob
-from tests.harness.databases import read_meta_bucket, run_with_backend
+from tests.harness.backend_helpers import read_meta_bucket, run_with_backend
 
 VALUE = bytes(3000)
 

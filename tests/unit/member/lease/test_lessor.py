@@ -14,9 +14,13 @@ from kvorum.member.lease.lessor import (
     LessorLimits,
     NotPrimaryError,
 )
-from kvorum.member.lease.records import decode_record, encode_record_key
-from tests.harness.leases import apply_lease_checkpoint, apply_lease_grant, apply_lease_revoke
-from tests.harness.parts import flatten_chunks
+from kvorum.member.lease.record_codec import decode_record, encode_record_key
+from tests.harness.flatten import flatten_chunks
+from tests.harness.lessor_helpers import (
+    apply_lease_checkpoint,
+    apply_lease_grant,
+    apply_lease_revoke,
+)
 
 A, B, C = LeaseID(10), LeaseID(20), LeaseID(30)
 UNKNOWN_LEASE = LeaseID(99)

@@ -5,7 +5,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
-from tests.harness.buckets import InMemoryBackend
+from tests.harness.fake_backend import InMemoryBackend
 
 
 def make_member(number: int, **fields: object) -> ClusterMember:

@@ -13,11 +13,11 @@ from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, BackendError, ReadView
 from kvorum.member.mvcc import hash
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.kv import encode_key_value, encode_tombstone
+from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
 from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key
 from kvorum.member.mvcc.store import MAX_HASHES, Store
-from tests.harness.compacting import run_compaction, run_compaction_sync
-from tests.harness.loops import async_test
+from tests.harness.async_runner import async_test
+from tests.harness.compaction_runner import run_compaction, run_compaction_sync
 
 NO_LEASE = LeaseID(0)
 SCHEDULED_COMPACT_KEY = b"scheduledCompactRev"

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvorum.common import failpoint
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.unit.member.mvcc.watch_kit import (
+from kvorum.pb import etcdserverpb as pb
+from tests.unit.member.mvcc.watch_harness import (
     FakeWatchStore,
     HarnessFactory,
     RealStoreAdapter,

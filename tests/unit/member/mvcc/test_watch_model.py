@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
 from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.watch.hub import KeyChange, WatchLimits
 from kvorum.member.mvcc.watch.types import WatcherState
-from tests.harness.seeds import parametrize_seeds
-from tests.unit.member.mvcc.watch_kit import (
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from tests.harness.random_seeds import parametrize_seeds
+from tests.unit.member.mvcc.watch_harness import (
     FakeWatchClient,
     FakeWatchStore,
     RealStoreAdapter,

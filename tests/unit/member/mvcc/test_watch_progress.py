@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.unit.member.mvcc.watch_kit import FakeWatchClient, FakeWatchStore, WatchHarness
+from tests.unit.member.mvcc.watch_harness import FakeWatchClient, FakeWatchStore, WatchHarness
 
 INTERVAL_SECONDS = 600.0
 MAX_INTERVAL_SECONDS = INTERVAL_SECONDS * 1.1

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.unit.member.mvcc.watch_kit import (
+from kvorum.pb import etcdserverpb as pb
+from tests.unit.member.mvcc.watch_harness import (
     CLUSTER_ID,
     MEMBER_ID,
     RAFT_TERM,

@@ -8,7 +8,7 @@ from kvorum.common.types import Index, Term
 from kvorum.member.raft.rawnode import PendingWrite
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
-from tests.unit.member.raft.raftlab.driver import (
+from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     RaftNodeDriver,
     make_entries,

@@ -9,7 +9,12 @@ from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.errors import InvariantViolationError, ProposalDroppedError
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.types import ConfChange, Entry, MsgType, StateType
-from tests.unit.member.raft.raftlab.driver import BASE_INDEX, make_entries, make_network, make_node
+from tests.unit.member.raft.rafttest.node_driver import (
+    BASE_INDEX,
+    make_entries,
+    make_network,
+    make_node,
+)
 
 FOLLOWER, CANDIDATE, LEADER = StateType.FOLLOWER, StateType.CANDIDATE, StateType.LEADER
 PRE_CANDIDATE = StateType.PRE_CANDIDATE

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.common.pb import raftpb
 from kvorum.member.raft import codec
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import (
@@ -27,6 +26,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
+from kvorum.pb import raftpb
 
 # Cover all varint lengths, including values on either side of each length boundary.
 uints = st.one_of(

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.types import Index, Term
+from kvorum.member.raft.entry_size import entries_size
 from kvorum.member.raft.errors import (
     InvariantViolationError,
     LogCompactedError,
@@ -15,7 +16,6 @@ from kvorum.member.raft.errors import (
 )
 from kvorum.member.raft.log import LogSlice, RaftLog
 from kvorum.member.raft.logger import NullLogger
-from kvorum.member.raft.sizes import entries_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     NO_LIMIT,
@@ -26,7 +26,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from tests.unit.member.raft.raftlab.driver import make_entries
+from tests.unit.member.raft.rafttest.node_driver import make_entries
 
 
 def make_snapshot(index: int, term: int = 1) -> Snapshot:

@@ -14,7 +14,7 @@ from kvorum.member.raft.quorum import (
     tally_majority_vote,
 )
 from kvorum.member.raft.types import NO_LIMIT
-from tests.unit.member.raft.raftlab import naive_quorum
+from tests.unit.member.raft.rafttest import naive_quorum
 
 member_ids = st.integers(1, 9)
 voter_sets = st.frozensets(member_ids, max_size=7)

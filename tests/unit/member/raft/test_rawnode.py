@@ -30,7 +30,7 @@ from kvorum.member.raft.types import (
     Message,
     MsgType,
 )
-from tests.unit.member.raft.raftlab.driver import (
+from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     RaftNodeDriver,
     make_network,

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import membershippb
-from kvorum.common.pb.wire import encode_varint
 from kvorum.common.types import Index, LeaseID, MemberID, Term
 from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvorum.member.server.consensus import proposer as proposer_module
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
-from kvorum.member.server.consensus.request import decode_request, encode_request
+from kvorum.member.server.consensus.request_codec import decode_request, encode_request
 from kvorum.member.server.errors import ApplyError
-from kvorum.member.server.kv.puts import parse_put
-from tests.unit.member.server.applier_kit import (
+from kvorum.member.server.kv.put_parser import parse_put
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import membershippb
+from kvorum.pb.wire_encoding import encode_varint
+from tests.unit.member.server.applier_harness import (
     CLUSTER_ID,
     LOCAL_ID,
     REQUEST_KINDS,
@@ -29,7 +29,7 @@ from tests.unit.member.server.applier_kit import (
     make_bootstrap_entry,
     strip_local_proposals,
 )
-from tests.unit.member.server.server_kit import RecordingCaller
+from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 
 
 @pytest.fixture
@@ -102,14 +102,14 @@ def test_member_attributes_cluster_version_and_downgrade_info_are_applied(
     harness.propose_and_apply(
         membershippb.ClusterMemberAttrSetRequest(member_ID=LOCAL_ID, member_attributes=attributes)
     )
-    member = harness.cluster.members[LOCAL_ID]
+    member = harness.process_cluster.members[LOCAL_ID]
     assert (member.name, member.client_urls) == ("new", ("http://c:1",))
     harness.propose_and_apply(membershippb.ClusterVersionSetRequest(ver="3.7.0"))
-    assert harness.cluster.version == "3.7.0"
+    assert harness.process_cluster.version == "3.7.0"
     harness.propose_and_apply(membershippb.DowngradeInfoSetRequest(enabled=True, ver="3.6.0"))
-    assert harness.cluster.downgrade_target == "3.6.0"
+    assert harness.process_cluster.downgrade_target == "3.6.0"
     harness.propose_and_apply(membershippb.DowngradeInfoSetRequest(enabled=False))
-    assert harness.cluster.downgrade_target == ""
+    assert harness.process_cluster.downgrade_target == ""
 
 
 # Callers
@@ -472,12 +472,12 @@ def test_intermediate_commits_do_not_affect_state(
 
 
 def test_attributes_of_removed_or_unknown_member_are_ignored(harness: ApplierHarness) -> None:
-    harness.cluster.remove(LOCAL_ID)
+    harness.process_cluster.remove(LOCAL_ID)
     request = membershippb.ClusterMemberAttrSetRequest(member_ID=LOCAL_ID)
     harness.propose_and_apply(request)
-    assert harness.cluster.members == {}
+    assert harness.process_cluster.members == {}
     harness.propose_and_apply(membershippb.ClusterMemberAttrSetRequest(member_ID=MemberID(77)))
-    assert harness.cluster.members == {}
+    assert harness.process_cluster.members == {}
 
 
 @pytest.mark.parametrize("auth_enabled", [True, False])

@@ -12,7 +12,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import Revision
 from kvorum.member.server.consensus.proposer import Caller
-from kvorum.member.server.upkeep.autocompact import (
+from kvorum.member.server.maintenance.autocompact import (
     HOUR_SECONDS,
     REVISION_INTERVAL_SECONDS,
     AutoCompactor,

@@ -14,7 +14,7 @@ from kvorum.member.server.cluster import corruption
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER_ID, CorruptionChecker
 from kvorum.member.server.cluster.peer_hashes import ClusterIDMismatchError, PeerHashResult
 from kvorum.member.server.errors import CorruptMemberError
-from tests.unit.member.server.corruption_kit import read_log_messages
+from tests.unit.member.server.log_capture import read_log_messages
 
 LEADER_ID, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
 HashResponse = tuple[int, int, int] | Exception | None

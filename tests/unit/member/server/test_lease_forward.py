@@ -7,15 +7,19 @@ import asyncio
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import leasepb
 from kvorum.common.types import Index, LeaseID, MemberID
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.cluster import to_leader
+from kvorum.member.server.cluster import leader_forward
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
-from kvorum.member.server.consensus.awaited import RequestFailedError
-from tests.harness.leases import apply_lease_checkpoint, apply_lease_grant, apply_lease_revoke
-from tests.unit.member.server.members_kit import (
+from kvorum.member.server.consensus.awaitable_requests import RequestFailedError
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import leasepb
+from tests.harness.lessor_helpers import (
+    apply_lease_checkpoint,
+    apply_lease_grant,
+    apply_lease_revoke,
+)
+from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
     THIRD_ID,
@@ -68,7 +72,7 @@ def make_keepalive_response(ttl: int, lease: int = LEASE_ID) -> FakeResponse:
 async def test_follower_forwards_renewal_to_leader() -> None:
     harness = make_follower()
     harness.http.handler = lambda request: make_keepalive_response(30)
-    assert await harness.leases.renew(LEASE_ID) == 30
+    assert await harness.lessor_helpers.renew(LEASE_ID) == 30
     body = b"\x08\x07"
     headers = {"Content-Type": "application/protobuf"}
     assert harness.http.requests == [
@@ -92,11 +96,11 @@ async def test_follower_forwards_renewal_to_leader() -> None:
 async def test_renewal_is_retried_after_inconclusive_response(
     response: FakeResponse | Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(to_leader, "RETRY_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(leader_forward, "RETRY_INTERVAL_SECONDS", 0.0)
     harness = make_follower()
     responses = [response, response, make_keepalive_response(30)]
     harness.http.handler = lambda request: responses.pop(0)
-    assert await harness.leases.renew(LEASE_ID) == 30
+    assert await harness.lessor_helpers.renew(LEASE_ID) == 30
 
 
 @run_in_new_loop
@@ -104,19 +108,19 @@ async def test_requests_fail_if_no_leader_responds_in_time() -> None:
     harness = LeaseForwardHarness(timeout=0.1)
     harness.set_leader(SECOND_ID)
     with pytest.raises(errors.Timeout):
-        await harness.leases.renew(LEASE_ID)
+        await harness.lessor_helpers.renew(LEASE_ID)
     with pytest.raises(errors.Timeout):
-        await harness.leases.time_to_live(LEASE_ID, keys=False)
+        await harness.lessor_helpers.time_to_live(LEASE_ID, keys=False)
     harness.set_leader(MemberID(0))
     with pytest.raises(errors.NoLeader):
-        await harness.leases.renew(LEASE_ID)
+        await harness.lessor_helpers.renew(LEASE_ID)
 
 
 @run_in_new_loop
 async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
     """The old leader would never respond, but the new leader can."""
     harness = make_follower()
-    harness.cluster.add(make_member(THIRD_ID))
+    harness.process_cluster.add(make_member(THIRD_ID))
     never = asyncio.get_running_loop().create_future()
 
     async def hang_on_old_leader(
@@ -127,7 +131,7 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
         return make_keepalive_response(30)
 
     harness.http.request = hang_on_old_leader  # type: ignore[assignment,method-assign]
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     for leader in (SECOND_ID, MemberID(0), THIRD_ID):
         await asyncio.sleep(0.01)
         assert not task.done()
@@ -139,15 +143,17 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
 async def test_forwarded_renewals_are_limited_and_fair_per_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(to_leader, "MAX_CONCURRENT_REQUESTS", 1)
-    monkeypatch.setattr(to_leader, "MAX_QUEUED_REQUESTS", 2)
+    monkeypatch.setattr(leader_forward, "MAX_CONCURRENT_REQUESTS", 1)
+    monkeypatch.setattr(leader_forward, "MAX_QUEUED_REQUESTS", 2)
     harness = make_follower()
     harness.set_leader(MemberID(0))
-    renewals = [asyncio.ensure_future(harness.leases.renew(LEASE_ID, "a")) for _ in range(3)]
+    renewals = [
+        asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID, "a")) for _ in range(3)
+    ]
     await asyncio.sleep(0)
     with pytest.raises(errors.RequestTooManyRequests):
-        await harness.leases.renew(LEASE_ID, "a")
-    renewals.append(asyncio.ensure_future(harness.leases.renew(LEASE_ID, "b")))
+        await harness.lessor_helpers.renew(LEASE_ID, "a")
+    renewals.append(asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID, "b")))
     completion_order: list[int] = []
     for index, renewal in enumerate(renewals):
         renewal.add_done_callback(lambda _, index=index: completion_order.append(index))  # type: ignore[misc]
@@ -162,7 +168,7 @@ async def test_new_leader_renews_once_its_lessor_is_primary() -> None:
     harness = make_follower()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.set_leader(LOCAL_ID)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     await asyncio.sleep(0.01)
     assert not task.done()
     harness.lessor.promote(0.0, 1.0)
@@ -174,7 +180,7 @@ async def test_renewal_of_unknown_lease_waits_for_committed_entries() -> None:
     harness = LeaseForwardHarness()
     harness.become_leader()
     harness.raft.committed = Index(5)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
@@ -191,7 +197,7 @@ async def test_unconfirmed_leader_does_not_renew() -> None:
     harness.leadership._last_tick -= 1.0
     harness.reads.close(errors.Stopped)
     with pytest.raises(RequestFailedError, match="not a primary lessor"):
-        await harness.leases.renew(LEASE_ID)
+        await harness.lessor_helpers.renew(LEASE_ID)
 
 
 @run_in_new_loop
@@ -202,7 +208,7 @@ async def test_renewal_during_leader_transfer_goes_to_next_leader() -> None:
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.raft.is_transferring_leadership = True
     harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     harness.raft.is_transferring_leadership = False
@@ -216,7 +222,7 @@ async def test_renewal_of_expired_lease_waits_for_revocation() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     apply_lease_revoke(harness.lessor, LEASE_ID)
@@ -230,7 +236,7 @@ async def test_deposed_leader_forwards_pending_renewal() -> None:
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
     harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     await asyncio.sleep(0)
     harness.lessor.demote()
     harness.set_leader(SECOND_ID)
@@ -243,7 +249,7 @@ async def test_renewal_clears_checkpoint_first() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 1000, 0.0)
     apply_lease_checkpoint(harness.lessor, LEASE_ID, 500, 0.0)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
     (proposal,) = await harness.wait_for_proposals()
     assert proposal.kind == "lease_checkpoint"
     assert proposal.request.checkpoints[0].remaining_TTL == 0
@@ -261,7 +267,7 @@ async def test_follower_gets_time_to_live_from_leader() -> None:
     ttl_response.ID, ttl_response.TTL, ttl_response.grantedTTL = LEASE_ID, 12, 30
     ttl_response.keys.append(b"k")
     harness.http.handler = lambda request: FakeResponse(200, response.SerializeToString())
-    result = await harness.leases.time_to_live(LEASE_ID, keys=True)
+    result = await harness.lessor_helpers.time_to_live(LEASE_ID, keys=True)
     assert not result.HasField("header")
     assert (result.TTL, result.grantedTTL, list(result.keys)) == (12, 30, [b"k"])
     (request,) = harness.http.requests

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import encode_delimited, encode_varint
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import Entry, Message, MsgType
 from kvorum.member.server.consensus import message_filter as filter_module
-from kvorum.member.server.consensus.request import encode_request
+from kvorum.member.server.consensus.request_codec import encode_request
 from kvorum.member.server.errors import ApplyError, LogLossError
-from tests.unit.member.server.test_intake import LEADER_ID, LOCAL_ID, PEER_ID, InboxHarness
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_delimited, encode_varint
+from tests.unit.member.server.test_inbox import LEADER_ID, LOCAL_ID, PEER_ID, InboxHarness
 
 ELECTION_TICKS = 10
 """The election timeout, in ticks."""

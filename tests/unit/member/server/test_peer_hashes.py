@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse
 from kvorum.common.types import MemberID, Revision
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.server.cluster import peer_hashes
@@ -21,9 +21,9 @@ from kvorum.member.server.cluster.peer_hashes import (
     PeerHashClient,
     PeerHashResult,
 )
-from tests.harness.buckets import InMemoryBackend
-from tests.harness.loops import async_test
-from tests.unit.member.server.corruption_kit import read_log_messages
+from tests.harness.async_runner import async_test
+from tests.harness.fake_backend import InMemoryBackend
+from tests.unit.member.server.log_capture import read_log_messages
 
 LOCAL_ID, PEER_B, PEER_C = MemberID(0xA), MemberID(0xB), MemberID(0xC)
 

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import leasepb
 from kvorum.common.types import Index, LeaseID
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.membership import changes
+from kvorum.member.membership import conf_changes
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
 from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerRoutes
-from kvorum.member.server.consensus import catchup
-from tests.harness.leases import apply_lease_grant
-from tests.unit.member.server.members_kit import (
+from kvorum.member.server.consensus import apply_wait
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import leasepb
+from tests.harness.lessor_helpers import apply_lease_grant
+from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
     FakeResponse,
@@ -110,7 +110,7 @@ async def test_downgrade_endpoint_reports_whether_enabled() -> None:
     assert get_status_and_body(response) == (200, b"false")
     assert get_header(response, "Content-Type") == "text/plain"
     assert get_header(response, "X-Etcd-Cluster-ID") == "77"
-    harness.cluster.set_downgrade(True, "3.6.0")
+    harness.process_cluster.set_downgrade(True, "3.6.0")
     assert get_status_and_body(await harness.send_request("GET", "/downgrade/enabled")) == (
         200,
         b"true",
@@ -133,8 +133,8 @@ async def test_promote_endpoint_promotes_learner() -> None:
     harness.mark_connected(SECOND_ID)
     task = asyncio.ensure_future(harness.send_request("POST", f"/members/promote/{SECOND_ID}"))
     change, caller = await harness.wait_for_conf_change()
-    assert change == changes.make_promote_change(SECOND_ID)
-    harness.cluster.promote(SECOND_ID)
+    assert change == conf_changes.make_promote_change(SECOND_ID)
+    harness.process_cluster.promote(SECOND_ID)
     caller.reply(b"")
     response = await task
     assert response.status == 200
@@ -167,7 +167,7 @@ async def test_promotion_errors_map_to_http_statuses(
 @run_in_new_loop
 async def test_promotion_is_forwarded_with_auth_token() -> None:
     harness = PeerRoutesHarness()
-    harness.cluster.promote(SECOND_ID)
+    harness.process_cluster.promote(SECOND_ID)
     harness.set_leader(SECOND_ID)
     harness.http.handler = lambda request: FakeResponse(200, b"[]")
     response = await harness.send_request("POST", "/members/promote/5", authorization="secret")
@@ -244,7 +244,7 @@ async def test_non_primary_lessor_rejects_lease_requests() -> None:
 async def test_lease_endpoints_report_invalid_requests_and_timeouts(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catchup, "APPLY_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(apply_wait, "APPLY_TIMEOUT_SECONDS", 0.01)
     harness = make_primary_with_lease()
     assert get_status_and_body(await harness.send_request("GET", path)) == (
         405,

@@ -3,15 +3,19 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import membershippb
 from kvorum.common.types import MemberID
 from kvorum.member.server.consensus import proposer as proposer_module
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request import REQUEST_TAGS, RequestIdGenerator, decode_request
-from kvorum.member.server.kv.operations import flatten_txn
-from kvorum.member.server.kv.puts import parse_put
-from tests.unit.member.server.server_kit import MessageRecordingCaller
+from kvorum.member.server.consensus.request_codec import (
+    REQUEST_TAGS,
+    RequestIdGenerator,
+    decode_request,
+)
+from kvorum.member.server.kv.put_parser import parse_put
+from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import membershippb
+from tests.unit.member.server.caller_and_store_fixtures import MessageRecordingCaller
 
 
 class ProposerHarness:

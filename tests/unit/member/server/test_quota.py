@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import flatten_txn
 from kvorum.member.server.kv.quota import (
     DEFAULT_QUOTA_BYTES,
     KEY_OVERHEAD_BYTES,
@@ -10,6 +8,8 @@ from kvorum.member.server.kv.quota import (
     put_quota_cost,
     txn_quota_cost,
 )
+from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.pb import etcdserverpb as pb
 
 MIB = 1024 * 1024
 

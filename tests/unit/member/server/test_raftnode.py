@@ -28,8 +28,8 @@ from kvorum.member.raft.types import (
 )
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.wal.errors import WALWriteError
-from tests.unit.member.server.raftnode_kit import LOCAL_ID, RaftNodeHarness
-from tests.unit.member.server.server_kit import RecordingCaller
+from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
+from tests.unit.member.server.raftnode_harness import LOCAL_ID, RaftNodeHarness
 
 pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake WAL
 

@@ -9,29 +9,29 @@ from pathlib import Path
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
 from kvorum.common.types import LeaseID
-from kvorum.member.mvcc import reading
-from kvorum.member.mvcc.reading import MAX_READ_BYTES
+from kvorum.member.mvcc import store_reader
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.operations import flatten_txn, is_read_only, is_serializable
-from kvorum.member.server.kv.ranges import KEYS_PER_STEP
+from kvorum.member.mvcc.store_reader import MAX_READ_BYTES
+from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
     execute_read_txn,
     execute_write_txn,
 )
+from kvorum.member.server.kv.txn_flatten import flatten_txn, is_read_only, is_serializable
 from kvorum.member.server.kv.validate import validate_txn_request
-from tests.harness.parts import flatten_chunks
-from tests.unit.member.server.naive_kv import (
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from tests.harness.flatten import flatten_chunks
+from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
+from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,
     KVModel,
     TxnRejectedError,
     generate_range_request,
     run_txn,
 )
-from tests.unit.member.server.server_kit import StoreFixture, open_store_fixture
 
 LEASE_ID = LeaseID(9)
 
@@ -175,13 +175,13 @@ def test_duplicate_compares_share_reads_and_load_only_value_prefix(
     for number in range(100):
         state.store.put(b"k%02d" % number, bytes(10_000), LeaseID(0))
     read_sizes: list[int] = []
-    original = reading.truncate_record
+    original = store_reader.truncate_record
 
     def record_read_size(record: bytes, max_size: int) -> bytes:
         read_sizes.append(len(clipped := original(record, max_size)))
         return clipped
 
-    monkeypatch.setattr(reading, "truncate_record", record_read_size)
+    monkeypatch.setattr(store_reader, "truncate_record", record_read_size)
     compares = [
         make_compare("VALUE", "GREATER", b"", b"k", b"l"),
         make_compare("CREATE", "GREATER", 0, b"k", b"l"),

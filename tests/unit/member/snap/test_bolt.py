@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.bolt.errors import BoltError
-from kvorum.common.bolt.layout import decode_meta, fnv1a
-from kvorum.common.bolt.reader import BoltFile
+from kvorum.bolt.errors import BoltError
+from kvorum.bolt.layout import decode_meta, fnv1a
+from kvorum.bolt.reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_bolt_file
-from tests.harness.seeds import parametrize_seeds
-from tests.unit.member.snap.bolt_layout import parse_bolt_file
+from tests.harness.random_seeds import parametrize_seeds
+from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 PAGE_SIZE = 4096
 BucketContents = dict[bytes, dict[bytes, bytes]]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.bolt.errors import BoltLockedError
-from kvorum.common.bolt.reader import BoltFile, CorruptKeyRange
+from kvorum.bolt.errors import BoltLockedError
+from kvorum.bolt.reader import BoltFile, CorruptKeyRange
 from kvorum.member.backend import Bucket
 from kvorum.member.snap import bolt_edit
 from kvorum.member.snap.bolt_edit import update_bolt_buckets

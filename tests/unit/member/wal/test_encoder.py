@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.pb import raftpb
 from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
 from kvorum.member.wal.encoder import Encoder, WriteBatch
 from kvorum.member.wal.record import encode_frame
-from kvorum.member.wal.snapshot import SnapshotRecord
-from tests.unit.member.wal import wal_layout
+from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum.pb import raftpb
+from tests.unit.member.wal import reference_wal_parser
 
 SaveCall = tuple[HardState | None, list[Entry]]
 
@@ -70,7 +70,9 @@ def test_encoded_wal_is_readable_by_reference_parser(
         len(segments) - 1
     )
     records = [
-        r for r in wal_layout.parse_and_verify_wal(directory) if r.kind == wal_layout.ENTRY_TYPE
+        r
+        for r in reference_wal_parser.parse_and_verify_wal(directory)
+        if r.kind == reference_wal_parser.ENTRY_TYPE
     ]
     expected = [
         raftpb.Entry(Type=int(e.type), Term=e.term, Index=e.index, Data=e.data)
@@ -92,8 +94,8 @@ def test_checksums_use_minimal_varint_encoding(tmp_path: Path) -> None:
         encoder.encode_segment_header()
         + b"".join(encoder.encode(None, make_entries(1, 3000)).chunks)
     )
-    records = wal_layout.parse_segment(path)
-    wal_layout.parse_and_verify_wal(tmp_path)
+    records = reference_wal_parser.parse_segment(path)
+    reference_wal_parser.parse_and_verify_wal(tmp_path)
     short = [record for record in records if record.crc < 1 << 28]
     assert len(short) > 100
     content = path.read_bytes()
@@ -142,7 +144,7 @@ def test_new_segment_repeats_hard_state_unless_empty(tmp_path: Path) -> None:
         cut = encoder.encode(None, make_entries(1, 1)).cut
         assert cut is not None
         (tmp_path / "head").write_bytes(cut.header)
-        records = wal_layout.parse_segment(tmp_path / "head")
+        records = reference_wal_parser.parse_segment(tmp_path / "head")
         assert [record.kind for record in records] == kinds
 
 

@@ -24,12 +24,12 @@ from kvorum.member.wal.errors import (
     WALWriteError,
 )
 from kvorum.member.wal.log import MAX_BUFFERED_BYTES, WAL, open_log
-from kvorum.member.wal.reading import INITIAL_SNAPSHOT, ReadResult, find_latest_snapshot, read_log
+from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, find_latest_snapshot, read_log
 from kvorum.member.wal.record import RecordType, encode_frame
 from kvorum.member.wal.repair import repair_torn_tail
-from kvorum.member.wal.snapshot import SnapshotRecord
-from tests.harness.walfile import read_wal_snapshot_records
-from tests.unit.member.wal import wal_layout
+from kvorum.member.wal.snapshot_record import SnapshotRecord
+from tests.harness.wal_frames import read_wal_snapshot_records
+from tests.unit.member.wal import reference_wal_parser
 
 SMALL_SEGMENT_BYTES = 4096
 
@@ -92,7 +92,7 @@ def test_appends_continue_after_reopening(log: WAL) -> None:
             log.close()
     log.close()
     assert len(list_segment_names(log.directory)) > 3
-    wal_layout.parse_and_verify_wal(log.directory)
+    reference_wal_parser.parse_and_verify_wal(log.directory)
     assert len(read_log(log.directory).entries) == 299
 
 
@@ -108,7 +108,7 @@ def test_pre_encoded_batches_span_several_segments(log: WAL) -> None:
         log.write(batch)
     log.write_all(batches[20:])
     log.close()
-    wal_layout.parse_and_verify_wal(log.directory)
+    reference_wal_parser.parse_and_verify_wal(log.directory)
     result = read_log(log.directory)
     assert [e.index for e in result.entries] == list(range(1, 401))
     assert result.hard_state == HardState(1, 1, 39)
@@ -134,17 +134,21 @@ def test_commit_only_update_is_deferred_until_next_sync(log: WAL) -> None:
     save_entries(log, state=HardState(1, 1, 1))
     assert path.read_bytes() == before
     save_entries(log, make_entry(2))
-    kinds = [record.kind for record in wal_layout.parse_segment(path)]
-    assert kinds[-3:] == [wal_layout.STATE_TYPE, wal_layout.STATE_TYPE, wal_layout.ENTRY_TYPE]
+    kinds = [record.kind for record in reference_wal_parser.parse_segment(path)]
+    assert kinds[-3:] == [
+        reference_wal_parser.STATE_TYPE,
+        reference_wal_parser.STATE_TYPE,
+        reference_wal_parser.ENTRY_TYPE,
+    ]
 
 
 def test_deferred_writes_are_bounded(directory: Path) -> None:
     log = WAL.create(directory, b"meta", segment_size=10 * MAX_BUFFERED_BYTES)
     path = directory / list_segment_names(directory)[0]
     save_entries(log, make_entry(1), state=HardState(1, 1, 0))
-    used = wal_layout.parse_segment(path)[-1].end
+    used = reference_wal_parser.parse_segment(path)[-1].end
     commit = 0
-    while wal_layout.parse_segment(path)[-1].end == used:
+    while reference_wal_parser.parse_segment(path)[-1].end == used:
         commit += 1000
         log.write_all([log.encode(HardState(1, 1, commit + i), []) for i in range(1000)])
     assert commit < MAX_BUFFERED_BYTES / 24 + 1000
@@ -157,8 +161,8 @@ def test_batches_written_together_share_sync(log: WAL) -> None:
     assert not commit.sync
     assert log.write_all([entry_batch, commit]).sync > 0
     path = log.directory / list_segment_names(log.directory)[0]
-    kinds = [record.kind for record in wal_layout.parse_segment(path)]
-    assert kinds[-2:] == [wal_layout.STATE_TYPE, wal_layout.STATE_TYPE]
+    kinds = [record.kind for record in reference_wal_parser.parse_segment(path)]
+    assert kinds[-2:] == [reference_wal_parser.STATE_TYPE, reference_wal_parser.STATE_TYPE]
 
 
 def test_unsafe_no_fsync_skips_syncs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,7 +244,7 @@ def test_latest_snapshot_tolerates_truncation_only_in_last_segment(log: WAL) -> 
     log.close()
     names = list_segment_names(log.directory)
     last = log.directory / names[-1]
-    os.truncate(last, wal_layout.parse_segment(last)[-1].end - 1)
+    os.truncate(last, reference_wal_parser.parse_segment(last)[-1].end - 1)
     assert find_latest_snapshot(log.directory).index in (160, 200)
     for name in names[1:]:
         os.truncate(log.directory / name, 100)
@@ -366,7 +370,7 @@ def test_undecodable_record_is_rejected(
 ) -> None:
     encoder = Encoder(b"one")
     content = encode_segment_header(encoder)
-    crc = wal_layout.crc32c(encoder.crc, data)
+    crc = reference_wal_parser.crc32c(encoder.crc, data)
     write_segment(directory, content + encode_frame(kind, crc, data))  # type: ignore[arg-type]
     with pytest.raises(CorruptLogError, match=message):
         open_log(directory)
@@ -382,7 +386,7 @@ def test_header_of_empty_segment_is_rewritten(log: WAL) -> None:
     index = before.entries[-1].index + 1
     save_entries(reopened, make_entry(index))
     reopened.close()
-    wal_layout.parse_and_verify_wal(log.directory)
+    reference_wal_parser.parse_and_verify_wal(log.directory)
     assert read_log(log.directory).entries == [*before.entries, make_entry(index)]
 
 
@@ -483,7 +487,7 @@ def test_preallocation_failure_is_reported_at_segment_cut(
         fill_log(log)
     assert len(list_segment_names(directory)) == 2  # the second one was already preallocated
     log.close()
-    wal_layout.parse_and_verify_wal(directory)
+    reference_wal_parser.parse_and_verify_wal(directory)
 
 
 def test_segment_cut_succeeds_after_space_is_freed(
@@ -498,7 +502,7 @@ def test_segment_cut_succeeds_after_space_is_freed(
     while len(list_segment_names(directory)) < 4:
         save_entries(log, make_entry(index := index + 1, data=b"x" * 60))
     log.close()
-    wal_layout.parse_and_verify_wal(directory)
+    reference_wal_parser.parse_and_verify_wal(directory)
 
 
 def test_new_wal_is_removed_if_directory_sync_fails(
@@ -507,7 +511,7 @@ def test_new_wal_is_removed_if_directory_sync_fails(
     def raise_eio(path: Path) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("kvorum.member.wal.creation.fsync_directory", raise_eio)
+    monkeypatch.setattr("kvorum.member.wal.create.fsync_directory", raise_eio)
     with pytest.raises(WALWriteError, match="cannot create the log"):
         WAL.create(directory, b"meta")
     assert list(directory.iterdir()) == []

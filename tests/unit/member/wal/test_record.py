@@ -9,7 +9,6 @@ from google_crc32c import extend
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.pb import walpb
 from kvorum.member.wal.decoder import Decoder, open_segment_for_reading
 from kvorum.member.wal.record import (
     RecordType,
@@ -19,6 +18,7 @@ from kvorum.member.wal.record import (
     is_torn_write,
     parse_record,
 )
+from kvorum.pb import walpb
 
 ETCD_METADATA = bytes.fromhex("08cab48bc0b99bb3f2fc0110bebef4faeda0fbd4d001")
 

@@ -11,39 +11,39 @@ from typing import Final
 from urllib.parse import unquote
 
 from kvorum.common.errors import Code, ErrorReporter, EtcdError, MemoryBudgetExhausted
-from kvorum.common.h2.core.frames import Http2StreamError
-from kvorum.common.h2.core.status import TIME_UNITS, decode_binary_metadata
-from kvorum.common.h2.server import GrpcMethod, HttpRequest, HttpResponse
-from kvorum.common.h2.server.heads import RequestHeaders, parse_request_headers
-from kvorum.common.h2.server.http import HttpResult, text_response
-from kvorum.common.h2.server.local import InProcessCall, MessageByteCounter
-from kvorum.common.h2.server.paths import redirect_to_clean_path
-from kvorum.common.net.tls.names import get_common_name
-from kvorum.member.api.gateway.answers import (
-    JsonLinesSink,
-    UnaryResponse,
-    WebSocketSink,
-    make_error_response,
+from kvorum.http2.core.frames import Http2StreamError
+from kvorum.http2.core.grpc_headers import TIME_UNITS, decode_binary_metadata
+from kvorum.http2.server import GrpcMethod, HttpRequest, HttpResponse
+from kvorum.http2.server.http_messages import HttpResult, text_response
+from kvorum.http2.server.inprocess_call import InProcessCall, MessageByteCounter
+from kvorum.http2.server.path_normalization import redirect_to_clean_path
+from kvorum.http2.server.request_headers import RequestHeaders, parse_request_headers
+from kvorum.member.api.fair_scheduler import FairScheduler
+from kvorum.member.api.gateway.incremental_decode import (
+    JsonMessageDecoder,
+    RequestLimits,
+    estimate_decode_memory,
 )
-from kvorum.member.api.gateway.feeding import (
+from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
+from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX
+from kvorum.member.api.gateway.request_stream import (
     FirstMessageReader,
     RequestStreamFeeder,
     SingleRequestFeeder,
     WebSocketRequestFeeder,
 )
-from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
-from kvorum.member.api.gateway.lazy import GATEWAY_PREFIX
-from kvorum.member.api.gateway.reading import (
-    JsonMessageDecoder,
-    RequestLimits,
-    estimate_decode_memory,
+from kvorum.member.api.gateway.responses import (
+    JsonLinesSink,
+    UnaryResponse,
+    WebSocketSink,
+    make_error_response,
 )
-from kvorum.member.api.methods import METHODS, MethodSpec, StreamingKind, rewrite_v3beta_path
-from kvorum.member.api.origins import CookieOriginPolicy, SameOriginChecker
-from kvorum.member.api.shares import FairScheduler
-from kvorum.member.api.sizes import get_max_json_bytes
-from kvorum.member.server.kv.refusals import get_max_txn_steps
+from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind, rewrite_v3beta_path
+from kvorum.member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
+from kvorum.member.api.request_limits import get_max_json_bytes
+from kvorum.member.server.kv.request_limits import get_max_txn_steps
 from kvorum.member.server.server import Server
+from kvorum.net.tls.san_verification import get_common_name
 
 METADATA_PREFIX: Final = "grpc-metadata-"
 """Headers with this prefix are passed to the method without the prefix: ``Grpc-Metadata-Token``

@@ -8,9 +8,9 @@ import resource
 import sys
 from typing import Any
 
-from kvorum.common.h2.server.http import HttpHandler, HttpResponse
-from kvorum.common.masking import redact_arguments
-from kvorum.member.api.http.kit import require_get_method
+from kvorum.common.redact import redact_arguments
+from kvorum.http2.server.http_messages import HttpHandler, HttpResponse
+from kvorum.member.api.http.handler_utils import require_get_method
 from kvorum.member.api.http.metrics import get_soft_rlimit
 from kvorum.member.server.server import Server
 
@@ -23,7 +23,7 @@ def build_debug_routes(server: Server) -> dict[str, HttpHandler]:
     }
     config = server.config
     if config.enable_pprof or config.log_level == "debug":
-        from kvorum.member.api.http.profiling import build_pprof_routes
+        from kvorum.member.api.http.pprof_handlers import build_pprof_routes
 
         routes |= build_pprof_routes()
     return routes

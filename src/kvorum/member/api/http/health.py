@@ -10,7 +10,9 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import (
+from kvorum.common.log import get_logger
+from kvorum.common.metrics.definitions import HealthMetrics
+from kvorum.http2.server.http_messages import (
     NO_SNIFF,
     HttpHandler,
     HttpRequest,
@@ -18,13 +20,14 @@ from kvorum.common.h2.server.http import (
     method_not_allowed_response,
     text_response,
 )
-from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.telemetry import HealthMetrics
-from kvorum.member.api.http.kit import TEXT_CONTENT_TYPE, parse_query
+from kvorum.member.api.http.handler_utils import TEXT_CONTENT_TYPE, parse_query
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
 
 lg = get_logger()
 

@@ -17,11 +17,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse, accepts_gzip
-from kvorum.common.instruments import Counter, Histogram, MetricFamily, MetricRegistry
-from kvorum.common.process import read_proc_stat, read_resident_bytes
-from kvorum.common.telemetry import MemberMetrics
-from kvorum.member.api.http.kit import parse_query
+from kvorum.common.current_process import read_proc_stat, read_resident_bytes
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.types import Counter, Histogram, MetricFamily, MetricRegistry
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, accepts_gzip
+from kvorum.member.api.http.handler_utils import parse_query
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Collection
 from typing import Final
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.h2.server.http import (
+from kvorum.common.log import get_logger
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.config import ServerConfig
+from kvorum.http2.server.http_messages import (
     DeferredHttpResponse,
     Headers,
     HttpHandler,
@@ -20,17 +22,19 @@ from kvorum.common.h2.server.http import (
     not_found_response,
     text_response,
 )
-from kvorum.common.h2.server.paths import decode_path_for_routing, redirect_to_clean_path
-from kvorum.common.log import get_logger
-from kvorum.common.telemetry import MemberMetrics
+from kvorum.http2.server.path_normalization import decode_path_for_routing, redirect_to_clean_path
 from kvorum.member.api.http.debug import build_debug_routes
-from kvorum.member.api.http.gauges import bind_server_metrics
+from kvorum.member.api.http.handler_utils import require_get_method
 from kvorum.member.api.http.health import HealthCheckHandler
-from kvorum.member.api.http.kit import require_get_method
 from kvorum.member.api.http.metrics import MetricsHandler
-from kvorum.member.api.methods import rewrite_v3beta_path
-from kvorum.member.api.origins import SameOriginChecker, strip_default_port, to_cors_flag_value
-from kvorum.member.server.cluster.versions import encode_version_response
+from kvorum.member.api.http.server_gauges import bind_server_metrics
+from kvorum.member.api.method_table import rewrite_v3beta_path
+from kvorum.member.api.origin_checks import (
+    SameOriginChecker,
+    strip_default_port,
+    to_cors_flag_value,
+)
+from kvorum.member.server.cluster.cluster_version import encode_version_response
 from kvorum.member.server.server import Server
 
 DASHBOARD_PREFIX: Final = "/ui/"

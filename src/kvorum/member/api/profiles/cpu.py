@@ -13,8 +13,8 @@ import time
 from types import CodeType, FrameType
 from typing import Final
 
-from kvorum.compiled import is_compiled
-from kvorum.member.api.profiles.profile import Profile, StackFrame
+from kvorum.compiled_modules import is_compiled
+from kvorum.member.api.profiles.profile_data import Profile, StackFrame
 
 SAMPLE_INTERVAL_SECONDS: Final = 0.01
 """Seconds between two samples, as in Go."""
@@ -28,7 +28,7 @@ work."""
 
 _COMPILED_WARNING: Final = (
     "Python does not see functions in compiled modules, so their time is attributed to their "
-    "callers. To see all functions, run the member from source with KVORUM_PLAIN=1."
+    "callers. To see all functions, run the member from source with KVORUM_NO_EXTENSIONS=1."
 )
 
 

@@ -13,7 +13,7 @@ import time
 from itertools import islice
 from typing import Any, Final
 
-from kvorum.member.api.profiles.profile import Profile, StackFrame
+from kvorum.member.api.profiles.profile_data import Profile, StackFrame
 
 MAX_SAMPLED_OBJECTS: Final = 200_000
 """Maximum number of objects to measure. This takes half a second of CPU time."""

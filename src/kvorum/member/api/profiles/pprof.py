@@ -11,8 +11,8 @@ import time
 from collections import defaultdict
 from itertools import count
 
-from kvorum.common.pb.wire import encode_delimited, encode_int64_field, encode_varint
-from kvorum.member.api.profiles.profile import Profile, StackFrame
+from kvorum.member.api.profiles.profile_data import Profile, StackFrame
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_varint
 
 
 def encode_pprof(profile: Profile) -> bytes:

@@ -9,14 +9,14 @@ from google.protobuf.message import Message
 
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.h2.server.budget import GUARANTEED_BYTES
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.rounds import identify_client
+from kvorum.common.fair_queue import identify_client
+from kvorum.http2.server import ServerCall
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.rpc.unary import spawn_cancelable_handler
+from kvorum.member.server.consensus.linearizable_reads import ReadHandler
 from kvorum.member.server.consensus.proposer import send_error
-from kvorum.member.server.consensus.reads import ReadHandler
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
 
 
 class _AuthReadCaller:

@@ -12,11 +12,14 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server import ServerCall
 from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, Principal
-from kvorum.member.api.methods import AccessLevel, MethodSpec, StreamingKind
+from kvorum.http2.server import ServerCall
+from kvorum.member.api.method_table import AccessLevel, MethodSpec, StreamingKind
 from kvorum.member.auth import check_authenticated
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
 

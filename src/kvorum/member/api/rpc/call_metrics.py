@@ -14,16 +14,16 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.errors import Code
-from kvorum.common.h2.core.message import PREFIX_SIZE
-from kvorum.common.h2.server import GrpcMethod, ServerCall
-from kvorum.common.h2.server.method import UnaryHandler
-from kvorum.common.instruments import Histogram, Samples
-from kvorum.common.telemetry import GRPC_CODE_NAMES, GrpcMetrics, MemberMetrics
-from kvorum.member.api.methods import METHODS
+from kvorum.common.metrics.definitions import GRPC_CODE_NAMES, GrpcMetrics, MemberMetrics
+from kvorum.common.metrics.types import Histogram, Samples
+from kvorum.config import ServerConfig
+from kvorum.http2.core.grpc_framing import PREFIX_SIZE
+from kvorum.http2.server import GrpcMethod, ServerCall
+from kvorum.http2.server.grpc_method import UnaryHandler
+from kvorum.member.api.method_table import METHODS
 from kvorum.member.mvcc.store import OperationCounters
-from kvorum.member.server.upkeep.late import SlowRequest, log_slow_request
+from kvorum.member.server.observability.slow_requests import SlowRequest, log_slow_request
 
 ByteCountSource = Callable[[], tuple[int, int]]
 """Returns the number of bytes received and sent."""

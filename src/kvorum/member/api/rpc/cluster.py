@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
+from kvorum.http2.server import ServerCall
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.consensus.proposer import Caller
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
 
 
 class ClusterService:

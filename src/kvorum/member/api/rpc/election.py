@@ -6,12 +6,9 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.keyranges import get_prefix_range_end
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import mvccpb
-from kvorum.common.pb import v3electionpb as electionpb
-from kvorum.member.api.rpc.queues import (
+from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum.http2.server import ServerCall
+from kvorum.member.api.rpc.lock_queue import (
     KeyChangeWaiter,
     LockQueueEntry,
     LockQueueManager,
@@ -21,6 +18,9 @@ from kvorum.member.api.rpc.queues import (
 )
 from kvorum.member.api.rpc.unary import expect_single_request, wait_until_writable
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+from kvorum.pb import v3electionpb as electionpb
 
 NO_LEADER_MESSAGE: Final = "election: no leader"
 NOT_LEADER_MESSAGE: Final = "election: not leader"

@@ -4,9 +4,9 @@ the whole server."""
 from __future__ import annotations
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import healthpb
+from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import expect_single_request
+from kvorum.pb import healthpb
 
 
 class HealthService:

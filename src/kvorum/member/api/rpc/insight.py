@@ -9,12 +9,12 @@ from google.protobuf.message import Message
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import ServerCall
+from kvorum.common.fair_queue import identify_client
 from kvorum.common.log import get_logger
-from kvorum.common.pb import insightpb as pb
-from kvorum.common.rounds import identify_client
+from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.server.server import Server
+from kvorum.pb import insightpb as pb
 
 MAX_GUEST_TOKENS: Final = 1_000
 """Maximum number of valid tokens. When it is exceeded, all existing tokens are revoked, and their

@@ -19,13 +19,13 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
-from kvorum.common.h2.server import GrpcMethod, ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.methods import METHODS, LearnerSupport
+from kvorum.http2.server import GrpcMethod, ServerCall
+from kvorum.member.api.method_table import METHODS, LearnerSupport
 from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor, Handler
-from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
 
 REQUIRE_LEADER_METADATA: Final = ("hasleader", "true")
 MAX_LEADERLESS_TIMEOUTS: Final = 3

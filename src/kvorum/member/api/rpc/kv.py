@@ -9,34 +9,28 @@ from typing import Any, Final
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
-from kvorum.common.failures import log_request_error
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.h2.server.budget import GUARANTEED_BYTES
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import encode_delimited, encode_int64_field
-from kvorum.common.rounds import identify_client
+from kvorum.common.fair_queue import identify_client
+from kvorum.common.request_error_log import log_request_error
 from kvorum.common.types import LeaseID, Revision
-from kvorum.member.api.rpc.large_deletes import LARGE_DELETE_MIN_KEYS, LargeDeleteQueue
+from kvorum.http2.server import ServerCall
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
+from kvorum.member.api.fair_scheduler import FairScheduler
+from kvorum.member.api.rpc.large_delete_queue import LARGE_DELETE_MIN_KEYS, LargeDeleteQueue
 from kvorum.member.api.rpc.unary import expect_single_request
-from kvorum.member.api.shares import FairScheduler
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.ipc.observed import LARGE_MESSAGE_BYTES
-from kvorum.member.mvcc.kv import decode_key
-from kvorum.member.mvcc.reading import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
+from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
+from kvorum.member.mvcc.kv_codec import decode_key
+from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
+from kvorum.member.server.consensus.linearizable_reads import ReadHandler
 from kvorum.member.server.consensus.proposer import Caller, abort_with_internal_error, send_error
-from kvorum.member.server.consensus.reads import ReadHandler
-from kvorum.member.server.kv.operations import (
-    DELETE,
-    PUT,
-    RANGE,
-    TxnSteps,
-    flatten_txn,
-    is_read_only,
-    is_serializable,
+from kvorum.member.server.kv.latency_metrics import (
+    NESTED_RANGE_WAIT,
+    ReadLatencyRecorder,
+    ResponseOrSize,
 )
-from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.put_parser import SimplePutRequest
 from kvorum.member.server.kv.quota import put_quota_cost, txn_quota_cost
-from kvorum.member.server.kv.ranges import (
+from kvorum.member.server.kv.range_requests import (
     MORE_FIELD,
     ReadSteps,
     encode_kvs,
@@ -47,7 +41,7 @@ from kvorum.member.server.kv.ranges import (
     is_large_range,
     read_first_kvs,
 )
-from kvorum.member.server.kv.refusals import (
+from kvorum.member.server.kv.request_limits import (
     MAX_KEYS_PER_LEASE,
     MAX_PROCESSED_BYTES,
     MIN_RANGE_COST_KEYS,
@@ -56,8 +50,16 @@ from kvorum.member.server.kv.refusals import (
     TooManyLeaseKeysError,
     get_max_txn_steps,
 )
-from kvorum.member.server.kv.times import NESTED_RANGE_WAIT, ReadLatencyRecorder, ResponseOrSize
 from kvorum.member.server.kv.txn import execute_read_txn
+from kvorum.member.server.kv.txn_flatten import (
+    DELETE,
+    PUT,
+    RANGE,
+    TxnSteps,
+    flatten_txn,
+    is_read_only,
+    is_serializable,
+)
 from kvorum.member.server.kv.validate import (
     check_txn_cost_limits,
     validate_delete_request,
@@ -66,6 +68,8 @@ from kvorum.member.server.kv.validate import (
     validate_txn_request,
 )
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
 KEY_COST_BYTES: Final = 1024
 """Each key that a write has to visit counts as this many bytes of its request. So a connection has

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvorum.common import errors, failpoint
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import encode_delimited, encode_int64_field
-from kvorum.common.rounds import identify_client
+from kvorum.common.fair_queue import identify_client
 from kvorum.common.types import LeaseID
+from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import parse_stream_message
 from kvorum.member.auth import check_authenticated
 from kvorum.member.lease.lessor import (
@@ -18,8 +16,10 @@ from kvorum.member.lease.lessor import (
     NotPrimaryError,
 )
 from kvorum.member.server.kv.quota import LEASE_COST_BYTES
-from kvorum.member.server.kv.ranges import KEYS_PER_STEP, ReadSteps, ResponseParts
+from kvorum.member.server.kv.range_requests import KEYS_PER_STEP, ReadSteps, ResponseParts
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
 LEASES_PER_STEP = 250
 """How many leases are listed per step. A step takes about a millisecond."""

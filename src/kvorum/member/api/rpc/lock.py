@@ -6,11 +6,11 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import v3lockpb as lockpb
-from kvorum.member.api.rpc.queues import LockQueueManager, run_concurrency_handler
+from kvorum.http2.server import ServerCall
+from kvorum.member.api.rpc.lock_queue import LockQueueManager, run_concurrency_handler
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import v3lockpb as lockpb
 
 SESSION_EXPIRED_MESSAGE: Final = "mutex: session is expired"
 

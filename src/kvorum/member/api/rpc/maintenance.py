@@ -6,15 +6,15 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import encode_int64_field
-from kvorum.common.rounds import identify_client
+from kvorum.common.fair_queue import identify_client
 from kvorum.common.types import MemberID
+from kvorum.http2.server import ServerCall
 from kvorum.member.alarm import get_alarm_name
-from kvorum.member.server.places import JobLimiter
+from kvorum.member.server.job_limiter import JobLimiter
+from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.server import Server
-from kvorum.member.server.upkeep.defragment import defragment
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_int64_field
 from kvorum.version import ETCD_VERSION
 
 MAX_CONCURRENT_HASHES: Final = 2

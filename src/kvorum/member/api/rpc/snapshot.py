@@ -12,15 +12,15 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.errors import Code
-from kvorum.common.gotext import format_byte_size
-from kvorum.common.h2.server import ServerCall
+from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import expect_single_request, spawn_cancelable_handler
 from kvorum.member.backend import Backend
-from kvorum.member.server.apply.meta import read_storage_version
+from kvorum.member.server.apply.meta_bucket import read_storage_version
 from kvorum.member.server.server import Server
-from kvorum.member.server.snapshots.dbsnapshot import DatabaseStream, open_database_stream
+from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
+from kvorum.pb import etcdserverpb as pb
 
 BLOCK_BYTES: Final = 32 << 10
 """Bytes of the file in each message, as in etcd."""

@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvorum.common.config import ServerConfig
 from kvorum.common.errors import Code
-from kvorum.common.h2.server import GrpcMethod, ServerCall
 from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.methods import METHODS
+from kvorum.config import ServerConfig
+from kvorum.http2.server import GrpcMethod, ServerCall
+from kvorum.member.api.method_table import METHODS
 from kvorum.member.server.errors import StartError
+from kvorum.pb import etcdserverpb as pb
 
 EXPORT_TIMEOUT_SECONDS: Final = 2.0
 """Timeout in seconds for sending one batch of spans. If the collector does not respond, stopping

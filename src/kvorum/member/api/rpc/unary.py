@@ -12,15 +12,15 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import GrpcMethod, ServerCall
-from kvorum.common.h2.server.call import REQUEST_COPIES
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import lenient
-from kvorum.common.pb.fields import count_fields, get_message_layout
+from kvorum.http2.server import GrpcMethod, ServerCall
+from kvorum.http2.server.call import REQUEST_COPIES
 from kvorum.member.server.consensus.proposer import send_error
-from kvorum.member.server.kv.puts import parse_put
-from kvorum.member.server.kv.refusals import MAX_TOTAL_TXN_OPS
-from kvorum.member.server.tasks import TaskCoroutine, TaskManager
+from kvorum.member.server.kv.put_parser import parse_put
+from kvorum.member.server.kv.request_limits import MAX_TOTAL_TXN_OPS
+from kvorum.member.server.task_manager import TaskCoroutine, TaskManager
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import lenient_decoder
+from kvorum.pb.field_count import count_fields, get_message_layout
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -83,7 +83,7 @@ def make_unary_method(
                 request = parse(message)
             except DecodeError as error:
                 # The C parser rejects deeply nested transactions, but etcd accepts them.
-                request = lenient.decode_deeply_nested(request_type, message, error)
+                request = lenient_decoder.decode_deeply_nested(request_type, message, error)
         except DecodeError as error:
             call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
@@ -101,7 +101,11 @@ def _select_parser(request_type: type[Message]) -> Callable[[bytes], Any]:
     if not request_type.DESCRIPTOR.fields:
         # For a type without fields, the C parser accepts a field with the number 0, which is
         # malformed. An etcd member that finds this in the log crashes.
-        return partial(lenient.decode_leniently, request_type, max_fields=lenient.MAX_CLIENT_FIELDS)
+        return partial(
+            lenient_decoder.decode_leniently,
+            request_type,
+            max_fields=lenient_decoder.MAX_CLIENT_FIELDS,
+        )
     return request_type.FromString
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from time import perf_counter
 
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.h2.server import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.telemetry import GRPC_CODE_NAMES
+from kvorum.common.metrics.definitions import GRPC_CODE_NAMES
+from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import parse_stream_message
 from kvorum.member.server.consensus.proposer import send_error
-from kvorum.member.server.kv.touches import NO_LEASE, KeyAccess
+from kvorum.member.server.kv.key_access import NO_LEASE, KeyAccess
 from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
 
 
 class _GrpcWatchSink:

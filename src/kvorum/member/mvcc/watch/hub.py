@@ -22,16 +22,15 @@ from collections.abc import Callable, Sequence
 
 from kvorum.common import failpoint
 from kvorum.common.errors import ResponseExceedsBudget
-from kvorum.common.instruments import MetricRegistry
-from kvorum.common.telemetry import MvccMetrics
+from kvorum.common.metrics.definitions import MvccMetrics
+from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import Revision
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.mvcc.reading import KeyChange
-from kvorum.member.mvcc.watch.batch import EncodedResponse, EventBatch, PrevKvLookup
-from kvorum.member.mvcc.watch.group import IdenticalWatchers, WatcherGroup
-from kvorum.member.mvcc.watch.progress import ProgressNotifyScheduler
+from kvorum.member.mvcc.store_reader import KeyChange
+from kvorum.member.mvcc.watch.event_batch import EncodedResponse, EventBatch, PrevKvLookup
+from kvorum.member.mvcc.watch.progress_scheduler import ProgressNotifyScheduler
+from kvorum.member.mvcc.watch.response_encoding import encode_cancel_body, split_into_fragments
 from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.mvcc.watch.sync import UnsyncedWatchers, WatchersByRevision, read_history_slice
 from kvorum.member.mvcc.watch.types import (
     FRAGMENT,
     HeaderEncoder,
@@ -43,7 +42,12 @@ from kvorum.member.mvcc.watch.types import (
     WatchSink,
     WatchStore,
 )
-from kvorum.member.mvcc.watch.wire import encode_cancel_body, split_into_fragments
+from kvorum.member.mvcc.watch.unsynced_watchers import (
+    UnsyncedWatchers,
+    WatchersByRevision,
+    read_history_slice,
+)
+from kvorum.member.mvcc.watch.watcher_group import IdenticalWatchers, WatcherGroup
 
 __all__ = [
     "KeyChange",

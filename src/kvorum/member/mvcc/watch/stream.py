@@ -6,7 +6,12 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING
 
 from kvorum.common import errors, failpoint
-from kvorum.common.pb import etcdserverpb as pb
+from kvorum.member.mvcc.watch.response_encoding import (
+    CANCELED_FIELD,
+    CREATED_FIELD,
+    encode_cancel_body,
+    encode_watch_id,
+)
 from kvorum.member.mvcc.watch.types import (
     FRAGMENT,
     NO_DELETE,
@@ -19,12 +24,7 @@ from kvorum.member.mvcc.watch.types import (
     WatchID,
     WatchSink,
 )
-from kvorum.member.mvcc.watch.wire import (
-    CANCELED_FIELD,
-    CREATED_FIELD,
-    encode_cancel_body,
-    encode_watch_id,
-)
+from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.member.mvcc.watch.hub import WatchHub

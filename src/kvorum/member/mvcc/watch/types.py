@@ -10,11 +10,11 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple, NewType, Protocol, TypeAlias
 
 from kvorum.common.types import Revision, RevKey
-from kvorum.member.mvcc.reading import KeyChange
+from kvorum.member.mvcc.store_reader import KeyChange
 
 if TYPE_CHECKING:
-    from kvorum.member.mvcc.watch.group import IdenticalWatchers
     from kvorum.member.mvcc.watch.stream import WatchStream
+    from kvorum.member.mvcc.watch.watcher_group import IdenticalWatchers
 
 WatchID = NewType("WatchID", int)
 """The ID of a watch on its stream, a signed 64-bit number. In a request, 0 asks for a new ID."""

@@ -17,16 +17,16 @@ from kvorum.common.errors import EtcdError
 from kvorum.common.types import Index, Principal, Term
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.membership import RaftCluster
-from kvorum.member.membership.changes import NO_CHANGE
+from kvorum.member.membership.conf_changes import NO_CHANGE
 from kvorum.member.mvcc.store import Store
 from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvorum.member.server.apply.confchange import apply_conf_change, replay_conf_change
-from kvorum.member.server.apply.entries import StateMachine
-from kvorum.member.server.apply.entry_check import validate_entry
+from kvorum.member.server.apply.entry_validation import validate_entry
+from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.apply.v2request import apply_v2_request
-from kvorum.member.server.consensus.applied import REJECTED_PREFIX, AppliedBatch
+from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
-from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.put_parser import SimplePutRequest
 from kvorum.member.server.kv.txn import DeferredResponse
 
 AuthorizeCallback = Callable[[str, Any, Principal], None]

@@ -26,7 +26,6 @@ from typing import Any, Final
 
 from kvorum.common import errors
 from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID, Revision
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
@@ -36,11 +35,12 @@ from kvorum.member.server.cluster.peer_hashes import (
     PeerHashClient,
     PeerHashResult,
 )
-from kvorum.member.server.consensus.awaited import wait_for_read_index
+from kvorum.member.server.consensus.awaitable_requests import wait_for_read_index
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import NullCaller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
 from kvorum.member.server.errors import CorruptMemberError
+from kvorum.pb import etcdserverpb as pb
 
 WHOLE_CLUSTER_ID: Final = MemberID(0)
 """The member id in the alarm if the corrupt members cannot be identified."""

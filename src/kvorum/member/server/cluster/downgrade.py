@@ -13,12 +13,12 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
-from kvorum.common.pb import membershippb
 from kvorum.member.membership import RaftCluster, Version, parse_version
-from kvorum.member.server.cluster.versions import MemberVersionFetcher
-from kvorum.member.server.consensus.awaited import propose_and_wait, wait_for_read_index
+from kvorum.member.server.cluster.cluster_version import MemberVersionFetcher
+from kvorum.member.server.consensus.awaitable_requests import propose_and_wait, wait_for_read_index
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.pb import membershippb
 
 lg = get_logger()
 

@@ -15,8 +15,6 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors, failpoint
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import leasepb
 from kvorum.common.types import LeaseID
 from kvorum.member.lease.lessor import (
     CheckpointResetRequiredError,
@@ -24,12 +22,14 @@ from kvorum.member.lease.lessor import (
     Lessor,
     NotPrimaryError,
 )
-from kvorum.member.server.cluster.leadership import LeaderTracker
-from kvorum.member.server.cluster.to_leader import LeaderForwarder, RetryableForwardError
-from kvorum.member.server.consensus.awaited import RequestFailedError, propose_and_wait
-from kvorum.member.server.consensus.catchup import ApplyWaiter
+from kvorum.member.server.cluster.leader_forward import LeaderForwarder, RetryableForwardError
+from kvorum.member.server.cluster.leader_tracker import LeaderTracker
+from kvorum.member.server.consensus.apply_wait import ApplyWaiter
+from kvorum.member.server.consensus.awaitable_requests import RequestFailedError, propose_and_wait
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.kv.ranges import KEYS_PER_STEP
+from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import leasepb
 
 RENEW_PATH: Final = "/leases"
 INTERNAL_PATH: Final = "/leases/internal"

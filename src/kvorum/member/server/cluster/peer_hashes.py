@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import (
+from kvorum.common.gocompat.json import parse_json
+from kvorum.common.log import get_logger
+from kvorum.common.types import MemberID, Revision
+from kvorum.http2.server.http_messages import (
     HttpRequest,
     HttpResponse,
     text_response,
 )
-from kvorum.common.jsontext import parse_json
-from kvorum.common.log import get_logger
-from kvorum.common.types import MemberID, Revision
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.store import Store

@@ -14,7 +14,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import (
+from kvorum.common.log import get_logger
+from kvorum.common.types import LeaseID, MemberID
+from kvorum.http2.server.http_messages import (
     Headers,
     HttpHandler,
     HttpRequest,
@@ -23,25 +25,26 @@ from kvorum.common.h2.server.http import (
     method_not_allowed_response,
     text_response,
 )
-from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import leasepb
-from kvorum.common.types import LeaseID, MemberID
 from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.server.cluster.cluster_version import encode_version_response
 from kvorum.member.server.cluster.lease_forward import INTERNAL_PATH, RENEW_PATH, LeaseForwarder
-from kvorum.member.server.cluster.members import (
+from kvorum.member.server.cluster.membership_changes import (
     PROMOTE_PATH,
     MembershipManager,
     format_error_for_peer,
     members_to_json,
 )
 from kvorum.member.server.cluster.peer_hashes import HASH_PATH, HashKVHandler
-from kvorum.member.server.cluster.versions import encode_version_response
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import leasepb
 
 MAX_LEASE_REQUEST_BYTES: Final = 64 * 1024
 """Maximum size of a request about a lease, in bytes."""

@@ -11,21 +11,21 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvorum.common.types import Term
-from kvorum.member.membership.version import (
+from kvorum.member.membership.cluster_version import (
     MAX_SUPPORTED_VERSION,
     MIN_SUPPORTED_VERSION,
     Version,
     parse_version,
 )
 from kvorum.member.raft.types import Entry, EntryType
-from kvorum.member.server.apply.meta import (
+from kvorum.member.server.apply.meta_bucket import (
     MetaBackend,
     delete_storage_version,
     read_storage_version,
     write_storage_version,
 )
 from kvorum.member.server.apply.v2request import is_v2_request
-from kvorum.member.server.consensus.request import decode_request
+from kvorum.member.server.consensus.request_codec import decode_request
 
 FIRST_STORED_VERSION: Final = Version(3, 6)
 """The first version that is stored in the database."""

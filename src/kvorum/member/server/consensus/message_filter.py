@@ -16,10 +16,10 @@ from typing import Final
 
 from kvorum.common.log import get_logger
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.plausible import validate_message
+from kvorum.member.raft.message_validation import validate_message
 from kvorum.member.raft.types import Entry, Message, MsgType, StateType
 from kvorum.member.server.consensus.proposer import Proposal
-from kvorum.member.server.consensus.request import (
+from kvorum.member.server.consensus.request_codec import (
     canonicalize_forwarded_entry,
     is_auth_name_within_limit,
 )

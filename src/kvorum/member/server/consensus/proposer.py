@@ -13,13 +13,13 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
 from kvorum.common.errors import ErrorReporter, EtcdError, status_for_exception
-from kvorum.common.failures import log_request_error
-from kvorum.common.h2.server.call import ServerCall
+from kvorum.common.request_error_log import log_request_error
 from kvorum.common.types import ANONYMOUS, Principal, Revision
-from kvorum.member.mvcc.kv import read_varint
+from kvorum.http2.server.call import ServerCall
+from kvorum.member.mvcc.kv_codec import read_varint
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfChange, Entry, EntryType
-from kvorum.member.server.consensus.request import (
+from kvorum.member.server.consensus.request_codec import (
     RequestIdGenerator,
     decode_request,
     decode_request_fast,
@@ -27,7 +27,7 @@ from kvorum.member.server.consensus.request import (
     encode_without_unknown_fields,
     is_auth_name_within_limit,
 )
-from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.put_parser import SimplePutRequest
 from kvorum.member.server.kv.txn import DeferredResponse
 
 MAX_PENDING_PROPOSALS: Final = 100_000

@@ -23,11 +23,11 @@ from kvorum.common import failpoint
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.peer.interface import Transport
+from kvorum.member.peer.transport_interface import Transport
 from kvorum.member.raft.core import Raft
+from kvorum.member.raft.entry_size import payload_size
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.rawnode import PendingWrite, RawNode
-from kvorum.member.raft.sizes import payload_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     NONE,
@@ -41,15 +41,15 @@ from kvorum.member.raft.types import (
     Snapshot,
     StateType,
 )
-from kvorum.member.server.consensus.applied import AppliedBatch
-from kvorum.member.server.consensus.intake import Inbox
+from kvorum.member.server.consensus.applied_feed import AppliedBatch
+from kvorum.member.server.consensus.inbox import Inbox
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.outbox import Outbox
 from kvorum.member.server.consensus.proposer import Caller, Proposal, Proposer
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
-from kvorum.member.server.disk.logwriter import WALWriter
+from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.log import WAL, WriteSyncDurations
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 MAX_UNAPPLIED_BYTES: Final = 256 * 1024 * 1024
 """Size of the log that may be held in memory while nothing can be applied, in bytes. Above this,

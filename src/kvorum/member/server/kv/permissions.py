@@ -14,7 +14,12 @@ from kvorum.common import errors
 from kvorum.common.types import LeaseID, Principal
 from kvorum.member.auth import AuthStore, UserPermissions
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.kv.touches import KV_REQUEST_KINDS, NO_LEASE, KeyAccess, get_key_accesses
+from kvorum.member.server.kv.key_access import (
+    KV_REQUEST_KINDS,
+    NO_LEASE,
+    KeyAccess,
+    get_key_accesses,
+)
 
 MAX_CACHED_LEASES: Final = 100_000
 """Number of leases for which `PermissionChecker` caches a user who may write all their keys."""

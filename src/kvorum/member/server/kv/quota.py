@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import ELSE, END, PUT, TXN, TxnSteps
-from kvorum.member.server.kv.puts import SimplePutRequest
+from kvorum.member.server.kv.put_parser import SimplePutRequest
+from kvorum.member.server.kv.txn_flatten import ELSE, END, PUT, TXN, TxnSteps
+from kvorum.pb import etcdserverpb as pb
 
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 KEY_OVERHEAD_BYTES: Final = 256

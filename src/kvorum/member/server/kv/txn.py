@@ -15,27 +15,13 @@ from contextlib import suppress
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
-from kvorum.common.h2.server.budget import GUARANTEED_BYTES
-from kvorum.common.h2.server.call import ServerCall
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import encode_delimited, encode_delimited_header, encode_int64_field
 from kvorum.common.types import LeaseID, Revision, RevKey
+from kvorum.http2.server.call import ServerCall
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.mvcc.reading import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
 from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.server.kv.compares import CompareEvaluator
-from kvorum.member.server.kv.header import encode_revision_only_header
-from kvorum.member.server.kv.operations import (
-    DELETE,
-    ELSE,
-    EMPTY_OP,
-    END,
-    PUT,
-    RANGE,
-    TXN,
-    TxnSteps,
-)
-from kvorum.member.server.kv.ranges import (
+from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
+from kvorum.member.server.kv.range_requests import (
     KEYS_PER_STEP,
     ReadSteps,
     ResponseParts,
@@ -46,6 +32,20 @@ from kvorum.member.server.kv.ranges import (
     is_large_range,
     read_records_in_steps,
 )
+from kvorum.member.server.kv.response_header import encode_revision_only_header
+from kvorum.member.server.kv.txn_compares import CompareEvaluator
+from kvorum.member.server.kv.txn_flatten import (
+    DELETE,
+    ELSE,
+    EMPTY_OP,
+    END,
+    PUT,
+    RANGE,
+    TXN,
+    TxnSteps,
+)
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 LeaseCheck = Callable[[LeaseID], bool]
 

@@ -7,19 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.keyranges import KeyRangeSet
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.kv.operations import (
-    DELETE,
-    ELSE,
-    EMPTY_OP,
-    END,
-    PUT,
-    RANGE,
-    TXN,
-    TxnSteps,
-)
-from kvorum.member.server.kv.refusals import (
+from kvorum.common.key_ranges import KeyRangeSet
+from kvorum.member.server.kv.request_limits import (
     MAX_COMPARED_KEYS,
     MAX_DELETED_KEYS,
     MAX_PROCESSED_BYTES,
@@ -30,6 +19,17 @@ from kvorum.member.server.kv.refusals import (
     TooManyComparedKeysError,
     TooManyDeletedKeysError,
 )
+from kvorum.member.server.kv.txn_flatten import (
+    DELETE,
+    ELSE,
+    EMPTY_OP,
+    END,
+    PUT,
+    RANGE,
+    TXN,
+    TxnSteps,
+)
+from kvorum.pb import etcdserverpb as pb
 
 _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())

@@ -21,17 +21,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.peer.http_client import ClientResponse
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.history import UNKNOWN
-from kvorum.member.server.repair.peer_requests import (
+from kvorum.member.server.repair.cluster_lineage import UNKNOWN
+from kvorum.member.server.repair.peer_client import (
     STATUS_NOT_KVORUM,
     PeerClient,
     make_json_response,

@@ -19,31 +19,34 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.directories import durable_rename, fsync_directory
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
-from kvorum.common.jsontext import parse_json, parse_string_list
+from kvorum.common.fsync import durable_rename, fsync_directory
+from kvorum.common.gocompat.json import parse_json, parse_string_list
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
+from kvorum.config import ServerConfig
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
 from kvorum.member.backend import DB_FILE_NAME
-from kvorum.member.membership import ClusterMember, changes, compute_member_id
+from kvorum.member.membership import ClusterMember, compute_member_id, conf_changes
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster.members import (
+from kvorum.member.server.cluster.leader_forward import RetryableForwardError
+from kvorum.member.server.cluster.membership_changes import (
     MembershipManager,
     members_from_json,
     normalize_peer_urls,
 )
-from kvorum.member.server.cluster.to_leader import RetryableForwardError
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
-from kvorum.member.server.repair.manifest import DataDirManifest
-from kvorum.member.server.repair.peer_requests import STATUS_NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.peer_client import STATUS_NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST_FILE
 from kvorum.member.wal.encoder import SEGMENT_SIZE
-from kvorum.member.wal.files import PRIVATE_DIRECTORY_MODE
-from kvorum.member.wal.names import QUARANTINE_DIR_PREFIX, wal_exists
+from kvorum.member.wal.fileutil import PRIVATE_DIRECTORY_MODE
+from kvorum.member.wal.segment_names import QUARANTINE_DIR_PREFIX, wal_exists
 
 REJOIN_PATH: Final = "/kvorum/rejoin"
 REQUEST_TIMEOUT_SECONDS: Final = 15.0
@@ -78,7 +81,9 @@ class MemberReplacer:
             await wait_for_read_index(self.reads)
             replacement = self._plan_replacement(old_id, urls)
             lg.warn("replacing a member that has lost its log", member_id=f"{old_id:x}")
-            await self.members.propose_conf_change(changes.make_remove_change(old_id, replacement))
+            await self.members.propose_conf_change(
+                conf_changes.make_remove_change(old_id, replacement)
+            )
             await self._add_pending_member()
         except (MemberReplacementError, EtcdError, RequestFailedError) as error:
             return text_response(503, str(error))
@@ -120,7 +125,7 @@ class MemberReplacer:
     async def _add_pending_member(self) -> None:
         if (pending := self.members.cluster.pending_replacement) is not None:
             normalize_peer_urls(pending.peer_urls)
-            await self.members.propose_conf_change(changes.make_add_change(pending))
+            await self.members.propose_conf_change(conf_changes.make_add_change(pending))
 
 
 # Requesting this member's replacement

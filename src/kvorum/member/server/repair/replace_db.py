@@ -13,12 +13,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Final
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.directories import fsync_directory, sync_file
+from kvorum.common.fsync import fsync_directory, sync_file
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import parse_url
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
+from kvorum.config import ServerConfig
 from kvorum.member.backend import (
     DB_FILE_NAME,
     INDEX_FILE_NAME,
@@ -26,39 +24,41 @@ from kvorum.member.backend import (
     BackendError,
     Bucket,
     CorruptDatabaseError,
-    pages,
+    lmdb_pages,
 )
 from kvorum.member.backend.bucket import HISTORY_ID_KEY
-from kvorum.member.backend.check import RecordChecksumError, check_file_integrity
 from kvorum.member.backend.database import LOCK_SUFFIX
-from kvorum.member.backend.image import RAW_COPY_FORMAT, read_value_from_file
-from kvorum.member.backend.sums import CHECKSUM_BYTES, checksum_matches
+from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
+from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT, read_value_from_file
+from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster, UnsupportedClusterVersionError
-from kvorum.member.membership.changes import find_removed_members
+from kvorum.member.membership.conf_changes import find_removed_members
 from kvorum.member.membership.v2store import parse_v2_removed_members
-from kvorum.member.mvcc.integrity import list_corrupt_revisions
+from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
-from kvorum.member.server.apply.meta import CONSISTENT_INDEX_KEY
+from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.applied_file import AppliedIndexFile, check_log_not_truncated
-from kvorum.member.server.repair.history import has_applied_different_entry
-from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.peer_requests import STATUS_NOT_KVORUM, PeerClient
-from kvorum.member.server.repair.records import MAX_BATCH_RECORDS, fetch_peer_records
+from kvorum.member.server.repair.applied_index_file import AppliedIndexFile, check_log_not_truncated
+from kvorum.member.server.repair.cluster_lineage import has_applied_different_entry
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.peer_client import STATUS_NOT_KVORUM, PeerClient
+from kvorum.member.server.repair.record_repair import MAX_BATCH_RECORDS, fetch_peer_records
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
-from kvorum.member.server.snapshots.goimport import convert_if_bolt
-from kvorum.member.snap.convert import remove_partial_database
+from kvorum.member.server.snapshots.bolt_import import convert_if_bolt
+from kvorum.member.snap.bolt_convert import remove_partial_database
 from kvorum.member.snap.errors import SnapError
-from kvorum.member.snap.newest import open_wal_at_latest_snapshot
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
+from kvorum.member.snap.wal_loader import open_wal_at_latest_snapshot
 from kvorum.member.wal.errors import WALError
-from kvorum.member.wal.reading import verify_complete_history
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.reader import verify_complete_history
+from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum.net.urls import parse_url
+from kvorum.pb import etcdserverpb as pb
 
 STALL_TIMEOUT_SECONDS: Final = 5.0
 """Seconds without data after which another member is tried."""
@@ -268,7 +268,7 @@ def is_older_than_snapshot(database: Path) -> bool:
 def read_applied_index(database: Path) -> int:
     """Return the consistent index of a corrupt database, or 0 if it cannot be read."""
     with suppress(CorruptDatabaseError, OSError):
-        stored = pages.LAYOUT_SUPPORTED and pages.read_inline_value(
+        stored = lmdb_pages.LAYOUT_SUPPORTED and lmdb_pages.read_inline_value(
             database, Bucket.META.encode(), CONSISTENT_INDEX_KEY
         )
         if stored and checksum_matches(CONSISTENT_INDEX_KEY, stored):

@@ -22,12 +22,12 @@ from kvorum.member.backend import (
     CorruptIndexFileError,
     CorruptRecordError,
 )
-from kvorum.member.backend.check import EXIT_CORRUPT, EXIT_WRONG_CHECKSUM, check_free_list
-from kvorum.member.backend.foreign import ReadOnlyDatabase, ReadOnlyIndexFile
-from kvorum.member.mvcc.index import IndexMismatchError
-from kvorum.member.mvcc.integrity import check_store_integrity, iter_corrupt_revisions
-from kvorum.member.mvcc.replica import ReadOnlyStore
-from kvorum.member.mvcc.stored import INDEX_TABLES
+from kvorum.member.backend.integrity_check import EXIT_CORRUPT, EXIT_WRONG_CHECKSUM, check_free_list
+from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
+from kvorum.member.mvcc.index.layered_index import IndexMismatchError
+from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
+from kvorum.member.mvcc.readonly_store import ReadOnlyStore
 
 DUTY_CYCLE: Final = 0.2
 """The fraction of time that a routine scrub spends working rather than sleeping."""

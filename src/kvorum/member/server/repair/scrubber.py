@@ -16,29 +16,36 @@ from threading import Event
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.helpers import run_worker_process
+from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
-from kvorum.common.process import can_spawn_python
 from kvorum.common.types import MemberID
+from kvorum.common.worker_processes import run_worker_process
 from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError, ViewClosedError
-from kvorum.member.backend.check import CRASH_EXIT_CODES, EXIT_CORRUPT, EXIT_WRONG_CHECKSUM
 from kvorum.member.backend.errors import WRONG_CHECKSUM_REASON
+from kvorum.member.backend.integrity_check import (
+    CRASH_EXIT_CODES,
+    EXIT_CORRUPT,
+    EXIT_WRONG_CHECKSUM,
+)
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.index import IndexMismatchError
-from kvorum.member.mvcc.integrity import check_store_integrity, iter_corrupt_revisions
+from kvorum.member.mvcc.index.layered_index import IndexMismatchError
+from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient, PeerHashResult
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
-from kvorum.member.server.repair.majority import (
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.majority_vote import (
     ComparisonOutcome,
     ComparisonResult,
     compare_with_majority,
 )
-from kvorum.member.server.repair.manifest import DataDirManifest
-from kvorum.member.server.repair.peer_requests import PeerClient
-from kvorum.member.server.repair.records import RecordRepairer
+from kvorum.member.server.repair.peer_client import PeerClient
+from kvorum.member.server.repair.record_repair import RecordRepairer
 
 START_DELAY_SECONDS: Final = 60.0
 """A scrub that is overdue waits this long after a start, when the member has other work."""

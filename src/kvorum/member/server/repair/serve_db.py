@@ -11,14 +11,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from kvorum.common.failures import log_request_error
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse, ResponseWriter, text_response
-from kvorum.member.backend.image import RAW_COPY_FORMAT
+from kvorum.common.request_error_log import log_request_error
+from kvorum.http2.server.http_messages import (
+    HttpRequest,
+    HttpResponse,
+    ResponseWriter,
+    text_response,
+)
+from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
 from kvorum.member.peer.handshake import DB_FORMAT_HEADER
-from kvorum.member.peer.interface import OutgoingSnapshot
+from kvorum.member.peer.transport_interface import OutgoingSnapshot
 from kvorum.member.raft.codec import encode_snapshot
 from kvorum.member.raft.types import Message, MsgType, Snapshot
-from kvorum.member.server.cluster.host import ServerTransportHost
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
 
 DATABASE_PATH: Final = "/kvorum/database"
 LENGTH_BYTES: Final = 8

@@ -12,37 +12,50 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.common import errors
-from kvorum.common.config import ServerConfig
-from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResult, text_response
 from kvorum.common.log import get_logger
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, MemberID
+from kvorum.config import ServerConfig
+from kvorum.http2.server.http_messages import HttpHandler, HttpRequest, HttpResult, text_response
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.backend import BackendError, CorruptDatabaseError, CorruptRecordError
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.mvcc.integrity import compute_content_checksum
+from kvorum.member.mvcc.integrity_checks import compute_content_checksum
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER_ID
-from kvorum.member.server.cluster.host import ServerTransportHost
-from kvorum.member.server.cluster.members import MembershipManager
-from kvorum.member.server.consensus.applied import AppliedBatch
-from kvorum.member.server.consensus.awaited import RequestFailedError, wait_for_read_index
+from kvorum.member.server.cluster.membership_changes import MembershipManager
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.consensus.applied_feed import AppliedBatch
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.reads import LinearizableReadQueue
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
     DivergedDatabaseError,
     IncompleteLogError,
 )
-from kvorum.member.server.repair import advice, comparison, log_loss, records, rejoin, serve_db
-from kvorum.member.server.repair.checkpoints import ChecksumCheckpoint, ChecksumCheckpointTracker
-from kvorum.member.server.repair.history import ClusterLineageTracker
-from kvorum.member.server.repair.majority import ComparisonOutcome, ComparisonResult
-from kvorum.member.server.repair.manifest import DataDirManifest
-from kvorum.member.server.repair.peer_requests import PeerClient
+from kvorum.member.server.repair import (
+    log_loss,
+    operator_advice,
+    peer_comparison,
+    record_repair,
+    rejoin,
+    serve_db,
+)
+from kvorum.member.server.repair.checksum_checkpoints import (
+    ChecksumCheckpoint,
+    ChecksumCheckpointTracker,
+)
+from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.majority_vote import ComparisonOutcome, ComparisonResult
+from kvorum.member.server.repair.peer_client import PeerClient
 from kvorum.member.server.repair.scrubber import DatabaseScrubber
-from kvorum.member.server.tasks import TaskManager
-from kvorum.member.wal.names import has_first_segment
+from kvorum.member.server.task_manager import TaskManager
+from kvorum.member.wal.segment_names import has_first_segment
+from kvorum.pb import etcdserverpb as pb
 
 COMPARE_INTERVAL_SECONDS: Final = 2.0
 CONFIRM_DELAY_SECONDS: Final = 0.1
@@ -85,7 +98,7 @@ class RepairService:
     host: ServerTransportHost
     checkpoints: ChecksumCheckpointTracker
     lineage: ClusterLineageTracker
-    record_repairer: records.RecordRepairer
+    record_repairer: record_repair.RecordRepairer
     peers: PeerClient
     tasks: TaskManager
     unix_time: Callable[[], float]
@@ -99,7 +112,7 @@ class RepairService:
         self.log_loss = log_loss.LogLossDetector(
             self.raft.core, self.cluster, self.peers, self.removed_by_log
         )
-        self.comparator = comparison.PeerStateComparator(
+        self.comparator = peer_comparison.PeerStateComparator(
             self.checkpoints, self.raft.core, self.cluster, self.peers
         )
         self.scrubber = DatabaseScrubber(
@@ -165,9 +178,11 @@ class RepairService:
             return sender.handle_request(request)
 
         return {
-            records.RECORDS_PATH: self._require_trusted_data(self.record_repairer.handle_request),
+            record_repair.RECORDS_PATH: self._require_trusted_data(
+                self.record_repairer.handle_request
+            ),
             serve_db.DATABASE_PATH: self._require_trusted_data(send_database),
-            comparison.CHECKPOINTS_PATH: self.comparator.handle_request,
+            peer_comparison.CHECKPOINTS_PATH: self.comparator.handle_request,
             log_loss.ACKNOWLEDGEMENTS_PATH: self.log_loss.handle_request,
             rejoin.REJOIN_PATH: self._require_trusted_data(self._replacer.handle_request),
         }
@@ -316,7 +331,7 @@ class RepairService:
             if has_peers and self._is_lone_initial_member():
                 with suppress(OSError):  # the member must stop in any case
                     self.manifest.update(former_peer=url)
-                raise BadDataDirectoryError(advice.advise_rejoin_cluster(self.config, url))
+                raise BadDataDirectoryError(operator_advice.advise_rejoin_cluster(self.config, url))
         await asyncio.sleep(LOG_CHECK_INTERVAL_SECONDS)
         self._is_checking_rebootstrap = False
 
@@ -328,7 +343,7 @@ class RepairService:
         if not url:
             return
         if self._may_be_initial_member() and await self._is_in_multi_member_cluster(url):
-            raise BadDataDirectoryError(advice.advise_rejoin_cluster(self.config, url))
+            raise BadDataDirectoryError(operator_advice.advise_rejoin_cluster(self.config, url))
         self.manifest.update(former_peer="")
 
     async def _is_in_multi_member_cluster(self, url: str) -> bool:

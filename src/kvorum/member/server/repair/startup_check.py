@@ -20,10 +20,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.directories import fsync_directory
-from kvorum.common.forks import FORK_LOCK
+from kvorum.common.close_on_fork import FORK_LOCK
+from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
+from kvorum.config import ServerConfig
 from kvorum.member.backend import (
     DB_FILE_NAME,
     INDEX_FILE_NAME,
@@ -32,20 +32,20 @@ from kvorum.member.backend import (
     Bucket,
     CorruptDatabaseError,
     CorruptIndexFileError,
-    pages,
+    lmdb_pages,
 )
-from kvorum.member.backend.check import (
+from kvorum.member.backend.database import lock_file
+from kvorum.member.backend.integrity_check import (
     SMALL_FILE_ROWS,
     RecordChecksumError,
     check_file_integrity,
     is_small_file,
 )
-from kvorum.member.backend.database import lock_file
-from kvorum.member.backend.image import read_lmdb_file_size
+from kvorum.member.backend.raw_file_copy import read_lmdb_file_size
 from kvorum.member.membership import RaftCluster
-from kvorum.member.mvcc.index import IndexMismatchError
-from kvorum.member.mvcc.indexer import FLUSH_THRESHOLD_CHANGES
-from kvorum.member.mvcc.integrity import check_store_integrity
+from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
+from kvorum.member.mvcc.index.layered_index import IndexMismatchError
+from kvorum.member.mvcc.integrity_checks import check_store_integrity
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
@@ -54,9 +54,9 @@ from kvorum.member.server.errors import (
     StartError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.force_flag import should_force_new_cluster
-from kvorum.member.server.repair.manifest import DataDirManifest, StorageFault
-from kvorum.member.wal.names import has_first_segment, wal_exists
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.force_new_cluster import should_force_new_cluster
+from kvorum.member.wal.segment_names import has_first_segment, wal_exists
 
 QUARANTINE_SUFFIX: Final = ".damaged"
 """The suffix of files and directories that were replaced."""
@@ -163,10 +163,10 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
         except RecordChecksumError:
             if is_suspect:  # otherwise, the running member repairs them
                 raise
-    elif pages.LAYOUT_SUPPORTED:
+    elif lmdb_pages.LAYOUT_SUPPORTED:
         # The start reads the records that are not in the index yet.
         limits = {Bucket.KEY.encode(): 2 * FLUSH_THRESHOLD_CHANGES} if index.exists() else {}
-        pages.check_page_headers(database, limits)
+        lmdb_pages.check_page_headers(database, limits)
     if index.exists() and not _is_index_readable(index, is_thorough):
         lg.warn("the index will be rebuilt", path=str(index))
         index.unlink()
@@ -178,8 +178,8 @@ def _is_index_readable(index: Path, is_thorough: bool) -> bool:
     try:
         if not (is_thorough or is_small_file(index)):
             return True
-        if pages.LAYOUT_SUPPORTED:
-            pages.check_page_headers(index, {})
+        if lmdb_pages.LAYOUT_SUPPORTED:
+            lmdb_pages.check_page_headers(index, {})
             if index.stat().st_size < read_lmdb_file_size(index):
                 return False
     except CorruptDatabaseError:

@@ -12,10 +12,10 @@ from typing import Final
 
 from google_crc32c import value as crc32c
 
-from kvorum.common.jsontext import parse_json
-from kvorum.common.pb import authpb
+from kvorum.common.gocompat.json import parse_json
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.membership import ClusterMember
+from kvorum.pb import authpb
 
 NormalizedRow = tuple[object, object]
 """The essential part of a row, and its details. None means that there is no such part.

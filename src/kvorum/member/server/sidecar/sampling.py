@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.common.h2.server.method import CallCounter
-from kvorum.member.ipc.names import MAX_PREFIX_BYTES
-from kvorum.member.mvcc.kv import read_varint
+from kvorum.http2.server.grpc_method import CallCounter
+from kvorum.member.ipc.key_truncation import MAX_PREFIX_BYTES
+from kvorum.member.mvcc.kv_codec import read_varint
 
 SAMPLES_PER_SECOND: Final = 64
 """Number of calls of a method to examine per second. If there are fewer, all are examined."""

@@ -23,18 +23,18 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Final
 
+from kvorum.bolt.errors import BoltError
 from kvorum.common import failpoint
-from kvorum.common.bolt.errors import BoltError
-from kvorum.common.directories import fsync_directory, sync_file
+from kvorum.common.fsync import fsync_directory, sync_file
 from kvorum.common.log import get_logger
-from kvorum.common.telemetry import Gauge
+from kvorum.common.metrics.definitions import Gauge
 from kvorum.common.types import Index
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
-from kvorum.member.backend.check import check_file_integrity
-from kvorum.member.backend.image import is_lmdb_file, read_value_from_file
+from kvorum.member.backend.integrity_check import check_file_integrity
+from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_value_from_file
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.apply.meta import CONSISTENT_INDEX_KEY
-from kvorum.member.server.snapshots.goimport import convert_if_bolt
+from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
+from kvorum.member.server.snapshots.bolt_import import convert_if_bolt
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import SnapshotFiles
 
@@ -162,7 +162,7 @@ class SnapshotInstaller:
         """Return the path of a database in Kvorum's format. If it is large, it also has an
         index."""
         # Rarely needed, and slow to load.
-        from kvorum.member.server.snapshots.index_aside import build_index_in_subprocess
+        from kvorum.member.server.snapshots.index_subprocess import build_index_in_subprocess
 
         index = self.backend.index_file.received_path
         usable = convert_if_bolt(received, converted, should_stop=lambda: self._stopping)
@@ -224,7 +224,7 @@ def _read_consistent_index(database: Path) -> Index:
     if is_lmdb_file(database):
         value = read_value_from_file(database, Bucket.META, key)
     else:
-        from kvorum.common.bolt.reader import BoltFile
+        from kvorum.bolt.reader import BoltFile
 
         with BoltFile(database) as file:
             value = dict(file.items(Bucket.META.value.encode())).get(key)

@@ -21,16 +21,16 @@ from kvorum.common import failpoint
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, Term
 from kvorum.member.membership import RaftCluster
-from kvorum.member.raft.sizes import entries_size
+from kvorum.member.raft.entry_size import entries_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, Entry, Snapshot, SnapshotMetadata
-from kvorum.member.server.consensus.applied import AppliedBatch
+from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.disk.diskthread import DiskExecutor
+from kvorum.member.server.disk.disk_thread import DiskExecutor
 from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.log import WAL
-from kvorum.member.wal.snapshot import SnapshotRecord
+from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 PURGE_INTERVAL_SECONDS: Final = 30.0
 """Seconds between two searches for files that are no longer needed, as in etcd."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.scene import ClusterState
-from kvorum.sidecar.insight.rules.words import format_age, format_as_sentence
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState
+from kvorum.sidecar.insight.rules.formatting import format_age, format_as_sentence
 
 LAG_WARNING_SECONDS: Final = 300
 """Seconds without a backup that count as late. Normally, the newest backup is less than 10 s

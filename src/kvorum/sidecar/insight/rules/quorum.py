@@ -5,8 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import (
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
+from kvorum.sidecar.insight.rules.formatting import (
+    format_as_sentence,
+    format_member_count,
+    is_or_are,
+    join_names,
+    spell_number,
+)
+from kvorum.sidecar.insight.rules.remediation import (
     NEVER_STARTED,
     build_recovery_command,
     explain_recovery_command,
@@ -14,14 +22,6 @@ from kvorum.sidecar.insight.rules.advice import (
     find_join_token_issuer,
     get_command_host,
     suggest_add_voter_step,
-)
-from kvorum.sidecar.insight.rules.scene import ClusterState, WriteAvailability
-from kvorum.sidecar.insight.rules.words import (
-    format_as_sentence,
-    format_member_count,
-    is_or_are,
-    join_names,
-    spell_number,
 )
 
 PROMOTION_OVERDUE_SECONDS: Final = 600

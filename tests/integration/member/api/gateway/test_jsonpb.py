@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.gateway.jsonpb import (
     JsonError,
     fill_message,
     message_to_json,
     read_json_value,
 )
-from kvorum.member.api.methods import METHODS
+from kvorum.member.api.method_table import METHODS
+from kvorum.pb import etcdserverpb as pb
 
 
 def parse_json_message(message_type: Any, text: str) -> Any:

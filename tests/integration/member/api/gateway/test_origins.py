@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.config import make_config, parse_urls
-from kvorum.common.h2.server import HttpRequest
-from kvorum.member.api.origins import CookieOriginPolicy, SameOriginChecker
-from tests.harness.embedded import async_test, run_embedded_member
-from tests.harness.users import run_member_with_auth
+from kvorum.config import make_config, parse_urls
+from kvorum.http2.server import HttpRequest
+from kvorum.member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
+from tests.harness.auth_enabled_member import run_member_with_auth
+from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.integration.member.api.gateway.test_streams import (
     UPGRADE_HEADERS,
     WATCH_REQUEST,

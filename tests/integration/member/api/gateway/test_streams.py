@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from kvorum.common.errors import Code
-from kvorum.common.h2.server.local import InProcessCall
 from kvorum.embed import Member
-from kvorum.member.api import shares
-from kvorum.member.api.gateway.feeding import RequestStreamFeeder
+from kvorum.http2.server.inprocess_call import InProcessCall
+from kvorum.member.api import fair_scheduler
+from kvorum.member.api.gateway.request_stream import RequestStreamFeeder
 from kvorum.member.api.gateway.websocket import encode_close_frame
-from tests.harness.embedded import async_test, run_embedded_member
-from tests.harness.loops import poll_until
+from tests.harness.async_runner import poll_until
+from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.integration.member.api.gateway.test_websocket import TEXT, build_client_frame
 
 WATCH_REQUEST = {"create_request": {"key": "AA==", "range_end": "AA=="}}
@@ -194,7 +194,7 @@ async def test_message_flood_does_not_starve_other_clients(
 ) -> None:
     """With no time budget, the flood advances by one step per event loop iteration. Its remaining
     messages are dropped when the client disconnects."""
-    monkeypatch.setattr(shares, "TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(fair_scheduler, "TIME_SLICE_SECONDS", 0.0)
     steps = iterations = 0
     step = RequestStreamFeeder.step
 

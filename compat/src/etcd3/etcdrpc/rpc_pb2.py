@@ -1,3 +1,0 @@
-"""etcd's requests and responses."""
-
-from kvorum.common.pb.etcdserverpb import *  # noqa: F403

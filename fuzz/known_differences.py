@@ -1,0 +1,242 @@
+"""Intentional differences between the responses of Kvorum and etcd 3.7.
+
+Invalid HTTP: etcd often drops the connection. Kvorum returns 400 or another 4xx status.
+
+Text of 400 responses: each server words its error for invalid HTTP differently.
+
+Bare line feeds: Kvorum only accepts them in health checks, which people write by hand. etcd accepts
+them everywhere, which allows request smuggling through some proxies.
+
+Large bodies: Kvorum rejects a body over 8 MB with 413 before reading all of it. etcd has no limit.
+
+Long lines: the fuzzer's client cannot read a header over 64 KB, such as the redirect for a long
+path. etcd drops the connection if the request line exceeds 4 KB.
+
+Extra spaces: etcd also drops the connection if the request line has more than two spaces. Kvorum
+parses it.
+
+Targets that are not paths: Kvorum is stricter than Go about targets such as ``*`` or ``http:x``.
+
+Redirects: only the location is compared, not the HTML body that Go generates.
+
+Legacy paths: etcd decodes percent escapes before normalizing a path under ``/v3beta/``, but after
+normalizing any other path.
+
+Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
+may keep reading.
+
+Hash after compaction at 0: the compaction is a no-op, but from then on etcd returns the empty hash
+for HashKV without a revision. Kvorum returns the current hash.
+
+Hash at a negative revision: etcd returns the empty hash. Kvorum returns the current hash, as it
+does for revision 0.
+
+Compaction hashes: a hash is only cached if the previous compaction had finished, which depends on
+timing. A server without it computes a new hash or reports that the revision is compacted.
+
+Large auth queries: etcd sends them through the Raft log, so its size limit applies. Kvorum serves
+them locally.
+
+Empty peer URLs: updating a member to have none crashes all etcd members. Kvorum rejects the request
+before it looks up the member.
+
+Anonymous empty transactions: etcd accepts an unauthenticated transaction that touches no keys.
+Kvorum never proposes unauthenticated requests.
+
+Authorization before validation: Kvorum rejects a caller who may not use a method before it parses
+the message or hashes a password. etcd does both first.
+
+Validation before authorization: Kvorum immediately rejects Resign without a leader key, whereas
+etcd first grants a lease and so authenticates the caller. Kvorum also rejects names that etcd
+cannot store before it authenticates.
+
+Many digits: etcd's error for a number with thousands of digits repeats all of them.
+
+Oversized varints: Python's protobuf accepts varints over 64 bits, and etcd's does not. Two servers
+would diverge, so only the replication target sends them, to check that none reaches etcd.
+
+RangeStream order: results are always sorted by key. etcd also accepts another sort target without a
+sort order, and ignores it.
+
+Server-specific values: /metrics and /debug/vars describe the process, and snapshots contain the
+members. Generated lease IDs are arbitrary, including those in lock and election keys. The storage
+version is set after a delay, and a lease's remaining TTL keeps changing.
+
+Content-Length or chunked: both servers use chunked encoding above 2,048 bytes. Member and cluster
+IDs vary in length, so only one of the two responses may exceed that size.
+
+Timeouts: when a stream times out, the error comes from the client, unless the server's reset
+arrives first. For some large bodies, etcd takes longer than the fuzzer waits.
+
+Insight: etcd does not have this service.
+
+Operation limit: Kvorum allows 10,000 operations per transaction, including nested ones. etcd limits
+each list separately.
+
+Malformed messages: parse errors may be worded differently. On a stream, etcd sometimes sends no
+error at all.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from kvorum.common import errors
+from tests.integration.member.api.gateway.differential_requests import (
+    MALFORMED,
+    NormalizedResponse,
+    is_malformed,
+)
+from tests.integration.member.api.gateway.test_etcd_parity import is_equivalent_response
+
+Outcome = tuple[str, str, str]
+
+_PARSE_ERRORS: Final = "failed to unmarshal", "error unmarshalling"
+_PRE_AUTH_ERRORS: Final = *_PARSE_ERRORS, "bcrypt: password length exceeds"
+"""Errors that etcd detects before it authenticates the caller."""
+_AUTH_ERRORS: Final = (
+    errors.PermissionDenied.message,
+    errors.UserEmpty.message,
+    errors.InvalidAuthToken.message,
+)
+_PATH_REQUEST: Final = re.compile(rb"\S+ (/|http://\w+:?/)")
+"""Matches the start of a request whose target is a path or an absolute URL."""
+_HEALTH_CHECK: Final = re.compile(rb"GET /(health|livez|readyz|metrics)([/?][!-~]*)? HTTP/1.1")
+_MAX_REQUEST_LINE_BYTES: Final = 4096
+_INSIGHT_PREFIX: Final = b"/v3/insight/"
+_COMPACT_REVISION: Final = re.compile(r"compact_revision\W+(\d+)")
+_TOO_MANY_DIGITS_ERROR: Final = "number has too many digits"
+_NO_URLS_ERROR: Final = "given member URLs are invalid"
+_SORT_ORDER_ERROR: Final = "RangeStream does not support custom sort orders"
+_SERVER_SPECIFIC_PATHS: Final = (
+    *(b"/metrics", b"/debug/", b"/lease/leases", b"/lease/grant"),
+    *(b"/version", b"/maintenance/status", b"/maintenance/snapshot", b"/lock/lock"),
+    *(b"/lease/timetolive", b"/election/campaign", b"/election/leader"),
+)
+_TOO_MANY_OPS_MIN_BYTES: Final = 5000
+"""A shorter request cannot contain more than 10,000 operations."""
+_NEARLY_CHUNKED_BYTES: Final = 1500
+"""Above this size, one of two equivalent responses may exceed the 2,048-byte chunking threshold."""
+
+
+def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
+    """Return whether two gRPC outcomes are equal, apart from known differences."""
+    if etcd == kvorum or _NO_URLS_ERROR in kvorum[1] or _SORT_ORDER_ERROR in kvorum[1]:
+        return True
+    if etcd[1] == "unknown service insightpb.Insight":
+        return True
+    if _is_hash_cached_by_one_server(str(etcd), str(kvorum)):
+        return True
+    if "hash_revision: " in kvorum[2] and (
+        "hash_revision: " not in etcd[2] or "hash_revision: -" in etcd[2]
+    ):
+        return True
+    if etcd[1] == errors.RequestTooLarge.message and kvorum[1] != etcd[1]:
+        return True
+    if etcd[0] == "OK" and kvorum[1] == errors.UserEmpty.message:
+        # A response is "unreadable" if it is nested too deeply to parse.
+        touched = etcd[2].replace("response_txn", "").count("response_")
+        return not touched or etcd[2] == "unreadable"
+    early_errors = errors.EmptyKey.message, errors.RequestTooLarge.message
+    if kvorum[1] in early_errors and etcd[1] in _AUTH_ERRORS:
+        return True
+    if kvorum[1] in _AUTH_ERRORS and any(text in etcd[1] for text in _PRE_AUTH_ERRORS):
+        return True
+    if any(text in etcd[1] for text in _PARSE_ERRORS):
+        return etcd[0] == kvorum[0] and any(text in kvorum[1] for text in _PARSE_ERRORS)
+    return _is_timeout(etcd) and _is_timeout(kvorum)
+
+
+def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
+    """Return whether only one of the servers has cached a compaction's hash."""
+    both = etcd + kvorum
+    if "hash_revision" not in both:
+        return False
+    return errors.Compacted.message in both or len(set(_COMPACT_REVISION.findall(both))) == 2
+
+
+def _is_timeout(outcome: Outcome) -> bool:
+    """Return whether the call timed out before any response arrived."""
+    code, text, _ = outcome
+    return code == "DEADLINE_EXCEEDED" or (code == "CANCELLED" and "error code 8" in text)
+
+
+def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
+    """Return whether two HTTP/1.1 responses are equal, apart from known differences.
+
+    A failed request is represented by the name of its exception.
+    """
+    if "LineTooLong" in (etcd, kvorum) or not _PATH_REQUEST.match(request):
+        return True
+    if isinstance(kvorum, str):
+        return bool(etcd == kvorum)
+    if etcd == TimeoutError.__name__:
+        return True
+    line, newline, _ = request[:_MAX_REQUEST_LINE_BYTES].partition(b"\n")
+    if newline and not line.endswith(b"\r") and not _HEALTH_CHECK.fullmatch(line):
+        return bool(kvorum.status == 400)
+    if _INSIGHT_PREFIX in line:
+        return True
+    if isinstance(etcd, str) and (not newline or line.count(b" ") != 2):
+        return True
+    if isinstance(etcd, str) or kvorum.status == 413:
+        return 400 <= int(kvorum.status) < 500
+    if etcd.status == 307 and b"/v3beta" in line and b"%" in line:
+        return True
+    if etcd.status == kvorum.status == 307:
+        return bool(etcd.headers["location"] == kvorum.headers["location"])
+    if errors.TooManyOps.message in str(kvorum.body) and len(request) >= _TOO_MANY_OPS_MIN_BYTES:
+        return True
+    if _NO_URLS_ERROR in str(kvorum.body) or (
+        etcd.status == 400 and _TOO_MANY_DIGITS_ERROR in str(kvorum.body)
+    ):
+        return True
+    if _is_hash_cached_by_one_server(str(etcd.body), str(kvorum.body)):
+        return True
+    if "'hash_revision':" in str(kvorum.body) and (
+        "'hash_revision':" not in str(etcd.body) or "'hash_revision': '-" in str(etcd.body)
+    ):
+        return True
+    if etcd.status == kvorum.status and (
+        (etcd.status == 400 and _is_text_response(etcd))
+        or any(name in request for name in _SERVER_SPECIFIC_PATHS)
+    ):
+        return True
+    if not etcd.body and kvorum.status == 400 and kvorum.body:
+        return bool(kvorum.body[0].get("code") == 3)
+    if is_malformed(etcd) and kvorum.body and "code" not in kvorum.body[0]:  # a streamed response
+        return bool(kvorum.body[0].get("error", {}).get("code") == 3)
+    # etcd's parse error was replaced with a placeholder, so its length is unknown.
+    is_long = is_malformed(etcd)
+    return bool(
+        is_equivalent_response(
+            _strip_variable_headers(etcd, is_long), _strip_variable_headers(kvorum, is_long)
+        )
+    )
+
+
+def websocket_responses_match(etcd: list[Any], kvorum: list[Any]) -> bool:
+    """Return whether two WebSocket responses have the same status and first message.
+
+    Reading stops as soon as any bytes arrive, so the message count varies. A busy etcd may not have
+    sent any message before the timeout.
+    """
+    if len(etcd) == 1 < len(kvorum):
+        return etcd == kvorum[:1]
+    if [*etcd[1:2], *kvorum[1:2]].count(MALFORMED) == 1:
+        return etcd[1:2] == [MALFORMED] and "'code': 3" in str(kvorum[1:2])
+    return etcd[:2] == kvorum[:2]
+
+
+def _is_text_response(response: Any) -> bool:
+    return str(response.headers.get("content-type", "")).startswith("text/plain")
+
+
+def _strip_variable_headers(response: Any, is_long: bool) -> Any:
+    """Return the response without the headers that are allowed to differ."""
+    ignored = {"connection"}
+    if is_long or len(str(response.body)) > _NEARLY_CHUNKED_BYTES:
+        ignored |= {"content-length", "transfer-encoding"}
+    headers = {name: value for name, value in response.headers.items() if name not in ignored}
+    return NormalizedResponse(response.status, headers, response.body)

@@ -1,0 +1,111 @@
+"""Injects bugs (mutations) into Kvorum and reports how quickly the fuzzer detects each one."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from fuzz.fixtures.base import FixtureConfig, FixtureManager, FuzzFixture
+from fuzz.mutations import MUTATIONS, Mutation
+from fuzz.runner import Finding, FuzzRunner
+from fuzz.targets import TARGETS
+from kvorum.testing.process_control import ForkServerClient
+
+DETECTION_TIMEOUT_SECONDS: Final = 60.0
+"""Time limit for detecting each mutation."""
+MAX_REQUESTS: Final = 20_000
+REPO_ROOT: Final = Path(__file__).parents[1]
+
+
+class _MutationDetected(Exception):
+    """Raised to stop fuzzing at the first confirmed finding."""
+
+
+def run_mutation_tests(
+    names: Sequence[str], seed: int | None, config: FixtureConfig, directory: Path
+) -> int:
+    """Fuzz each mutation with `seed`, or with its own seed if `seed` is None.
+
+    Return 1 if any mutation is not detected in time.
+    """
+    missed = 0
+    for name in names or MUTATIONS:
+        mutation = MUTATIONS[name]
+        run_seed = mutation.seed if seed is None else seed
+        finding, seconds = detect_mutation(mutation, run_seed, config, directory / name)
+        result = (
+            f"found after {seconds:.0f} s: {finding.violation.kind}" if finding else "NOT FOUND"
+        )
+        print(
+            f"{name} (--door {mutation.target} --seed {run_seed}): {result}\n    {mutation.description}",
+            flush=True,
+        )
+        missed += finding is None or seconds > DETECTION_TIMEOUT_SECONDS
+    return 1 if missed else 0
+
+
+def detect_mutation(
+    mutation: Mutation,
+    seed: int,
+    config: FixtureConfig,
+    directory: Path,
+    *,
+    seconds: float = DETECTION_TIMEOUT_SECONDS,
+) -> tuple[Finding | None, float]:
+    """Return the finding that exposes a mutation, and the seconds until it was first seen.
+
+    The time excludes confirmation on fresh members. The finding is None if time runs out or
+    `MAX_REQUESTS` is reached. Findings that also occur without the mutation are ignored.
+    """
+    target = TARGETS[mutation.target]
+    clean = FixtureManager(target.create_fixture, directory / "clean", config)
+    clean.create_fresh()  # build the cached files before timing starts
+    forkserver = _start_mutated_forkserver(mutation)
+    mutated = FixtureManager(
+        target.create_fixture,
+        directory / "planted",
+        config._replace(forkserver=forkserver, mutation=mutation.name),
+    )
+    findings: list[Finding] = []
+
+    def on_finding(finding: Finding) -> None:
+        if finding.reproduced and not any(
+            _reproduces_finding(clean.create_fresh(), finding) for _ in range(2)
+        ):
+            findings.append(finding)
+            raise _MutationDetected
+
+    started_at = time.monotonic()
+    with suppress(_MutationDetected):
+        FuzzRunner(target, seed, mutated, on_finding, shrink_timeout=0).run(
+            MAX_REQUESTS, started_at + seconds
+        )
+    elapsed = (findings[0].seen_at if findings else time.monotonic()) - started_at
+    mutated.close()
+    clean.close()
+    forkserver.close()
+    return (findings[0] if findings else None), elapsed
+
+
+def _start_mutated_forkserver(mutation: Mutation) -> ForkServerClient:
+    """Start a fork server with the mutation. It runs from source, as compiled code cannot be
+    patched."""
+    saved_environ = dict(os.environ)
+    paths = (str(REPO_ROOT), os.environ.get("PYTHONPATH", ""))
+    os.environ.update(PYTHONPATH=os.pathsep.join(filter(None, paths)), KVORUM_NO_EXTENSIONS="1")
+    try:
+        return ForkServerClient(("fuzz.mutation_launcher", mutation.name))
+    finally:
+        os.environ.clear()
+        os.environ.update(saved_environ)
+
+
+def _reproduces_finding(fixture: FuzzFixture, finding: Finding) -> bool:
+    violations = [fixture.run_case(case) for case in finding.cases]
+    return any(
+        violation is not None and violation[:2] == finding.violation[:2] for violation in violations
+    )

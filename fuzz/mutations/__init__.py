@@ -1,0 +1,6 @@
+"""Injected bugs that the fuzzer must detect. Only unusual requests trigger them."""
+
+from fuzz.mutations import regressions, synthetic_bugs
+from fuzz.mutations.registry import MUTATIONS, Mutation
+
+__all__ = ["MUTATIONS", "Mutation", "fixed", "invented"]

@@ -1,0 +1,222 @@
+"""Bugs that Kvorum once had. Each mutation reverts a fix."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from math import inf
+from pathlib import Path
+from typing import Any
+
+from fuzz.mutations.registry import patch_attribute, patch_everywhere, register_mutation
+from kvorum.cli.server import proxy_commands
+from kvorum.cli.up import join_approval, join_crypto
+from kvorum.common import current_process, redact, stdio, worker_processes
+from kvorum.common.errors import EtcdError
+from kvorum.config import ServerConfig
+from kvorum.embed import member
+from kvorum.http2.server import ServerCall, memory_budget
+from kvorum.http2.server.http1 import Http1Connection
+from kvorum.member.api.origin_checks import SameOriginChecker
+from kvorum.member.api.rpc import unary
+from kvorum.member.mvcc.index.file_identity import DatabaseIdentity
+from kvorum.member.mvcc.watch.hub import WatchHub
+from kvorum.member.mvcc.watch.stream import WatchStream
+from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.repair import serve_db
+from kvorum.member.server.task_manager import TaskManager
+from kvorum.proxy import grpc_service as proxy
+from kvorum.proxy import message_rewriter
+from kvorum.sidecar.backup import compression_encryption, signing
+from kvorum.sidecar.insight import field_visibility
+
+
+@register_mutation("any-index", target="files", seed=48)
+def _accept_any_index() -> None:
+    """The index of another database is accepted if the last record is the same."""
+    patch_attribute(DatabaseIdentity, "matches_index", lambda _: lambda self, owner, writes: True)
+
+
+@register_mutation("patient-with-helpers", target="files", seed=18)
+def _wait_for_hung_workers() -> None:
+    """A member waits for its subprocesses, even if they hang."""
+    patch_attribute(
+        worker_processes._ProcessWatchdog, "check_progress", lambda _: lambda self: None
+    )
+    patch_attribute(worker_processes.WorkerProcess, "kill", lambda _: lambda self: None)
+
+
+@register_mutation("any-signature", target="files", seed=51)
+def _accept_any_backup_signature() -> None:
+    """A backup is restored regardless of who signed it."""
+    patch_attribute(signing, "_verify_signature", lambda _: lambda text, signature, key: True)
+
+
+@register_mutation("bombs", target="files", seed=111)
+def _allow_compression_bombs() -> None:
+    """A backup is decompressed into memory all at once."""
+    patch_everywhere(compression_encryption, "iter_decompressed_chunks", _decompress_at_once)
+
+
+def _decompress_at_once(path: Path) -> Iterator[bytes]:
+    import zstandard
+
+    yield zstandard.ZstdDecompressor().decompressobj().decompress(path.read_bytes())
+
+
+@register_mutation("handwritten-checks", target="http", seed=180)
+def _reject_bare_lf_health_checks() -> None:
+    """Health checks with bare line feeds are refused."""
+    patch_attribute(Http1Connection, "_parse_bare_lf_request", lambda _: lambda self: False)
+
+
+@register_mutation("foreign-names", target="http", seed=216)
+def _allow_dns_rebinding() -> None:
+    """An origin is trusted if its host name resolves to the member."""
+    patch_attribute(
+        SameOriginChecker, "is_trusted_same_origin", lambda _: SameOriginChecker.is_same_origin
+    )
+
+
+@register_mutation("answers-to-read", target="secrets")
+def _store_join_secrets_unencrypted() -> None:
+    """The secrets for joining a cluster remain readable in a key's history."""
+    patch_everywhere(
+        join_crypto, "encrypt_join_response", lambda content, request, secret: json.dumps(content)
+    )
+    patch_everywhere(
+        join_crypto, "decrypt_join_response", lambda value, private_key, secret: json.loads(value)
+    )
+
+
+@register_mutation("writers-told", target="secrets", seed=95)
+def _leak_key_writers() -> None:
+    """Any user who can read a key can also see who wrote it."""
+    visibility = field_visibility.FIELD_VISIBILITY["insightpb.Writer"]
+    _override_field_visibility(
+        "insightpb.Writer", visibility._replace(readers=f"{visibility.readers} {visibility.root}")
+    )
+
+
+@register_mutation("archive-told", target="secrets", seed=30)
+def _leak_backup_location() -> None:
+    """Every user sees where the backups are."""
+    visibility = field_visibility.FIELD_VISIBILITY["insightpb.BackupReport"]
+    _override_field_visibility(
+        "insightpb.BackupReport", visibility._replace(users=f"{visibility.users} {visibility.root}")
+    )
+
+
+def _override_field_visibility(message: str, visibility: Any) -> None:
+    patch_attribute(
+        field_visibility, "FIELD_VISIBILITY", lambda fields: {**fields, message: visibility}
+    )
+    # Run the sidecar in-process, because a separate process would not have the mutation.
+    patch_attribute(member, "can_spawn_python", lambda _: lambda: False)
+
+
+@register_mutation("command-line-told", target="secrets", seed=11)
+def _leak_command_line() -> None:
+    """/debug/vars shows the command line as it was typed, with its tokens and passwords."""
+    patch_everywhere(redact, "redact_arguments", list)
+
+
+@register_mutation("used-tokens", target="secrets", seed=9)
+def _keep_used_join_tokens_valid() -> None:
+    """A join token can still log in after a machine has joined with it."""
+    patch_everywhere(join_approval, "revoke_join_token", lambda client, user: None)
+
+
+@register_mutation("raw-terminal", target="terminal", seed=61)
+def _disable_terminal_escaping() -> None:
+    """Commands print keys without escaping control characters."""
+    patch_everywhere(stdio, "escape_for_terminal", lambda text: _decode_text(text))
+    patch_everywhere(stdio, "escape_lines_for_terminal", lambda text: text)
+
+
+def _decode_text(text: str | bytes) -> str:
+    return text.decode("utf-8", "replace") if isinstance(text, bytes) else text
+
+
+def _disable_memory_budget() -> None:
+    patch_attribute(ServerConfig, "memory_budget", lambda _: memory_budget.UNLIMITED_BYTES)
+
+
+@register_mutation("no-memory-budget", target="floods", seed=800)
+def _remove_global_memory_limit() -> None:
+    """Memory is limited per connection, but not in total."""
+    _disable_memory_budget()
+
+
+@register_mutation("canceled-calls-stay", target="floods", seed=19232)
+def _leak_canceled_calls() -> None:
+    """A canceled task keeps its request in a reference cycle, and nothing counts or collects it."""
+
+    def spawn_handler(self: TaskManager, caller: Any, work: Any) -> Any:
+        async def run_and_report_errors() -> None:
+            try:
+                await work
+            except EtcdError as error:
+                caller.fail(error.code, error.message)
+
+        task = self.spawn(run_and_report_errors())
+        caller.task = task
+        return task
+
+    patch_attribute(TaskManager, "spawn_request_handler", lambda _: spawn_handler)
+    patch_attribute(ServerCall, "_track_canceled_request", lambda _: lambda self: None)
+    patch_everywhere(current_process, "collect_garbage", lambda: None)
+
+
+@register_mutation("unlimited-downloads", target="peer-floods", seed=6862)
+def _allow_unlimited_downloads() -> None:
+    """Any number of unauthenticated clients can download the database at once."""
+    patch_attribute(serve_db, "MAX_RECEIVERS", lambda _: sys.maxsize)
+    _disable_memory_budget()
+
+
+@register_mutation("effort-per-request", target="floods", seed=23)
+def _remove_batch_work_limit() -> None:
+    """Work is limited per write, but not per batch."""
+    patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)
+    patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
+
+
+@register_mutation("watches-close-at-once", target="floods", seed=7934)
+def _close_watches_at_once() -> None:
+    """All watches of a closed stream are removed in one step."""
+
+    def discard_all(hub: WatchHub, stream: WatchStream) -> None:
+        while stream.watchers:
+            hub.remove_watcher(stream.watchers.popitem()[1])
+
+    patch_attribute(WatchHub, "_remove_watcher_batch", lambda _: discard_all)
+
+
+@register_mutation("uncounted-fields", target="floods", seed=515)
+def _remove_field_count_limit() -> None:
+    """A request is parsed no matter how many fields it has."""
+    patch_everywhere(unary, "check_field_count", lambda *_: 0)
+
+
+@register_mutation("proxy-rewrites-at-once", target="proxy", seed=582)
+def _remove_proxy_rewrite_limits() -> None:
+    """The proxy adds its namespace to any number of operations without yielding."""
+    patch_everywhere(unary, "check_field_count", lambda *_: 0)
+    patch_attribute(message_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
+    patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
+
+
+@register_mutation("proxy-shares-logins", target="proxy", seed=747)
+def _remove_proxy_login_limit() -> None:
+    """The proxy forwards all logins at once, so they share one client's queue on the member."""
+    patch_attribute(proxy, "MAX_PASSWORD_CALLS", lambda _: sys.maxsize)
+
+
+@register_mutation("proxy-without-budget", target="proxy", seed=1346)
+def _disable_proxy_memory_budget() -> None:
+    """The proxy buffers requests and responses without limit."""
+    patch_attribute(
+        proxy_commands, "MemoryBudget", lambda _: lambda limit: memory_budget.MemoryBudget()
+    )

@@ -1,0 +1,156 @@
+"""Bugs that Kvorum never had, modeled on those that clients have exploited."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from fuzz.mutations.registry import patch_attribute, register_mutation
+from kvorum.member.api.gateway import incremental_decode, responses
+from kvorum.member.api.gateway.websocket import WebSocketReader
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.apply.state_machine import StateMachine
+from kvorum.member.server.authn.password_hashing import PasswordHasher
+from kvorum.member.server.consensus import proposer
+from kvorum.member.server.consensus.message_filter import MessageFilter
+from kvorum.member.server.kv.txn_compares import CompareEvaluator
+
+
+@register_mutation("reading-fails", target="json")
+def _crash_on_unknown_json_field() -> None:
+    """A request with an unknown field raises an unexpected exception."""
+
+    def wrap_original(fill: Any) -> Any:
+        def buggy_fill(message: Any, value: Any) -> None:
+            if isinstance(value, tuple):
+                for name, _ in value:
+                    if name == "unknown":
+                        raise LookupError(name)
+            fill(message, value)
+
+        return buggy_fill
+
+    patch_attribute(incremental_decode, "fill_message", wrap_original)
+
+
+@register_mutation("answering-fails", target="json")
+def _crash_on_non_ascii_key() -> None:
+    """Encoding a response as JSON fails if it contains a non-ASCII key."""
+
+    def wrap_original(to_json: Any) -> Any:
+        def buggy_to_json(message: Any) -> Any:
+            for kv in getattr(message, "kvs", ()):
+                kv.key.decode("ascii")
+            return to_json(message)
+
+        return buggy_to_json
+
+    patch_attribute(responses, "message_to_json", wrap_original)
+
+
+@register_mutation("applying-fails", target="grpc")
+def _crash_on_inverted_range_delete() -> None:
+    """Deleting an inverted range crashes every member."""
+
+    def wrap_original(delete_range: Any) -> Any:
+        def buggy_delete_range(self: StateMachine, request: Any) -> Any:
+            assert not b"\0" < request.range_end < request.key, "an inverted range"
+            return delete_range(self, request)
+
+        return buggy_delete_range
+
+    patch_attribute(StateMachine, "_apply_delete_range", wrap_original)
+
+
+@register_mutation("bytes-as-they-came", target="log")
+def _propose_unparsable_entry() -> None:
+    """A client's raw bytes enter the Raft log, although not every member can parse them."""
+
+    def wrap_original(encode: Any) -> Any:
+        def buggy_encode(kind: str, message: bytes, *rest: Any) -> Any:
+            if kind == "lease_grant":
+                message += b"\x78" + b"\xff" * 9 + b"\x7f"
+            return encode(kind, message, *rest)
+
+        return buggy_encode
+
+    patch_attribute(proposer, "encode_request", wrap_original)
+
+
+@register_mutation("loop-held", target="grpc", seed=717)
+def _block_loop_on_large_put() -> None:
+    """A large value is scanned byte by byte, blocking the event loop."""
+
+    def wrap_original(put: Any) -> Any:
+        def slow_put(self: StateMachine, request: Any) -> Any:
+            if len(request.value) > 50_000:
+                sum(byte for byte in request.value * 300)
+            return put(self, request)
+
+        return slow_put
+
+    patch_attribute(StateMachine, "_apply_put", wrap_original)
+
+
+@register_mutation("logins-on-the-loop", target="frames")
+def _hash_passwords_on_event_loop() -> None:
+    """Passwords are checked on the event loop, blocking other clients."""
+
+    async def run_on_event_loop(
+        self: PasswordHasher, work: Callable[[], Any], client: object
+    ) -> Any:
+        # The fuzzer uses a bcrypt cost of 4 for speed. Simulate the default of 10, which takes 64
+        # times as long.
+        for _ in range(63):
+            work()
+        return work()
+
+    patch_attribute(PasswordHasher, "_run_in_thread", lambda run: run_on_event_loop)
+
+
+@register_mutation("wrong-answer", target="grpc")
+def _match_any_version_of_missing_key() -> None:
+    """A missing key satisfies any comparison with a nonzero version."""
+
+    def wrap_original(holds: Any) -> Any:
+        def buggy_compare(self: Any, compare: Any) -> Any:
+            exists = compare.range_end or self._store.index.current_revision(compare.key)
+            return (compare.version and not exists) or holds(self, compare)
+
+        return buggy_compare
+
+    patch_attribute(CompareEvaluator, "evaluate", wrap_original)
+
+
+@register_mutation("members-differ", target="log")
+def _corrupt_empty_values() -> None:
+    """An empty value is stored as a zero byte, so the member silently diverges from etcd."""
+
+    def wrap_original(put: Any) -> Any:
+        def buggy_put(self: Store, key: bytes, value: bytes, lease: Any) -> Any:
+            return put(self, key, value or b"\0", lease)
+
+        return buggy_put
+
+    patch_attribute(Store, "put", wrap_original)
+
+
+@register_mutation("forged-message", target="peers", seed=233)
+def _accept_forged_raft_messages() -> None:
+    """Raft messages are accepted without validation, whoever sends them."""
+    patch_attribute(MessageFilter, "accept", lambda _: lambda self, message: True)
+
+
+@register_mutation("frames-fail", target="websocket")
+def _crash_on_fragmented_message() -> None:
+    """A fragmented WebSocket message crashes the member."""
+
+    def wrap_original(begin: Any) -> Any:
+        def buggy_begin_frame(self: WebSocketReader, first: int, size: int, mask: bytes) -> None:
+            if first == 0x80:
+                raise MemoryError
+            begin(self, first, size, mask)
+
+        return buggy_begin_frame
+
+    patch_attribute(WebSocketReader, "_start_data_frame", wrap_original)

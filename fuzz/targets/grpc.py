@@ -1,0 +1,103 @@
+"""Fuzzes every gRPC method with plausible messages and with malformed bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, cast
+
+from google.protobuf.message import DecodeError
+
+from fuzz import message_generator, protobuf_encoder
+from fuzz.bytes_literal import format_bytes_literal
+from fuzz.choice_source import ChoiceSource
+from fuzz.fixtures.auth_server_pair import AuthServerPairFixture
+from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.known_differences import Outcome, grpc_outcomes_match
+from fuzz.server_processes import Server
+from fuzz.targets.rpc_selection import pick_rpc
+from kvorum.member.api.method_table import METHODS, StreamingKind
+from tests.e2e.auth.request_generator import USERS
+from tests.e2e.auth.server_pair import normalize_response
+from tests.harness.grpc_client import RpcResult
+
+STREAM_TIMEOUT_SECONDS: Final = 0.2
+"""How long to wait for a response on a stream."""
+
+
+@dataclass(frozen=True, slots=True)
+class GrpcCase:
+    """A single gRPC call."""
+
+    path: str
+    message: bytes
+    user: str = ""
+    """The user to authenticate as, or "" for an anonymous call."""
+
+    @property
+    def description(self) -> str:
+        return f"{self.path} with {len(self.message)} bytes"
+
+    def run(self, server: Server) -> Any:
+        client, token = server.client, server.tokens.get(self.user, "")
+        metadata = [("token", token)] if token else []
+        if METHODS[self.path].kind is StreamingKind.UNARY:
+            return client.call_raw(self.path, self.message, metadata=metadata)
+        return client.get_first_stream_response(
+            self.path, self.message, timeout=STREAM_TIMEOUT_SECONDS, metadata=metadata
+        )
+
+    def describe_mismatch(self, expected: RpcResult, actual: RpcResult) -> str:
+        old, new = (_normalize_reply(self.path, reply) for reply in (expected, actual))
+        if grpc_outcomes_match(old, new):
+            return ""
+        name = self.path.rpartition("/")[2]
+        return f"{name}: {old[0]} {old[1][:80]} / {new[0]} {new[1][:80]}\n{old[2]}\n---\n{new[2]}"
+
+    def format_reproducer(self) -> str:
+        client_method = "raw" if METHODS[self.path].kind is StreamingKind.UNARY else "exchange"
+        metadata = f", metadata=[('token', {self.user}s)]" if self.user else ""
+        return f"Client(member.endpoint).{client_method}({self.path!r}, {format_bytes_literal(self.message)}{metadata})"
+
+
+def _normalize_reply(path: str, reply: RpcResult) -> Outcome:
+    """Return the comparable parts of a reply, even if it is nested too deeply for protobuf to
+    parse."""
+    try:
+        return cast(Outcome, normalize_response(path, reply))
+    except DecodeError:
+        return reply.code, reply.details, "unreadable"
+
+
+class GrpcTarget:
+    name = "grpc"
+    create_fixture = ServerPairFixture
+
+    def __init__(
+        self,
+        anomaly_percent: int = protobuf_encoder.ANOMALY_PERCENT,
+        malformed: Sequence[bytes] = protobuf_encoder.MALFORMED_FIELDS,
+    ) -> None:
+        self._anomaly_percent = anomaly_percent
+        self._malformed = malformed
+
+    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+        rpc = pick_rpc(choices)
+        message = protobuf_encoder.encode_message(
+            choices,
+            message_generator.generate_message(choices, rpc.request),
+            self._anomaly_percent,
+            self._malformed,
+        )
+        return GrpcCase(rpc.path, message)
+
+
+class AuthenticatedGrpcTarget(GrpcTarget):
+    """Fuzzes gRPC with authentication enabled, as users with various permissions."""
+
+    name = "users"
+    create_fixture = AuthServerPairFixture
+
+    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+        user = choices.pick(("", *USERS))
+        return replace(super().generate_case(choices), user=user)

@@ -1,0 +1,29 @@
+"""Checks that every member can apply the Raft entries that gRPC and JSON requests produce."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fuzz import protobuf_encoder
+from fuzz.choice_source import ChoiceSource
+from fuzz.fixtures.mixed_cluster import MixedClusterFixture
+from fuzz.fuzz_case import FuzzCase
+from fuzz.targets.grpc import GrpcTarget
+from fuzz.targets.json_gateway import JsonGatewayTarget
+
+ANOMALY_PERCENT: Final = 40
+"""Percentage of messages that contain something a member might fail to parse."""
+
+MALFORMED_FIELDS: Final = (protobuf_encoder.OVERSIZED_VARINT, *protobuf_encoder.MALFORMED_FIELDS)
+
+
+class ReplicationTarget:
+    name = "log"
+    create_fixture = MixedClusterFixture
+
+    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+        return (
+            JsonGatewayTarget().generate_case(choices)
+            if choices.percent_chance(20)
+            else GrpcTarget(ANOMALY_PERCENT, MALFORMED_FIELDS).generate_case(choices)
+        )

@@ -1,0 +1,45 @@
+"""Leases, which the application must refresh itself."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvorum.pb import etcdserverpb as pb
+
+if TYPE_CHECKING:
+    from etcd3.client import MultiEndpointEtcd3Client
+
+
+class Lease:
+    """A lease with its ``id``, and its ``ttl`` in seconds. Each property queries a server."""
+
+    def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client) -> None:
+        self.id = lease_id
+        self.ttl = ttl
+        self.etcd_client = etcd_client
+
+    def __repr__(self) -> str:
+        return f"<Lease {self.id:x}, ttl={self.ttl}>"
+
+    def revoke(self) -> None:
+        """Revoke the lease and delete its keys. Raises RpcError if it no longer exists."""
+        self.etcd_client.revoke_lease(self.id)
+
+    def refresh(self) -> list[pb.LeaseKeepAliveResponse]:
+        """Renew the lease. Return one response, whose ``TTL`` is 0 if the lease has ended."""
+        return list(self.etcd_client.refresh_lease(self.id))
+
+    @property
+    def remaining_ttl(self) -> int:
+        """Seconds until the lease expires, or -1 if it has ended."""
+        return self.etcd_client.get_lease_info(self.id).TTL
+
+    @property
+    def granted_ttl(self) -> int:
+        """Seconds that the lease lasts after each refresh."""
+        return self.etcd_client.get_lease_info(self.id).grantedTTL
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The keys that are attached to the lease."""
+        return list(self.etcd_client.get_lease_info(self.id).keys)

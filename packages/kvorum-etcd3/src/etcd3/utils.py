@@ -1,0 +1,35 @@
+"""Conversions of keys, values and leases."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from kvorum.common.key_ranges import get_prefix_range_end
+
+if TYPE_CHECKING:
+    from etcd3.leases import Lease
+
+
+def to_bytes(maybe_bytestring: str | bytes) -> bytes:
+    """Return bytes unchanged, and text as UTF-8. Raises TypeError for anything else."""
+    if isinstance(maybe_bytestring, str):
+        return maybe_bytestring.encode()
+    if not isinstance(maybe_bytestring, bytes):
+        raise TypeError(f"keys and values must be str or bytes, not {maybe_bytestring!r}")
+    return maybe_bytestring
+
+
+def prefix_range_end(prefix: bytes) -> bytes:
+    """Return the ``range_end`` that selects all keys with this prefix."""
+    return get_prefix_range_end(bytes(prefix))
+
+
+def increment_last_byte(byte_string: bytes) -> bytes:
+    """Return the same as `prefix_range_end`. This is its name in python-etcd3 0.12."""
+    return prefix_range_end(byte_string)
+
+
+def lease_to_id(lease: Lease | int | None) -> int:
+    """Return the ID of a lease that is given as an object or an ID, or 0 for None."""
+    lease_id: Any = getattr(lease, "id", lease)
+    return int(lease_id or 0)

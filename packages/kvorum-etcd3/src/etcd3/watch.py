@@ -1,0 +1,174 @@
+"""Watches, which continue on another server without missing or repeating an event."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final, TypeAlias
+from weakref import WeakValueDictionary
+
+from etcd3._errors import translate_watch_errors
+from etcd3.events import Event, new_event
+from etcd3.exceptions import WatchTimedOut
+from etcd3.utils import to_bytes
+from kvorum.client.blocking.transport import Transport
+from kvorum.client.blocking.watch_stream import WatchStream
+from kvorum.client.operations.kv import SessionView
+from kvorum.client.results import StrOrBytes
+from kvorum.client.session import DeadlineExceeded
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import mvccpb
+
+log: Final = logging.getLogger(__name__)
+
+WatchCallback: TypeAlias = Callable[[Any], object]
+"""Receives each `WatchResponse`, or the exception that has ended the watch."""
+
+_EVENT_TYPE_BY_FILTER: Final[dict[int, int]] = {
+    pb.WatchCreateRequest.NOPUT: mvccpb.Event.PUT,
+    pb.WatchCreateRequest.NODELETE: mvccpb.Event.DELETE,
+}
+"""The type of event that each filter omits."""
+
+
+@dataclass
+class WatchResponse:
+    """Events that arrived together. A progress notification has none."""
+
+    header: pb.ResponseHeader
+    events: list[Event]
+
+
+class Watch:
+    """A watch on its own connection. Only one thread may iterate over it, but any can cancel it."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        view: SessionView,
+        key: StrOrBytes,
+        *,
+        range_end: StrOrBytes | None = None,
+        start_revision: int | None = None,
+        progress_notify: bool = False,
+        filters: Iterable[int] | None = None,
+        prev_kv: bool = False,
+    ) -> None:
+        try:
+            self._omitted_types = {
+                _EVENT_TYPE_BY_FILTER[filter_type] for filter_type in filters or ()
+            }
+        except KeyError as error:
+            raise ValueError(f"a filter must be NOPUT or NODELETE, not {error}") from None
+        self._progress_notify = progress_notify
+        self._deadline = view.deadline
+        self.is_canceled = False
+        key_range = to_bytes(key), to_bytes(range_end or b"")
+        after = start_revision - 1 if start_revision else None
+        self._stream = WatchStream(transport, view, key_range, after=after, previous=prev_kv)
+        # The callback must not be a method of this object: the reference cycle would keep an
+        # abandoned watch's connection open until the next garbage collection.
+        self._responses: deque[pb.WatchResponse] = deque()
+        self._stream.on_response = self._responses.append
+        with translate_watch_errors():
+            self._stream.start()
+
+    def __iter__(self) -> Iterator[WatchResponse]:
+        try:
+            while not self.is_canceled:
+                yield from self._read_responses()
+        finally:
+            self._stream.cancel_call()
+
+    def _read_responses(self) -> Iterator[WatchResponse]:
+        """Wait for responses, even during an outage. Raises WatchTimedOut at the deadline."""
+        delivered = self._stream.position
+        try:
+            with translate_watch_errors():
+                self._stream.read(self._deadline)
+        except DeadlineExceeded:
+            raise WatchTimedOut("no event arrived in time") from None
+        except RuntimeError:
+            if not self.is_canceled:  # otherwise, the client was closed during a reconnect
+                raise
+        while self._responses and not self.is_canceled:
+            response = self._responses.popleft()
+            events = [
+                new_event(event)
+                for event in response.events
+                # A member that lags behind may send events from before the watch started.
+                if event.kv.mod_revision > delivered and event.type not in self._omitted_types
+            ]
+            if events or (self._progress_notify and not response.events):
+                yield WatchResponse(response.header, events)
+
+    def cancel(self) -> None:
+        """Stop the watch. A loop over it ends without an error."""
+        self.is_canceled = True
+        self._stream.close()
+
+
+class Watcher:
+    """The watches of one client."""
+
+    def __init__(self, transport: Transport, view: SessionView) -> None:
+        self._transport = transport
+        self._view = view
+        self._ids = count()
+        self._watches: WeakValueDictionary[int, Watch] = WeakValueDictionary()
+        self._registry_lock = threading.Lock()
+        self._callback_lock = threading.Lock()
+        """Held during each callback. python-etcd3 runs all callbacks of a client in one thread, so
+        applications rely on them not overlapping."""
+
+    def start(
+        self, key: StrOrBytes, deadline: float | None = None, **options: Any
+    ) -> tuple[int, Watch]:
+        """Create a watch and return it with its ID. ``deadline`` is on the monotonic clock."""
+        watch = Watch(self._transport, self._view.replace(deadline=deadline), key, **options)
+        with self._registry_lock:
+            watch_id = next(self._ids)
+            self._watches[watch_id] = watch
+        return watch_id, watch
+
+    def add_callback(self, key: StrOrBytes, callback: WatchCallback, **options: Any) -> int:
+        """Create a watch with a thread that calls ``callback``. Return the watch's ID."""
+        watch_id, watch = self.start(key, **options)
+        name = f"etcd3 watch {watch_id}"
+        threading.Thread(
+            target=self._dispatch_responses, args=(watch, callback), name=name, daemon=True
+        ).start()
+        return watch_id
+
+    def _dispatch_responses(self, watch: Watch, callback: WatchCallback) -> None:
+        try:
+            for response in watch:
+                self._invoke_callback(watch, callback, response)
+        except Exception as error:
+            self._invoke_callback(watch, callback, error)
+
+    def _invoke_callback(
+        self, watch: Watch, callback: WatchCallback, result: WatchResponse | Exception
+    ) -> None:
+        with self._callback_lock:
+            try:
+                if not watch.is_canceled:
+                    callback(result)
+            except Exception:
+                log.exception("a watch callback failed")
+
+    def cancel(self, watch_id: int) -> None:
+        """Stop a watch, if it still exists."""
+        if watch := self._watches.get(watch_id):
+            watch.cancel()
+
+    def close(self) -> None:
+        """Stop all watches."""
+        with self._registry_lock:
+            watches = list(self._watches.values())
+        for watch in watches:
+            watch.cancel()

@@ -1,0 +1,67 @@
+"""Divides the files of ``src/kvorum`` between the distributions ``kvorum`` and ``kvorum-server``.
+
+Both install into the same package. ``kvorum`` has the files that are listed here, and
+``kvorum-server`` has all others, so no file is in both or in neither. The compiled modules always
+belong to the server, including those whose sources belong to the client.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+from shutil import rmtree
+from typing import Final
+
+from setuptools.command.build_py import build_py
+
+CLIENT_FILES: Final = {
+    ".": "__init__ compiled installed py scripts version",
+    "client": "*",
+    "integrations": "*",
+    "recipes": "*",
+    # Modules that the client imports. tests/conventions/test_distributions.py checks this list.
+    "common": "__init__ directories errors gotext keyranges memberdir types",
+    "bolt": "*",
+    "http2": "__init__ client/* core/*",
+    "net": "__init__ credentials dialer keepalive urls",
+    "net/tls": "__init__ context files lookalikes names pem rules signatures",
+    "pb": "__init__ authpb descriptors etcdserverpb mvccpb",
+    # Just enough to report that the server is not installed.
+    "embed": "__init__",
+    "testing": "__init__ members plugin processes",
+}
+"""The client's files by directory, as patterns for their names without the suffix."""
+
+SERVER_VERSION_FILE: Final = "_server.txt"
+"""The file in which the server's wheel records its version, for ``kvorum/server_install_check.py``."""
+
+
+def is_client_file(file: Path) -> bool:
+    """Return whether a file, relative to ``src/kvorum``, belongs to the client.
+
+    The protobuf stubs do not: they are large, and the client's public API uses none of their types.
+    """
+    return file.suffix != ".pyi" and any(
+        fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
+        for directory, names in CLIENT_FILES.items()
+        for name in names.split()
+    )
+
+
+class BuildOwnFiles(build_py):
+    """Collects the files of the distribution that is being built, and no others."""
+
+    def run(self) -> None:
+        if self.editable_mode:  # all of src/ is on the path
+            return
+        package = Path(self.build_lib, "kvorum")
+        rmtree(package, ignore_errors=True)  # setuptools would keep files of an earlier build
+        super().run()
+        is_client = self.distribution.get_name() == "kvorum"
+        for path in sorted(package.rglob("*"), reverse=True):  # files before their directory
+            if path.is_file() and is_client_file(path.relative_to(package)) != is_client:
+                path.unlink()
+            elif path.is_dir() and not any(path.iterdir()):
+                path.rmdir()
+        if not is_client:
+            (package / SERVER_VERSION_FILE).write_text(self.distribution.get_version())

@@ -1,0 +1,234 @@
+"""Builds ``kvorum-server``, and compiles its performance-critical modules with mypyc.
+
+A wheel is compiled only if ``KVORUM_COMPILE=1`` is set, because that takes minutes and downloads
+mypy. Any failure is then an error. ``build_ext`` compiles unless the variable is 0, and falls back
+to the sources if it fails. ``src/kvorum/compiled_modules.py`` decides which of the two a process runs.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
+from pathlib import Path
+from runpy import run_path
+from shutil import which
+from sysconfig import get_config_var, get_path
+from typing import Any, ClassVar
+
+from setuptools import Command, Extension, setup
+from setuptools.command.build_ext import build_ext
+
+ROOT = Path(__file__).resolve().parent
+PACKAGE_DIR = ROOT / "src" / "kvorum"
+
+COMPILED_MODULES = {
+    "common": "fair_queue key_ranges",
+    "common/metrics": "definitions types",
+    "http2/client": "connection",
+    "http2/core": (
+        "call_deadlines connection_timeouts endpoint frames grpc_framing grpc_headers"
+        " header_block_assembler header_validation hpack limits stream stream_states"
+    ),
+    "http2/server": (
+        "call connection grpc_method http1 http_dispatcher http_messages http_stream"
+        " inprocess_call input_scheduler memory_budget request_headers server server_context"
+    ),
+    "member/api/gateway": (
+        "body_writer gateway incremental_decode incremental_encode jsonpb responses"
+    ),
+    "member/api/http": "service",
+    "member/api/rpc": "kv unary watch",
+    "member/auth": "range_perms",
+    "member/backend": (
+        "backend derived_index_file read_view reader record_cache row_checksums write_buffer"
+    ),
+    "member/lease": "expiry_queue lessor",
+    "member/mvcc": "kv_codec revision store store_reader",
+    "member/mvcc/index": "delete_plan disk_index key_index layered_index memtable",
+    "member/mvcc/watch": (
+        "event_batch hub interval_tree progress_scheduler response_encoding stream types"
+        " unsynced_watchers watcher_group"
+    ),
+    "member/peer": (
+        "frame_decoder http_connection message_codec msgapp_codec peers rafthttp stream_reader"
+        " stream_writer transport_context"
+    ),
+    "member/raft": (
+        "codec core election entry_size follower heartbeat log membership message_validation"
+        " progress protobuf_wire quorum rawnode read_index read_only replication step tracker"
+        " types"
+    ),
+    "member/server": "event_dispatcher",
+    "member/server/apply": "applier entry_validation responder state_machine v2request",
+    "member/server/authn": "authenticator",
+    "member/server/cluster": "late_heartbeats transport_callbacks",
+    "member/server/consensus": (
+        "applied_feed inbox linearizable_reads message_filter outbox proposer raftnode"
+        " request_codec"
+    ),
+    "member/server/disk": "aio_fsync disk_thread wal_writer",
+    "member/server/kv": (
+        "chunked_reads key_access latency_metrics permissions put_parser quota range_requests"
+        " response_header txn txn_compares txn_flatten validate"
+    ),
+    "member/server/observability": "apply_metrics watch_latency",
+    "member/server/repair": "checksum_checkpoints log_loss",
+    "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
+    "member/wal": "decoder encoder log reader record seek",
+    "pb": "field_count wire_encoding",
+}
+"""Modules on the request hot path. Excludes those that define exception classes, or classes that
+are subclassed elsewhere (``raft.storage``) or inherit from C types (``mvcc.index.sorted_set``)."""
+
+LENIENT_MYPY_FLAGS = (
+    "--no-site-packages",
+    "--ignore-missing-imports",
+    "--allow-subclassing-any",
+    "--follow-imports=silent",
+    "--no-warn-return-any",
+    "--no-warn-unused-ignores",
+)
+"""Dependencies are not installed when pip builds a wheel. Hiding them from mypy in every build
+ensures that the tests run the same machine code as users do. ``make check`` does the type checking.
+"""
+
+FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
+"""The speedup comes from cheaper calls, so -O1 is enough and halves the build time. Omitting debug
+information saves another fifth, and profilers still see function names."""
+
+MYPY_REQUIREMENT = "mypy==2.4.1"
+"""Must match requirements.lock, because another version may reject code that this one compiles."""
+
+COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
+
+
+def main() -> None:
+    os.chdir(ROOT)
+    commands: dict[str, type[Command]] = {
+        "build_py": run_path("distributions.py")["BuildOwnFiles"],
+        "build_ext": BuildExtensionsCommand,
+        "translate": TranslateToCCommand,
+    }
+    # The build backend runs egg_info to ask what else it has to install.
+    requirements = [MYPY_REQUIREMENT] if COMPILE_MODE == "1" and "egg_info" in sys.argv else []
+    setup(ext_modules=_generate_extensions(), cmdclass=commands, setup_requires=requirements)
+
+
+def _generate_extensions() -> list[Extension]:
+    translates = "translate" in sys.argv
+    installs = {"bdist_wheel", "editable_wheel"} if COMPILE_MODE == "1" else set()
+    builds = {"build_ext", *installs}.intersection(sys.argv)
+    if COMPILE_MODE == "0" or not (builds or translates):
+        return []
+    missing = "" if translates else _find_missing_build_tool()
+    if missing:
+        _report_compile_failure(f"missing {missing}")
+        return []
+    paths = [
+        str((PACKAGE_DIR / directory / f"{name}.py").relative_to(ROOT))
+        for directory, names in COMPILED_MODULES.items()
+        for name in names.split()
+    ]
+    output = io.StringIO()
+    try:
+        from mypyc.build import mypycify
+
+        gc.disable()  # there is little garbage, and collection takes a sixth of the time
+        with redirect_stdout(output):
+            return list(
+                mypycify(
+                    [*LENIENT_MYPY_FLAGS, *paths],
+                    **FAST_BUILD_OPTIONS,
+                    multi_file=True,
+                    group_name="kvorum",
+                )
+            )
+    except (Exception, SystemExit) as error:
+        _report_compile_failure(f"mypyc: {error}\n{output.getvalue()}")
+        return []
+
+
+def _find_missing_build_tool() -> str:
+    """Return the missing build prerequisite, or "". Checking early avoids failing after a
+    minute."""
+    compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
+    if which(compiler) is None:
+        return f"C compiler ({compiler})"
+    header = Path(get_path("include"), "Python.h")
+    return "" if header.exists() else f"{header}: install the Python headers (python3-dev)"
+
+
+def _report_compile_failure(reason: str) -> None:
+    if COMPILE_MODE == "1":
+        raise SystemExit(f"cannot compile: {reason}")
+    print(f"not compiled; the package will run from source: {reason}", file=sys.stderr)
+
+
+class TranslateToCCommand(Command):
+    """Checks that mypyc accepts the code, without compiling C. `_generate_extensions` does the
+    work."""
+
+    user_options: ClassVar[list[tuple[str, str, str]]] = []
+
+    def initialize_options(self) -> None: ...
+    def finalize_options(self) -> None: ...
+    def run(self) -> None: ...
+
+
+class BuildExtensionsCommand(build_ext):
+    """Builds all extensions or none, because a partial build cannot be imported."""
+
+    def run(self) -> None:
+        try:
+            self._remove_stale_extensions()
+            super().run()
+        except Exception as error:
+            self.extensions = []
+            self._remove_stale_extensions()
+            _report_compile_failure(str(error))
+            return
+        if self.inplace and self.extensions:
+            sys.path.insert(0, str(PACKAGE_DIR.parent))
+            from kvorum import compiled_modules
+
+            (PACKAGE_DIR / compiled_modules.STAMP_FILE).write_text(
+                compiled_modules.format_build_stamp(PACKAGE_DIR)
+            )
+
+    def build_extensions(self) -> None:
+        """Build on all cores.
+
+        setuptools only parallelizes across extensions. One extension contains nearly all source
+        files, so compile its files in parallel too.
+        """
+        self.parallel = cores = os.cpu_count() or 1
+        compile_serially = self.compiler.compile
+        with ThreadPoolExecutor(cores) as pool:
+
+            def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
+                results = pool.map(lambda source: compile_serially([source], **options), sources)
+                return [path for objects in results for path in objects]
+
+            self.compiler.compile = compile_in_parallel
+            super().build_extensions()
+
+    def _remove_stale_extensions(self) -> None:
+        """Remove extensions left by earlier builds.
+
+        In the checkout, remove all of them so that old and new code never mix. In the build
+        directory, remove only the modules that are no longer listed.
+        """
+        build_dir = Path(self.build_lib)
+        expected = {build_dir / self.get_ext_filename(module.name) for module in self.extensions}
+        stale = set(build_dir.rglob("*.so")) - expected
+        if self.inplace:
+            stale.update(PACKAGE_DIR.parent.rglob("*.so"), PACKAGE_DIR.glob("_compiled.*"))
+        for path in stale:
+            path.unlink()
+
+
+main()

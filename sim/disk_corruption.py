@@ -1,0 +1,388 @@
+"""Corrupts members' disks as described by a `CorruptionScenario`.
+
+Only corruption that docs/damage.md lists as detectable is simulated. At most one member loses part
+of its log. If its own files show no sign of the loss, a peer that remembers the lost entries stays
+running.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from kvorum.common.types import MemberID
+from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
+from kvorum.member.backend.row_checksums import checksum_matches
+from kvorum.member.membership import ClusterMember, conf_changes
+from kvorum.member.server.repair.peer_client import TIMEOUT_SECONDS
+from sim.disk import DirectoryNode, FileNode
+from sim.fake_lmdb import FakeLmdbTable
+
+if TYPE_CHECKING:
+    from sim.cluster import SimCluster
+    from sim.member import SimMember
+    from sim.scenario import CorruptionScenario
+
+LAG_SECONDS: Final = 0.7
+"""How far files are rolled back, and how long a peer is partitioned."""
+MAX_REPAIR_WAIT_SECONDS: Final = 2 * TIMEOUT_SECONDS
+"""How long a member may wait for a record that a reachable member has. One request may time out
+first, if it was sent while that member was unreachable."""
+POLL_SECONDS: Final = 0.1
+_SMALL_TABLES: Final = (b"meta", b"lease", b"members", b"cluster", b"auth", b"checksums")
+
+
+class CorruptionInjector:
+    """Corrupts one member's disk every ``interval`` seconds on average, until it is ``stopped``."""
+
+    def __init__(self, cluster: SimCluster, scenario: CorruptionScenario, interval: float) -> None:
+        self.stopped = False
+        self.roles: dict[str, bool] = {}
+        """Whether each member is a learner, keyed by peer URL. Repairs must not change this."""
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
+        self._scenario = scenario
+        self._interval = interval
+        self._random = cluster.scheduler.derive_random("damage")
+        self._waiting: dict[SimMember, tuple[bytes, float]] = {}
+
+    def start(self) -> None:
+        cluster, scenario = self._cluster, self._scenario
+        leader = cluster.find_leader()
+        assert leader is not None
+        self.roles = get_learner_flags(leader)
+        followers = [m for m in cluster.members if m is not leader and not self.roles[m.url]]
+        choices = {"follower": followers, "learner": cluster.members[-1:]}
+        self.victim = self._random.choice(choices.get(scenario.role, [leader]))
+        self.victim.may_be_corrupt = True
+        self._others = [m for m in cluster.members if m is not self.victim]
+        self._random.shuffle(self._others)
+        for other in self._others:
+            other.may_be_corrupt = "damaged" in scenario.others
+            if scenario.others == "etcd":
+                other.act_as_etcd()
+        if scenario.others == "damaged, one down":
+            cluster.crash_and_restart(
+                self._others.pop(), power_cut=False, downtime=cluster.scenario.duration
+            )
+        cluster.invariants.on_pending_member = self.on_pending_member
+        self._schedule_corruption()
+        self._monitor_repairs()
+
+    def _schedule_corruption(self) -> None:
+        self._scheduler.call_later(
+            self._random.expovariate(1 / self._interval), self._prepare_corruption
+        )
+
+    def _prepare_corruption(self) -> None:
+        """Copy the victim's disk so that pages and files can be rolled back, then corrupt it."""
+        victim = self.victim
+        if self.stopped:
+            return
+        if not victim.is_serving:
+            self._schedule_corruption()
+            return
+        kind = self._random.choice(self._scenario.kinds)
+        must_lag = kind == "older directory" or "lagging" in self._scenario.others
+        if not must_lag and self._random.random() < 0.5:
+            self._corrupt_victim(kind, victim.disk.copy_files(), victim.id)
+            return
+        self._make_follower_lag()
+        self._scheduler.call_later(
+            LAG_SECONDS, self._corrupt_victim, kind, victim.disk.copy_files(), victim.id
+        )
+
+    def _make_follower_lag(self) -> None:
+        """Isolate a follower so that it misses the entries the victim is about to lose."""
+        network, leader = self._cluster.network, self._cluster.find_leader()
+        followers = [m.id for m in self._others if m is not leader and m.id is not None]
+        if not followers or self._scenario.others in ("one down", "damaged, one down"):
+            return
+        lagging_id, existing_cuts = self._random.choice(followers), set(network.cuts)
+        if self._scenario.others == "the lagging one down":
+            [member] = [peer for peer in self._others if peer.id == lagging_id]
+            down_for = LAG_SECONDS + self._random.uniform(0.1, 2)
+            self._cluster.crash_and_restart(member, power_cut=False, downtime=down_for)
+            return
+        other_ids = [m.id for m in self._cluster.members if m.id is not None and m.id != lagging_id]
+        network.cut_links(other_ids, [lagging_id])
+        network.cut_links([lagging_id], other_ids)
+        self._scheduler.call_later(
+            LAG_SECONDS + 0.05, network.restore_links, network.cuts - existing_cuts
+        )
+
+    def _corrupt_victim(self, kind: str, older: DirectoryNode, member_id: MemberID | None) -> None:
+        cluster, victim = self._cluster, self.victim
+        if self.stopped:
+            return
+        self._schedule_corruption()
+        if not victim.is_serving or victim.id != member_id:
+            return
+        cluster.trace(f"the disk of {victim} is corrupted: {kind}")
+        self._inject_peer_faults()
+        may_restart = self._scenario.interruption != "none" and self._random.random() < 0.2
+        if kind == "record" and not may_restart:
+            self._corrupt_recent_records(victim)
+            return
+        down_for = self._random.uniform(0.1, 0.6)
+        cluster.crash_and_restart(victim, power_cut=False, downtime=down_for)
+        self._corrupt_files(kind, older)
+        for node in victim.disk.walk(victim.disk.root):
+            node.sync()
+        delay = down_for + self._random.expovariate(1 / self._random.choice([0.01, 0.1, 1.0]))
+        if self._scenario.interruption == "victim":
+            self._scheduler.call_later(delay, self._crash_member, victim)
+        elif self._scenario.interruption == "helper":
+            self._scheduler.call_later(delay, self._crash_member, self._random.choice(self._others))
+
+    def _crash_member(self, member: SimMember) -> None:
+        if not self.stopped:
+            self._cluster.crash_and_restart(
+                member, power_cut=self._random.random() < 0.5, downtime=0.3
+            )
+
+    def _inject_peer_faults(self) -> None:
+        others = self._scenario.others
+        if others == "one down":
+            self._cluster.crash_and_restart(
+                self._others[0], power_cut=False, downtime=self._random.uniform(1, 3)
+            )
+        for other in self._others:
+            if others == "frozen" and other.process is not None:
+                other.process.pause(self._random.uniform(0.3, 1.5))
+        if "damaged" in others:
+            # With one member down, every running member is corrupt, so they must repair each other.
+            for other in self._others if "down" in others else self._others[:1]:
+                self._corrupt_recent_records(other)
+                self._scheduler.call_soon(
+                    partial(self._read_corrupt_records_while_partitioned, self.victim, other)
+                )
+
+    def _read_corrupt_records_while_partitioned(self, victim: SimMember, other: SimMember) -> None:
+        """Make two members detect their corruption while partitioned from each other. Otherwise,
+        the first repair would finish before the second starts."""
+        if victim.server is None or other.server is None or victim.id is None or other.id is None:
+            return
+        network = self._cluster.network
+        existing_cuts = set(network.cuts)
+        network.cut_links([victim.id], [other.id])
+        network.cut_links([other.id], [victim.id])
+        self._scheduler.call_later(LAG_SECONDS, network.restore_links, network.cuts - existing_cuts)
+        for member in (victim, other):
+            assert member.process is not None
+            assert member.server is not None
+            backend, records = (
+                member.server.state.backend,
+                _get_lmdb_tables(member.disk.root, DB_FILE_NAME),
+            )
+            for rev in records.get(b"key", FakeLmdbTable({})).sorted_keys()[
+                -2:
+            ]:  # one of them is corrupt
+                member.process.loop.call_soon(backend.get_revision_if_intact, rev)
+
+    # Types of corruption
+
+    def _corrupt_files(self, kind: str, older: DirectoryNode) -> None:
+        victim = self.victim
+        action, _, name = kind.partition(" ")
+        if kind == "record":
+            self._corrupt_recent_records(victim)
+        elif kind == "older directory":
+            victim.disk.root = older
+        elif name in ("row", "table", "page"):
+            self._corrupt_table(action, name, older)
+        else:
+            suffix = {"database": DB_FILE_NAME, "index": INDEX_FILE_NAME, "log": ".wal"}.get(
+                name, name
+            )
+            files, older_files = _find_files(victim.disk.root, suffix), _find_files(older, suffix)
+            for directory, file_name, _ in files if action == "missing" else files[-1:]:
+                self._corrupt_file(
+                    action, directory, file_name, older_files[-1][2] if older_files else None
+                )
+
+    def _corrupt_file(
+        self, action: str, directory: DirectoryNode, name: str, older: FileNode | None
+    ) -> None:
+        file = directory.entries[name]
+        assert isinstance(file, FileNode)
+        used = len(bytes(file.data).rstrip(b"\0"))
+        if action in ("missing", "older"):
+            directory.update_entries({name: older if action == "older" else None})
+        elif action == "empty":
+            directory.update_entries({name: FileNode(self.victim.disk.allocate_inode())})
+        elif action == "flipped" and used:
+            offset = self._random.randrange(used // 2, used)
+            file.write(offset, bytes([file.data[offset] ^ 1 << self._random.randrange(8)]))
+        elif action == "truncated":
+            file.write(used // 2, bytes(used - used // 2))
+
+    def _corrupt_table(self, action: str, name: str, older: DirectoryNode) -> None:
+        """Corrupt a small table's row or name, or roll any table back to an older version."""
+        suffix = (
+            self._random.choice([DB_FILE_NAME, INDEX_FILE_NAME]) if name == "page" else DB_FILE_NAME
+        )
+        tables, older_tables = (
+            _get_lmdb_tables(self.victim.disk.root, suffix),
+            _get_lmdb_tables(older, suffix),
+        )
+        if name == "page":
+            changed = [
+                n
+                for n in sorted(tables)
+                if n in older_tables and older_tables[n].items != tables[n].items
+            ]
+            if changed:
+                table = self._random.choice(changed)
+                tables[table] = older_tables[table]
+            return
+        table = self._random.choice(_SMALL_TABLES)
+        if name == "table" and table in tables:
+            tables[table.upper()] = tables.pop(table)
+        elif table in tables and tables[table].items:
+            tables[table] = FakeLmdbTable(dict(tables[table].items))
+            self._flip_random_bit(tables[table], self._random.choice(tables[table].sorted_keys()))
+
+    def _corrupt_recent_records(self, member: SimMember) -> None:
+        """Corrupt recent records, which clients are likely to read. The victim and its peers lose
+        different revisions, so that an intact copy of each remains."""
+        tree = _get_lmdb_tables(member.disk.root, DB_FILE_NAME).get(b"key")
+        if tree is None:
+            return
+        revs = [rev for rev in tree.sorted_keys() if rev[7] % 2 == (member is self.victim)]
+        for rev in revs[-self._random.choice([1, 30, 100]) :]:
+            self._flip_random_bit(tree, rev)
+
+    def _flip_random_bit(self, tree: FakeLmdbTable, key: bytes) -> None:
+        value = bytearray(tree.items[key])
+        value[self._random.randrange(len(value))] ^= 1 << self._random.randrange(8)
+        tree.items[key] = bytes(value)
+
+    # Monitoring repairs
+
+    def _monitor_repairs(self) -> None:
+        """Check that no repair is stuck. If a member cannot be repaired automatically, follow the
+        instructions in its error message, as an operator would."""
+        cluster = self._cluster
+        self._scheduler.call_later(POLL_SECONDS, self._monitor_repairs)
+        for member in cluster.running_members():
+            if member.server is not None:
+                self._check_repair_progress(member, member.server)
+        if self.victim.repair_error and self._scenario.others == "etcd":
+            self._replace_victim()
+        for member in cluster.members:
+            if "--from=COPY` there" in member.repair_error:
+                member.repair_error = ""
+                self._salvage_records(member, cluster.members)
+            elif "If they cannot start either" in member.repair_error:
+                for source in cluster.members:
+                    if source.repair_error:
+                        self._salvage_records(source, [member])
+
+    def _salvage_records(self, source: SimMember, targets: list[SimMember]) -> None:
+        """Simulate ``kvorumutl salvage --from`` on each target."""
+        source_records = (
+            _get_lmdb_tables(source.disk.root, DB_FILE_NAME).get(b"key", FakeLmdbTable({})).items
+        )
+        for member in targets:
+            records = (
+                _get_lmdb_tables(member.disk.root, DB_FILE_NAME)
+                .get(b"key", FakeLmdbTable({}))
+                .items
+            )
+            corrupt = [rev for rev, stored in records.items() if not checksum_matches(rev, stored)]
+            intact = {
+                rev: source_records[rev]
+                for rev in corrupt
+                if checksum_matches(rev, source_records.get(rev, b""))
+            }
+            if intact:
+                records.update(intact)
+                self._cluster.crash_and_restart(member, power_cut=False, downtime=0.1)
+
+    def _replace_victim(self) -> None:
+        """Run ``member remove`` and ``member add``, one step for each call."""
+        cluster, victim = self._cluster, self.victim
+        leader = cluster.find_leader()
+        if leader is None or leader.server is None:
+            return
+        membership = leader.server.state.cluster
+        listed = [peer for peer in membership.sorted_members() if peer.peer_urls == (victim.url,)]
+        if not listed:
+            member_id, is_learner = MemberID(1000 + len(membership.removed)), self.roles[victim.url]
+            cluster.propose_conf_change(
+                conf_changes.make_add_change(
+                    ClusterMember(member_id, (victim.url,), is_learner=is_learner)
+                )
+            )
+        elif listed[0].name:
+            cluster.propose_conf_change(conf_changes.make_remove_change(listed[0].id))
+        else:
+            victim.repair_error = ""
+
+    def _check_repair_progress(self, member: SimMember, server: Any) -> None:
+        oldest = min(server.state.records.damaged, default=b"")
+        if not oldest or not any(
+            self._can_supply_record(member, m, oldest) for m in self._cluster.running_members()
+        ):
+            self._waiting.pop(member, None)
+            return
+        revision, since = self._waiting.setdefault(member, (oldest, self._scheduler.now))
+        if revision != oldest:
+            del self._waiting[member]
+        elif self._scheduler.now - since > MAX_REPAIR_WAIT_SECONDS:
+            self._cluster.invariants.report_violation(
+                f"{member} waits for records that another member has"
+            )
+
+    def _can_supply_record(self, member: SimMember, other: SimMember, revision: bytes) -> bool:
+        if other is member or other.server is None or other.is_etcd:
+            return False
+        assert other.process is not None
+        assert member.id is not None
+        assert other.id is not None
+        network, backend = self._cluster.network, other.server.state.backend
+        is_reachable = network.can_deliver(member.id, other.id) and network.can_deliver(
+            other.id, member.id
+        )
+        is_running = other.process.paused_until <= self._scheduler.now
+        return is_reachable and is_running and backend.get_revision_if_intact(revision) is not None
+
+    def on_pending_member(self, member: SimMember) -> None:
+        """Handle a member that has just applied the first step of a replacement."""
+        if self._scenario.interruption == "helper" and self._random.random() < 0.5:
+            self._scheduler.call_soon(
+                lambda: self._cluster.crash_and_restart(member, power_cut=False, downtime=0.3)
+            )
+
+
+def get_learner_flags(member: SimMember) -> dict[str, bool]:
+    """Return whether each member is a learner, by its peer URL."""
+    assert member.server is not None
+    return {
+        peer.peer_urls[0]: peer.is_learner for peer in member.server.state.cluster.sorted_members()
+    }
+
+
+def _find_files(root: DirectoryNode, suffix: str) -> list[tuple[DirectoryNode, str, FileNode]]:
+    """Return the member's files whose names end with ``suffix``, sorted by name."""
+    data: Any = root.entries["data"]
+    directories = [data.entries["member"]]
+    directories += [
+        entry for entry in directories[0].entries.values() if isinstance(entry, DirectoryNode)
+    ]
+    files = [
+        (directory, name, child)
+        for directory in directories
+        for name, child in directory.entries.items()
+        if isinstance(child, FileNode)
+        and name.endswith(suffix)
+        and not name.startswith(("tmp", "rec"))
+    ]
+    return sorted(files, key=lambda entry: entry[1])
+
+
+def _get_lmdb_tables(root: DirectoryNode, name: str) -> dict[bytes, FakeLmdbTable]:
+    """Return the tables of an LMDB file, which can be changed in place."""
+    files = [file for _, _, file in _find_files(root, name) if file.database is not None]
+    return files[0].database.tables if files else {}

@@ -1,0 +1,151 @@
+"""Simulated lease clients, and a check that no lease expires early."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvorum.pb import etcdserverpb as pb
+from kvorum.testing.history import Operation, Put, Revoke
+from sim import history_codec
+from sim.grpc_calls import CallResult, SimClientCall
+from sim.kv_clients import RpcClient
+
+KEYS_PER_LEASE: Final = 3
+RENEWAL_TIMEOUT_SECONDS: Final = 5.0
+"""How long to wait for a keep-alive response."""
+
+
+@dataclass(slots=True)
+class LeaseHistory:
+    """A lease as seen by its client. ``renewals`` holds (request time, response time, TTL) in
+    simulated seconds, starting with the grant."""
+
+    id: int
+    renewals: list[tuple[float, float, int]] = field(default_factory=list)
+    revoke_requested_at: float | None = None
+    """When the client first requested revocation."""
+
+
+class LeaseClient:
+    """Repeatedly grants a lease, attaches keys, renews it a few times, and then revokes it or lets
+    it expire."""
+
+    def __init__(self, rpc: RpcClient, number: int) -> None:
+        self.stopped = False
+        self.leases: list[LeaseHistory] = []
+        self._rpc = rpc
+        self._random = rpc.random
+        self._number = number
+        self._renewals_left = 0
+
+    def start(self) -> None:
+        self._rpc.scheduler.call_later(self._random.expovariate(1 / 0.3), self._grant_lease)
+
+    def _grant_lease(self) -> None:
+        if self.stopped:
+            return
+        lease_id = (self._number << 20) + len(self.leases) + 1
+        lease = LeaseHistory(lease_id)
+        self.leases.append(lease)
+        ttl = self._random.randint(1, 3)
+        request = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl).SerializeToString()
+        sent_at = self._rpc.scheduler.now
+
+        def on_done(outcome: CallResult) -> None:
+            if outcome.code:
+                self._abandon_lease(lease, sent_at)
+                return
+            granted_ttl = pb.LeaseGrantResponse.FromString(outcome.message).TTL
+            lease.renewals.append((sent_at, self._rpc.scheduler.now, granted_ttl))
+            # The history must allow the lease to expire at any point after the grant.
+            self._record_possible_expiry(lease, sent_at)
+            self._renewals_left = self._random.randint(0, 6)
+            self._attach_keys(lease, KEYS_PER_LEASE)
+
+        if not self._rpc.call_unary(history_codec.GRANT, request, on_done):
+            self._abandon_lease(lease, sent_at)
+
+    def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
+        """Move on from a lease that may or may not have been granted. It has no keys."""
+        self._record_possible_expiry(lease, sent_at)
+        self.start()
+
+    def _record_possible_expiry(self, lease: LeaseHistory, sent_at: float) -> None:
+        self._rpc.history.operations.append(Operation("expiry", Revoke(lease.id), sent_at))
+
+    def _attach_keys(self, lease: LeaseHistory, keys_left: int) -> None:
+        if self.stopped or not keys_left:
+            self._schedule_renewal(lease)
+            return
+        key = b"lease%d.%d" % (self._number, keys_left)
+        value = b"%d.%d" % (lease.id, keys_left)
+        put = Put(key, value, lease=lease.id)
+        self._rpc.send_request(put, lambda operation: self._attach_keys(lease, keys_left - 1))
+
+    def _schedule_renewal(self, lease: LeaseHistory) -> None:
+        if self.stopped:
+            return
+        if self._renewals_left <= 0:
+            self._revoke_or_let_expire(lease)
+            return
+        self._renewals_left -= 1
+        ttl = lease.renewals[-1][2]
+        self._rpc.scheduler.call_later(
+            self._random.uniform(0.05, 0.6) * ttl, self._renew_lease, lease
+        )
+
+    def _renew_lease(self, lease: LeaseHistory) -> None:
+        if self.stopped:
+            return
+        sent_at = self._rpc.scheduler.now
+        calls: list[SimClientCall] = []
+
+        def on_response(message: bytes) -> None:
+            ttl = pb.LeaseKeepAliveResponse.FromString(message).TTL
+            if ttl > 0:
+                lease.renewals.append((sent_at, self._rpc.scheduler.now, ttl))
+            else:
+                self._renewals_left = 0
+            calls[0].end(CallResult(0))
+
+        def on_end(outcome: CallResult) -> None:
+            self._schedule_renewal(lease)
+
+        call = self._rpc.open_stream(history_codec.KEEP_ALIVE, on_response, on_end)
+        if call is None:
+            self._schedule_renewal(lease)
+            return
+        calls.append(call)
+        call.send(pb.LeaseKeepAliveRequest(ID=lease.id).SerializeToString())
+        self._rpc.scheduler.call_later(
+            RENEWAL_TIMEOUT_SECONDS, call.end, CallResult(1, error="deadline", from_server=False)
+        )
+
+    def _revoke_or_let_expire(self, lease: LeaseHistory) -> None:
+        if self._random.random() < 0.4:
+            lease.revoke_requested_at = self._rpc.scheduler.now
+            self._rpc.send_request(Revoke(lease.id), lambda operation: self.start())
+        else:
+            self._rpc.scheduler.call_later(self._random.uniform(0, 3), self.start)
+
+
+def check_no_early_lease_expiry(
+    leases: list[LeaseHistory], revoked: dict[int, float], drift: float
+) -> list[str]:
+    """Check that each lease lasts for its acknowledged TTL unless its client revokes it. The TTL
+    counts from when the request was sent, with an allowance for clock drift."""
+    violations = []
+    for lease in leases:
+        revoked_at = revoked.get(lease.id)
+        if revoked_at is None or (
+            lease.revoke_requested_at is not None and lease.revoke_requested_at <= revoked_at
+        ):
+            continue
+        for sent_at, acked_at, ttl in lease.renewals:
+            if revoked_at < sent_at + ttl / (1 + drift):
+                violations.append(
+                    f"lease {lease.id} ended at {revoked_at:.6f}, but a renewal sent at {sent_at:.6f} and acked"
+                    f" at {acked_at:.6f} guaranteed {ttl} s"
+                )
+    return violations

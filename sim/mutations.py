@@ -1,0 +1,840 @@
+"""Bugs that are injected into Kvorum one at a time, to verify that the simulator finds them.
+
+Each is a small, plausible mistake. Some have occurred in other Raft implementations or key-value
+stores. A bug must be found within ``max_seeds`` seeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvorum.common import errors
+from kvorum.common.types import Index, LeaseID
+from kvorum.http2.server.http_messages import text_response
+from kvorum.member.backend import Backend, CorruptRecordError, reader
+from kvorum.member.backend.reader import BackendReader
+from kvorum.member.backend.readonly_database import ReadOnlyDatabase
+from kvorum.member.bootstrap import restart
+from kvorum.member.ipc.connection import ProcessConnection
+from kvorum.member.lease.lessor import Lessor
+from kvorum.member.mvcc.index import file_manager
+from kvorum.member.mvcc.index.file_manager import IndexFileManager
+from kvorum.member.mvcc.index.layered_index import LayeredIndex
+from kvorum.member.mvcc.index.memtable import Memtable
+from kvorum.member.mvcc.store import WriteTxn
+from kvorum.member.mvcc.store_reader import StoreSnapshot
+from kvorum.member.mvcc.watch.hub import WatchHub
+from kvorum.member.mvcc.watch.stream import WatchStream
+from kvorum.member.mvcc.watch.types import WatcherState
+from kvorum.member.peer.peer_status import PeerStatus
+from kvorum.member.raft import (
+    confchange,
+    core,
+    election,
+    follower,
+    quorum,
+    read_index,
+    step,
+    tracker,
+)
+from kvorum.member.raft.log import RaftLog
+from kvorum.member.raft.rawnode import RawNode
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
+from kvorum.member.server.apply import meta_bucket
+from kvorum.member.server.apply.state_machine import StateMachine
+from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.consensus.message_filter import MessageFilter
+from kvorum.member.server.disk import wal_writer
+from kvorum.member.server.disk.wal_writer import WALWriter
+from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.kv import txn as txns
+from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.repair import replace_db
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.log_loss import LogLossDetector
+from kvorum.member.server.repair.record_repair import RecordRepairer
+from kvorum.member.server.repair.rejoin import MemberReplacer
+from kvorum.member.server.snapshots import sender
+from kvorum.member.wal.encoder import Encoder
+from kvorum.member.wal.reader import RecordCollector, read_log
+from kvorum.pb import etcdserverpb as pb
+from sim.fake_stdlib import FakeOs
+from sim.peer_network import SimTransport
+
+Injector = Callable[["MonkeyPatcher"], None]
+
+
+class MonkeyPatcher:
+    """Patches attributes and remembers their original values."""
+
+    def __init__(self) -> None:
+        self._originals: list[tuple[Any, str, Any]] = []
+
+    def set_attribute(self, owner: Any, name: str, value: object) -> None:
+        self._originals.append((owner, name, vars(owner)[name]))
+        setattr(owner, name, value)
+
+    def wrap_attribute(self, owner: Any, name: str, make_wrapper: Callable[[Any], object]) -> None:
+        """Replace an attribute with ``make_wrapper(original)``."""
+        self.set_attribute(owner, name, make_wrapper(vars(owner)[name]))
+
+    def undo(self) -> None:
+        for owner, name, value in reversed(self._originals):
+            setattr(owner, name, value)
+
+
+@dataclass(frozen=True, slots=True)
+class InjectableBug:
+    name: str
+    description: str
+    max_seeds: int
+    injector: Injector
+    required_fault: str = ""
+    """If set, only seeds that enable this fault are run, because no others can trigger the bug."""
+
+    @contextmanager
+    def inject(self) -> Iterator[None]:
+        patches = MonkeyPatcher()
+        try:
+            self.injector(patches)
+            yield
+        finally:
+            patches.undo()
+
+
+BUGS: Final[dict[str, InjectableBug]] = {}
+
+
+def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Injector], Injector]:
+    """Register a bug. The decorated function's docstring becomes its description."""
+
+    def register(injector: Injector) -> Injector:
+        description = " ".join((injector.__doc__ or "").split())
+        BUGS[name] = InjectableBug(name, description, max_seeds, injector, fault)
+        return injector
+
+    return register
+
+
+# Connections
+
+
+@register_bug("failed-dial-outweighs-streams", max_seeds=30)
+def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
+    """Treat a peer as down when dialing it fails, even though it has an inbound connection."""
+
+    def make_wrapper(deactivate: Any) -> Any:
+        def mutant(self: PeerStatus, action: str, source: str, reason: object) -> None:
+            self.has_working_stream, original = lambda: False, self.has_working_stream
+            deactivate(self, action, source, reason)
+            self.has_working_stream = original
+
+        return mutant
+
+    patcher.wrap_attribute(PeerStatus, "deactivate", make_wrapper)
+
+
+# Write-ahead log
+
+
+@register_bug("fsync-skipped", max_seeds=20)
+def _inject_skipped_fsync(patcher: MonkeyPatcher) -> None:
+    """Acknowledge WAL writes without syncing them."""
+    patcher.set_attribute(FakeOs, "fdatasync", lambda self, fd: None)
+
+
+@register_bug("written-not-told", max_seeds=20)
+def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
+    """Drop a write's completion callback if another write is queued behind it."""
+
+    def make_wrapper(synced: Any) -> Any:
+        def mutant(self: WALWriter, error: OSError | None) -> None:
+            if self._queue:
+                self._sync_callbacks = [lambda result: None]
+            synced(self, error)
+
+        return mutant
+
+    patcher.wrap_attribute(WALWriter, "_on_aio_sync_done", make_wrapper)
+
+
+@register_bug("each-write-synced-alone", max_seeds=50)
+def _inject_unbatched_fsyncs(patcher: MonkeyPatcher) -> None:
+    """Sync queued writes one by one, so that a member with a slow disk never catches up."""
+    patcher.set_attribute(wal_writer, "MAX_MERGED_BYTES", 0)
+
+
+@register_bug("written-two-ways-at-once", max_seeds=20)
+def _inject_concurrent_wal_writes(patcher: MonkeyPatcher) -> None:
+    """Write a batch on the event loop while the WAL thread is still writing another."""
+
+    def write(self: WALWriter, batch: Any, done: Any) -> None:
+        if (
+            self._aio is not None
+            and not self._sync_callbacks
+            and self._can_write_on_event_loop([batch])
+        ):
+            self._write_and_start_aio_sync([batch], [done], self._aio)
+        else:
+            original(self, batch, done)
+
+    original = WALWriter.write
+    patcher.set_attribute(WALWriter, "write", write)
+
+
+@register_bug("vote-not-logged", max_seeds=20)
+def _inject_unpersisted_vote(patcher: MonkeyPatcher) -> None:
+    """Persist the term but not the vote."""
+    encode = Encoder.encode
+
+    def mutant(self: Encoder, state: HardState | None, entries: Sequence[Any]) -> Any:
+        return encode(self, state and state._replace(vote=0), entries)  # type: ignore[arg-type]
+
+    patcher.set_attribute(Encoder, "encode", mutant)
+
+
+@register_bug("append-answered-early", max_seeds=20)
+def _inject_append_ack_before_fsync(patcher: MonkeyPatcher) -> None:
+    """Acknowledge appended entries before they reach the follower's disk."""
+    _send_before_persisting(patcher, MsgType.APP_RESP)
+
+
+@register_bug("vote-granted-early", max_seeds=50, fault="crash_after_send")
+def _inject_vote_response_before_fsync(patcher: MonkeyPatcher) -> None:
+    """Grant a vote before persisting it."""
+    _send_before_persisting(patcher, MsgType.VOTE_RESP)
+
+
+@register_bug("votes-requested-early", max_seeds=100)
+def _inject_vote_request_before_fsync(patcher: MonkeyPatcher) -> None:
+    """Request votes before the candidate has persisted its own vote."""
+    patcher.set_attribute(
+        raftnode, "_defer_vote_requests_until_persisted", lambda messages, write: messages
+    )
+
+
+def _send_before_persisting(patcher: MonkeyPatcher, kind: MsgType) -> None:
+    send = core.Raft.send
+
+    def mutant(self: core.Raft, m: Any) -> None:
+        send(self, m)
+        deferred = self.msgs_after_append
+        if m.type is kind and m.to != self.id and deferred and deferred[-1] is m:
+            self.msgs.append(deferred.pop())
+
+    patcher.set_attribute(core.Raft, "send", mutant)
+
+
+@register_bug("tail-not-cut-in-memory", max_seeds=200)
+def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
+    """Overwrite conflicting entries without truncating the entries after them."""
+
+    def append(self: MemoryStorage, entries: Sequence[Any]) -> None:
+        if entries:
+            offset = max(0, entries[0].index - self._first)
+            entries = entries[max(0, self._first - entries[0].index) :]
+            self._entries[offset : offset + len(entries)] = entries
+
+    patcher.set_attribute(MemoryStorage, "append", append)
+
+
+@register_bug("tail-not-cut-at-start", max_seeds=50)
+def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
+    """Overwrite conflicting entries during WAL replay without truncating the entries after them.
+    Also disable the check that would drop those entries because of their lower terms."""
+
+    def add_entry(self: RecordCollector, entry: Any) -> None:
+        position = entry.index - self._start_snapshot.index - 1
+        if position >= 0:
+            self._entries[position : position + 1] = [entry]
+        self.last_index = entry.index
+
+    patcher.set_attribute(RecordCollector, "_add_entry", add_entry)
+    patcher.set_attribute(restart, "drop_stale_entries", lambda entries, start: entries)
+
+
+@register_bug("unstable-taken-for-stable", max_seeds=200)
+def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
+    """Mark entries as stable when a write completes, even if they were replaced after it began."""
+
+    def make_wrapper(persisted: Any) -> Any:
+        def mutant(self: RawNode, write: Any) -> Any:
+            log, last, write.last_entry_id = self.raft.log, write.last_entry_id, None
+            released = persisted(self, write)
+            if last is not None and log.offset <= last.index <= log.last_index():
+                log._term_before_offset = log.unstable[last.index - log.offset].term
+                del log.unstable[: last.index - log.offset + 1]
+                log.offset = Index(last.index + 1)
+                log.unwritten = max(log.unwritten, log.offset)
+            return released
+
+        return mutant
+
+    patcher.wrap_attribute(RawNode, "on_persisted", make_wrapper)
+
+
+# Elections and commits
+
+
+@register_bug("vote-counted-twice", max_seeds=50)
+def _inject_double_counted_vote(patcher: MonkeyPatcher) -> None:
+    """Count an extra vote that was never granted."""
+
+    def majority_vote(voters: quorum.Voters, votes: Any) -> quorum.VoteResult:
+        granted = sum(votes.get(voter, False) for voter in voters)
+        if granted and len(voters) > 1:
+            votes = {**votes, next(v for v in sorted(voters, reverse=True)): True}
+        return original(voters, votes)
+
+    original = quorum.tally_majority_vote
+    patcher.set_attribute(quorum, "tally_majority_vote", majority_vote)
+
+
+@register_bug("votes-for-anybody", max_seeds=20)
+def _inject_vote_without_log_check(patcher: MonkeyPatcher) -> None:
+    """Grant votes without checking that the candidate's log is up to date."""
+    patcher.set_attribute(RaftLog, "is_up_to_date", lambda self, other: True)
+
+
+@register_bug("two-votes-a-term", max_seeds=100)
+def _inject_two_votes_per_term(patcher: MonkeyPatcher) -> None:
+    """Grant a vote even after voting for another candidate in the same term."""
+
+    def make_wrapper(original: Any) -> Any:
+        def mutant(r: Any, m: Any) -> None:
+            if m.type is MsgType.VOTE:
+                r.vote = m.from_
+            original(r, m)
+
+        return mutant
+
+    mutant = make_wrapper(election.on_vote_request)
+    for kind in (MsgType.VOTE, MsgType.PRE_VOTE):
+        _patch_dict_item(patcher, step._COMMON_HANDLERS, kind, mutant)
+
+
+def _patch_dict_item(
+    patcher: MonkeyPatcher, table: dict[Any, Any], key: object, value: object
+) -> None:
+    class Cell:
+        """Unused."""
+
+    class DictItemProxy:
+        def __setattr__(self, name: str, new: object) -> None:
+            table[key] = new
+
+        def __init__(self) -> None:
+            self.__dict__["value"] = table[key]
+
+    patcher.set_attribute(DictItemProxy(), "value", value)
+
+
+@register_bug("old-term-committed", max_seeds=200)
+def _inject_old_term_commit(patcher: MonkeyPatcher) -> None:
+    """Commit an entry from an older term by counting replicas (figure 8 of the Raft paper)."""
+
+    def maybe_commit(self: RaftLog, at: EntryID) -> bool:
+        if at.index > self.committed:
+            self.commit_to(at.index)
+            return True
+        return False
+
+    patcher.set_attribute(RaftLog, "maybe_commit", maybe_commit)
+
+
+@register_bug("learner-counted", max_seeds=100)
+def _inject_learner_in_quorum(patcher: MonkeyPatcher) -> None:
+    """Count learners toward the commit quorum."""
+
+    def committed(self: tracker.ProgressTracker) -> Index:
+        matches = sorted((progress.match for progress in self.progress.values()), reverse=True)
+        return Index(matches[len(self.config.voters) // 2])
+
+    patcher.set_attribute(tracker.ProgressTracker, "committed_index", committed)
+
+
+@register_bug("half-is-a-majority", max_seeds=20)
+def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
+    """Commit entries that only half the voters have, such as two out of four."""
+
+    def majority_index(voters: quorum.Voters, acked: Any) -> int:
+        ordered = sorted([acked.get(voter, 0) for voter in voters])
+        return ordered[len(ordered) // 2] if ordered else NO_LIMIT
+
+    patcher.set_attribute(quorum, "compute_majority_index", majority_index)
+
+
+@register_bug("old-leader-obeyed", max_seeds=100)
+def _inject_stale_leader_appends(patcher: MonkeyPatcher) -> None:
+    """Accept entries from the leader of an older term."""
+
+    def make_wrapper(on_older_term: Any) -> Any:
+        def mutant(r: Any, m: Any) -> None:
+            if m.type is MsgType.APP and r.state is StateType.FOLLOWER:
+                follower.on_append(r, m)
+            else:
+                on_older_term(r, m)
+
+        return mutant
+
+    patcher.wrap_attribute(step, "_on_older_term", make_wrapper)
+
+
+# Membership
+
+
+@register_bug("learners-restart-as-voters", max_seeds=200)
+def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
+    """Treat learners as voters after a restart."""
+    patcher.set_attribute(
+        restart,
+        "ConfState",
+        lambda voters=(), learners=(): ConfState(tuple(sorted({*voters, *learners}))),
+    )
+
+
+@register_bug("removal-not-counted", max_seeds=100)
+def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
+    """Remove a member from the member list but keep it in Raft's voter set."""
+    patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
+
+
+# Reads
+
+
+@register_bug("read-without-quorum", max_seeds=200)
+def _inject_read_without_quorum(patcher: MonkeyPatcher) -> None:
+    """Respond to ReadIndex without confirming leadership."""
+    patcher.set_attribute(
+        read_index,
+        "_confirm_read",
+        lambda r, m: read_index._send_read_index_response(r, m, r.log.committed),
+    )
+
+
+@register_bug("read-before-first-commit", max_seeds=200)
+def _inject_read_before_first_commit(patcher: MonkeyPatcher) -> None:
+    """Respond to ReadIndex before the new leader has committed an entry in its term."""
+    _patch_dict_item(
+        patcher,
+        step._HANDLERS_BY_ROLE[StateType.LEADER],
+        MsgType.READ_INDEX,
+        read_index._confirm_read,
+    )
+
+
+@register_bug("read-before-applied", max_seeds=100)
+def _inject_read_before_apply(patcher: MonkeyPatcher) -> None:
+    """Serve a read without waiting for its read index to be applied."""
+    release = LinearizableReadQueue.serve_ready_reads
+    patcher.set_attribute(
+        LinearizableReadQueue,
+        "serve_ready_reads",
+        lambda self, applied: release(self, Index(1 << 62)),
+    )
+
+
+@register_bug("serializable-for-all", max_seeds=20)
+def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
+    """Serve linearizable reads directly from local state."""
+    patcher.set_attribute(
+        LinearizableReadQueue, "read", lambda self, run, request, caller: run(request, caller)
+    )
+
+
+# Applying, snapshots, restarts
+
+
+@register_bug("applied-twice", max_seeds=20)
+def _inject_double_apply(patcher: MonkeyPatcher) -> None:
+    """Reapply the last few entries after a restart."""
+    read = meta_bucket.read_consistent_index
+
+    def mutant(backend: Any) -> Any:
+        index, term = read(backend)
+        return Index(max(0, index - 3)), term
+
+    patcher.set_attribute(restart, "read_consistent_index", mutant)
+
+
+@register_bug("index-commits-apart", max_seeds=20)
+def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
+    """Persist the consistent index one backend commit too late."""
+
+    def make_wrapper(original: Any) -> Any:
+        def mutant(self: Backend) -> Any:
+            hook, self.pre_commit = self.pre_commit, lambda: None
+            try:
+                batches = original(self)
+            finally:
+                self.pre_commit = hook
+            hook()
+            return batches
+
+        return mutant
+
+    patcher.wrap_attribute(Backend, "take_pending_writes", make_wrapper)
+
+
+@register_bug("index-believed-unseen", max_seeds=50)
+def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
+    """Flush the key index before its records are on disk, and trust it at startup."""
+
+    def make_wrapper(write: Any) -> Any:
+        async def mutant(self: Any) -> None:
+            async def commit() -> None: ...
+
+            backend = self._backend
+            backend.commit = commit
+            try:
+                await write(self)
+            finally:
+                vars(backend).pop("commit", None)  # two writes may overlap
+
+        return mutant
+
+    patcher.wrap_attribute(IndexFileManager, "_flush", make_wrapper)
+    patcher.set_attribute(
+        IndexFileManager, "_matches_database", lambda self, reached, finished: True
+    )
+
+
+@register_bug("index-forgets-too-much", max_seeds=50)
+def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
+    """Compact the key index too far, dropping revisions that the next compaction needs."""
+
+    def make_wrapper(forget: Any) -> Any:
+        return lambda tables, name, start, main: forget(tables, name, start, main + 5)
+
+    patcher.wrap_attribute(file_manager, "prune_compacted_rows", make_wrapper)
+
+
+@register_bug("lag-of-the-index-seen", max_seeds=50)
+def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
+    """Hide index changes from reads while those changes are being flushed."""
+
+    def make_wrapper(freeze: Any) -> Any:
+        def mutant(self: LayeredIndex) -> Memtable:
+            layer: Memtable = freeze(self)
+            self._frozen = Memtable()
+            return layer
+
+        return mutant
+
+    patcher.wrap_attribute(LayeredIndex, "freeze_memtable", make_wrapper)
+
+
+@register_bug("snapshot-of-another-index", max_seeds=50)
+def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
+    """Label a snapshot with the index that Raft requested instead of the database's index."""
+    patcher.set_attribute(sender, "_build_snapshot_message", lambda message, *rest: message)
+
+
+@register_bug("snapshot-without-leases", max_seeds=50)
+def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
+    """Keep the old leases when installing a snapshot."""
+
+    def make_wrapper(take_over: Any) -> Any:
+        def mutant(self: Any, snapshot: Any) -> None:
+            lessor = self._state.lessor
+            restore, lessor.restore = lessor.restore, lambda records: None
+            try:
+                take_over(self, snapshot)
+            finally:
+                lessor.restore = restore
+
+        return mutant
+
+    patcher.wrap_attribute(EventDispatcher, "restore_from_snapshot", make_wrapper)
+
+
+@register_bug("proposal-sent-twice", max_seeds=20)
+def _inject_duplicate_proposals(patcher: MonkeyPatcher) -> None:
+    """Send every proposal twice, like a transport that retries unacknowledged messages."""
+
+    def make_wrapper(send: Any) -> Any:
+        def mutant(self: Any, messages: Sequence[Any]) -> None:
+            send(self, messages)
+            send(self, [m for m in messages if m.type is MsgType.PROP])
+
+        return mutant
+
+    patcher.wrap_attribute(SimTransport, "send", make_wrapper)
+
+
+@register_bug("compare-on-own-clock", max_seeds=20)
+def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
+    """Make a transaction's outcome depend on member-local state."""
+
+    def make_wrapper(choose: Any) -> Any:
+        def mutant(store: Any, steps: Any) -> Any:
+            txn = steps[0][1]
+            if store.backend.commit_count % 40 == 39 and txn.failure:
+                txn = pb.TxnRequest(failure=txn.failure, compare=txn.compare)
+                txn.success.extend(txn.failure)
+                steps = flatten_txn(txn)
+            return choose(store, steps)
+
+        return mutant
+
+    patcher.wrap_attribute(txns, "choose_txn_branches", make_wrapper)
+
+
+# The sidecar
+
+
+@register_bug("sidecar-told-backwards", max_seeds=50)
+def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
+    """Reverse the messages that are sent to the sidecar in one event loop iteration."""
+
+    def make_wrapper(flush: Any) -> Any:
+        def mutant(self: ProcessConnection) -> None:
+            self._outbox.reverse()
+            flush(self)
+
+        return mutant
+
+    patcher.wrap_attribute(ProcessConnection, "_flush", make_wrapper)
+
+
+@register_bug("sidecar-opens-records-first", max_seeds=50)
+def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
+    """Make the sidecar read records that are older than its key index."""
+
+    def make_wrapper(begin: Any) -> Any:
+        def mutant(self: Any, database: Any) -> None:
+            begin(self, database)
+            if isinstance(database, ReadOnlyDatabase):
+                self.__dict__.setdefault("former", []).append(self._txn)
+                self._txn = self.previous_id[-2:][0]
+                self._get = self._txn.get
+
+        return mutant
+
+    patcher.wrap_attribute(BackendReader, "begin_read", make_wrapper)
+
+
+# Watches and leases
+
+
+@register_bug("watch-skips-one", max_seeds=20)
+def _inject_skipped_watch_revision(patcher: MonkeyPatcher) -> None:
+    """Skip the first revision of a watch that starts at a past revision."""
+
+    def make_wrapper(admit: Any) -> Any:
+        def mutant(self: Any, watcher: Any, start: int, *, notices: bool) -> None:
+            shifted_start = start + 1 if 0 < start <= self.rev else start
+            admit(self, watcher, shifted_start, progress_notify=notices)
+
+        return mutant
+
+    patcher.wrap_attribute(WatchHub, "add_watcher", make_wrapper)
+
+
+@register_bug("watch-repeats-one", max_seeds=20)
+def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
+    """Resend the last revision when a watch catches up."""
+
+    def make_wrapper(ride: Any) -> Any:
+        def mutant(self: Any, watcher: Any, batch: Any) -> None:
+            pending = watcher.bucket.watched_range.pending
+            positions = [
+                position for position in pending if batch.revision_at(position) >= watcher.next_rev
+            ]
+            ride(self, watcher, batch)
+            if positions and watcher.state is WatcherState.SYNCED:
+                self._send_responses(watcher, batch.get_responses(watcher.flags, positions[-1:]))
+
+        return mutant
+
+    patcher.wrap_attribute(WatchHub, "_catch_up_watcher", make_wrapper)
+
+
+@register_bug("watch-forgets-a-snapshot", max_seeds=200)
+def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
+    """Skip the watch events that an installed snapshot covers."""
+
+    def restore(self: Any) -> None:
+        self.rev = self._store.rev
+
+    patcher.set_attribute(WatchHub, "restore", restore)
+
+
+@register_bug("progress-for-all", max_seeds=20)
+def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
+    """Send a progress notification while a watch is still catching up."""
+
+    def progress(self: WatchStream) -> None:
+        if self.watchers:
+            self.send(self._hub.encode_reply_header() + b"\x10" + b"\xff" * 9 + b"\x01")
+
+    patcher.set_attribute(WatchStream, "request_progress", progress)
+
+
+@register_bug("lease-ends-key-by-key", max_seeds=20)
+def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
+    """Delete each key of a revoked lease in a separate revision."""
+
+    def revoke(self: StateMachine, request: Any) -> bytes:
+        for key in self.lessor.revoke(LeaseID(request.ID)):
+            write = self.store.begin_write()
+            write.delete_range(key, b"")
+            write.end()
+        return b""
+
+    patcher.set_attribute(StateMachine, "_apply_lease_revoke", revoke)
+
+
+@register_bug("lease-not-extended", max_seeds=20)
+def _inject_no_lease_extension(patcher: MonkeyPatcher) -> None:
+    """Give leases less than their full TTL when a new leader takes over."""
+
+    def make_wrapper(promote: Any) -> Any:
+        def mutant(self: Any, now: float, extend: float) -> None:
+            promote(self, now, extend)
+            for lease in self._leases.values():
+                lease.expiry = lease.queued_expiry = now + lease.ttl / 4
+            self._expiries.reset({lease.id: lease.expiry for lease in self._leases.values()})
+
+        return mutant
+
+    patcher.wrap_attribute(Lessor, "promote", make_wrapper)
+
+
+@register_bug("txn-reads-later-revision", max_seeds=50)
+def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
+    """Let a transaction's deferred reads see later writes."""
+
+    def mutant(self: WriteTxn, rev: int = 0) -> StoreSnapshot:
+        return StoreSnapshot(self.store, self.store.rev, b"\xff")
+
+    patcher.set_attribute(WriteTxn, "snapshot", mutant)
+
+
+@register_bug("forged-message-believed", max_seeds=50)
+def _inject_unvalidated_peer_messages(patcher: MonkeyPatcher) -> None:
+    """Accept peer messages without validating them."""
+    patcher.set_attribute(MessageFilter, "accept", lambda self, m: True)
+    patcher.set_attribute(MessageFilter, "filter_proposed_entries", lambda self, m: list(m.entries))
+
+
+@register_bug("etcd-entry-unhandled", max_seeds=50)
+def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
+    """Remove the handler for range requests, which only etcd members put in the log."""
+
+    def make_wrapper(handlers: Any) -> Any:
+        def mutant(self: StateMachine) -> Any:
+            return {k: v for k, v in handlers(self).items() if k != "range"}
+
+        return mutant
+
+    patcher.wrap_attribute(StateMachine, "build_handlers", make_wrapper)
+
+
+@register_bug("lease-ended-by-a-follower", max_seeds=50)
+def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
+    """Keep expiring and revoking leases after losing leadership."""
+
+    def demote(self: Any) -> None:
+        for waiters in self._revoke_waiters.values():
+            waiters.clear()
+
+    def expire_leases(self: Any) -> None:
+        self.expiry.check(self.clock())
+
+    patcher.set_attribute(Lessor, "demote", demote)
+    patcher.set_attribute(ClusterCoordinator, "expire_leases", expire_leases)
+
+
+# Disk corruption
+
+
+@register_bug("forgotten-votes", max_seeds=50, fault="corruption")
+def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
+    """Let a member that lost the end of its log keep its ID, so that it may vote twice."""
+    patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, peer: None)
+
+
+@register_bug("rolled-back-leader-votes", max_seeds=50, fault="corruption")
+def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
+    """Let a leader whose disk was rolled back vote for a member that lacks the entries it sent."""
+    patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, peer: None)
+
+
+@register_bug("corruption-becomes-result", max_seeds=200, fault="corruption")
+def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
+    """Fail a transaction on the member with a corrupt record, while the others apply it."""
+
+    def make_wrapper(apply: Any) -> Any:
+        def mutant(self: StateMachine, steps: Any) -> Any:
+            try:
+                return apply(self, steps)
+            except CorruptRecordError:
+                raise errors.CorruptRecord from None
+
+        return mutant
+
+    patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
+
+
+@register_bug("log-from-entry-1-is-complete", max_seeds=200, fault="corruption")
+def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
+    """Treat any log that starts at entry 1 as the complete history, even after a restore."""
+
+    def make_wrapper(read: Any) -> Any:
+        def mutant(self: DataDirManifest, member_dir: Any) -> None:
+            read(self, member_dir)
+            self.data = self.data._replace(log_is_complete=True)
+
+        return mutant
+
+    patcher.wrap_attribute(DataDirManifest, "__init__", make_wrapper)
+    for module in (restart, replace_db):
+        patcher.set_attribute(module, "check_history", read_log)
+
+
+@register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
+def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
+    """Reject peers' repair requests while waiting for a record, as if the loop were blocked."""
+
+    def make_wrapper(handle: Any) -> Any:
+        return lambda self, request: (
+            text_response(503, "") if self.corrupt_revisions else handle(self, request)
+        )
+
+    patcher.wrap_attribute(RecordRepairer, "handle_request", make_wrapper)
+
+
+@register_bug("removed-and-not-added", max_seeds=50, fault="corruption")
+def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
+    """Leave a member replacement unfinished if the member that started it is killed."""
+
+    async def finish_replacements(self: MemberReplacer) -> None:
+        """Do nothing, so that only the initiating member can finish a replacement."""
+
+    patcher.set_attribute(MemberReplacer, "finish_replacements", finish_replacements)
+
+
+@register_bug("learner-rejoins-as-voter", max_seeds=50, fault="corruption")
+def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
+    """Re-add a learner that lost its log as a voter."""
+
+    def make_wrapper(plan: Any) -> Any:
+        return lambda self, old_member, urls: plan(self, old_member, urls)._replace(
+            is_learner=False
+        )
+
+    patcher.wrap_attribute(MemberReplacer, "_plan_replacement", make_wrapper)
+
+
+@register_bug("corrupt-record-served", max_seeds=50, fault="corruption")
+def _inject_unverified_checksums(patcher: MonkeyPatcher) -> None:
+    """Write checksums but never verify them."""
+    patcher.set_attribute(reader, "checksum_matches", lambda rev, stored: True)
+    patcher.set_attribute(reader, "all_checksums_match", lambda revs, stored: None not in stored)

@@ -1,0 +1,301 @@
+"""Patches Kvorum's modules to use the simulated machine instead of the real one.
+
+The server code is unaware of the simulator, and imports ``os``, ``lmdb`` and thread classes
+directly. During a simulation, every module global that refers to one of these objects is replaced
+with a fake. Globals are matched by identity, so new modules are covered automatically.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import errno
+import fcntl
+import os
+import pathlib
+import random
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+from unittest.mock import patch
+
+import lmdb
+
+from kvorum.common import thread_pool
+from kvorum.member.api.rpc import kv, large_delete_queue
+from kvorum.member.backend import commit_thread, integrity_check, lmdb_pages, raw_file_copy
+from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
+from kvorum.member.server import event_dispatcher
+from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.disk import aio_fsync, disk_thread
+from kvorum.member.server.kv import range_requests, txn
+from kvorum.member.server.maintenance import index_flush
+from kvorum.member.server.repair import replace_db, scrubber, startup_check
+from kvorum.member.wal import encoder, log
+from kvorum.member.wal.log import WAL
+from sim import fake_lmdb_image as sim_image
+from sim import peer_http as sim_http
+from sim.fake_lmdb import FakeLmdbModule
+from sim.fake_stdlib import FakeSystem
+from sim.process import SimProcess, SimWorkerThread
+from sim.scheduler import EventScheduler
+
+WAL_SEGMENT_BYTES: Final = 16 * 1024
+"""Small enough that every run rotates and purges WAL segments."""
+
+MAX_UNCOMMITTED_BYTES: Final = 30_000
+"""Applying pauses at this many uncommitted bytes. The limit is low to exercise backpressure."""
+KEYS_PER_STEP: Final = 2
+"""Keys per step, so that runs include long reads and prepared deletes."""
+INDEX_FLUSH_CHANGES: Final = 40
+"""The key index is flushed after this many changes, so that members restart with a lagging
+index."""
+_UNPATCHED_MODULES: Final = (
+    "kvorum.testing",
+    "kvorum.http2",
+    "kvorum.common.log",
+    "kvorum.common.log_sinks",
+    "kvorum.cli.server",
+)
+"""Modules that simulated members do not use, or whose access to the real machine is harmless."""
+
+
+@contextmanager
+def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> Iterator[FakeSystem]:
+    """Run Kvorum on the simulated machine for the duration of the block. This is not reentrant.
+    ``checks_index`` enables the key index check at startup."""
+    system = FakeSystem(scheduler)
+    fakes = _build_fakes(scheduler, system)
+    undo: list[tuple[dict[str, Any], str, Any]] = []
+    namespaces: list[dict[str, Any]] = []
+    wal_defaults = _get_wal_kwdefaults()
+    try:
+        for name, module in sorted(sys.modules.items()):
+            if name.startswith("kvorum.") and not name.startswith(_UNPATCHED_MODULES):
+                undo += _patch_globals(vars(module), fakes)
+                namespaces.append(vars(module))
+        for namespace in namespaces:
+            namespace["open"] = system.open_file  # shadows the builtin
+        for defaults in wal_defaults:
+            defaults["segment_size"] = WAL_SEGMENT_BYTES
+        for module, name, value in (
+            (event_dispatcher, "MAX_UNCOMMITTED", MAX_UNCOMMITTED_BYTES),
+            (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED_BYTES),
+            (range_requests, "MANY", KEYS_PER_STEP),
+            (txn, "LARGE", (txn.RANGE_LOOKUP_COST_KEYS + KEYS_PER_STEP) * txn.KEY_COST_BYTES),
+            (layered_index, "PAGE", KEYS_PER_STEP),
+            (kv, "MIN_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "MIN_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "PACED_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "KEYS_PER_SECOND", 10 * KEYS_PER_STEP),
+            (index_flush, "WRITE_AT", INDEX_FLUSH_CHANGES),
+            (index_flush, "has_interpreter", lambda: False),
+            (scrubber, "has_interpreter", lambda: False),
+            # Otherwise, this check would hide bugs that leave a wrong index behind.
+            (
+                startup_check,
+                "SMALL_FILE_ROWS",
+                integrity_check.SMALL_FILE_ROWS if checks_index else -1,
+            ),
+            (file_manager, "MADE_AT_ONCE", 2 * INDEX_FLUSH_CHANGES),
+            (event_dispatcher, "MAX_WAITING", 2 * INDEX_FLUSH_CHANGES),
+            (disk_index, "PART", INDEX_FLUSH_CHANGES // 4),
+            (disk_index, "STEP", INDEX_FLUSH_CHANGES),
+        ):
+            undo.append((vars(module), name, vars(module)[name]))
+            vars(module)[name] = value
+        modules: dict[str, Any] = sys.modules
+        # These are imported inside of functions.
+        undo += [(modules, "shutil", shutil), (modules, "fcntl", fcntl)]
+        modules["shutil"], modules["fcntl"] = system.shutil, system.fcntl
+        with patch.object(
+            file_manager.IndexFileManager,
+            "_write_memtable",
+            _assert_index_saved_after_commit(file_manager.IndexFileManager._write_memtable),
+        ):
+            yield system
+    finally:
+        for defaults in wal_defaults:
+            defaults["segment_size"] = encoder.SEGMENT_SIZE
+        for namespace in namespaces:
+            del namespace["open"]
+        for namespace, name, real in undo:
+            namespace[name] = real
+
+
+def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[..., None]:
+    """Check that the index is never written before its records. A crash between the two is too rare
+    to rely on."""
+
+    def check_and_save(
+        self: file_manager.IndexFileManager,
+        layer: Any,
+        checkpoint: disk_index.IndexCheckpoint,
+        *,
+        paced: bool,
+    ) -> None:
+        backend, last = self._backend, checkpoint.last_rev
+        if backend._key_buffer.overlay.get(last) or backend._key_buffer.frozen.get(last):
+            # The record may be a repaired copy of a committed one.
+            assert backend.list_committed_revisions(last, 1), "the index is ahead of the database"
+        save(self, layer, checkpoint, paced=paced)
+
+    return check_and_save
+
+
+def _build_fakes(scheduler: EventScheduler, system: FakeSystem) -> dict[int, tuple[object, object]]:
+    """Return (real object, fake) pairs, keyed by the ``id`` of the real object."""
+    pairs: list[tuple[object, object]] = [
+        (os, system.os),
+        (fcntl, system.fcntl),
+        (shutil, system.shutil),
+        (time, system.time),
+        (threading, system.threading),
+        (lmdb, FakeLmdbModule(system)),
+        (pathlib.Path, system.Path),
+        (time.perf_counter, system.time.perf_counter),
+        (time.monotonic, system.time.monotonic),
+        (threading.Lock, system.threading.Lock),
+        (threading.Thread, system.threading.Thread),
+        (threading.Event, system.threading.Event),
+        (random.SystemRandom, _make_fake_system_random(scheduler)),
+        (thread_pool.ThreadPool, InlineExecutor),
+        (disk_thread.DiskThread, _make_disk_thread_class(scheduler)),
+        (aio_fsync.AioFileSyncer, _make_kernel_sync_class(scheduler, system)),
+        (commit_thread.CommitThread, _make_worker_class(scheduler)),
+        (raw_file_copy.RawFileCopy, sim_image.FakeLmdbImage),
+        (raw_file_copy.is_lmdb_file, sim_image.is_database_image),
+        (integrity_check._check_pages, lambda path: None),
+        (lmdb_pages.count_rows, lambda path: 0),
+        (lmdb_pages.check_page_headers, lambda path, limits: None),
+        (lmdb_pages.read_inline_value, lambda path, table, key: None),
+        (raw_file_copy.read_value_from_file, sim_image.read_image_value),
+        (raw_file_copy.read_lmdb_file_size, lambda path: 0),
+        (replace_db._download_database, sim_http.download_database),
+    ]
+    return {id(real): (real, fake) for real, fake in pairs}
+
+
+def _patch_globals(
+    namespace: dict[str, Any], fakes: dict[int, tuple[object, object]]
+) -> list[tuple[dict[str, Any], str, Any]]:
+    matches = [(name, value) for name, value in namespace.items() if id(value) in fakes]
+    for name, value in matches:
+        namespace[name] = fakes[id(value)][1]
+    return [(namespace, name, value) for name, value in matches]
+
+
+def _get_wal_kwdefaults() -> list[dict[str, Any]]:
+    """Return the keyword defaults of all functions that take a WAL segment size."""
+    wal: Any = WAL
+    functions = [wal.__init__, wal.create.__func__, wal.open.__func__, log.open_log]
+    return [function.__kwdefaults__ for function in functions]
+
+
+def _get_current_process(scheduler: EventScheduler) -> SimProcess:
+    assert scheduler.current_process is not None, "no simulated process is running"
+    return scheduler.current_process
+
+
+def _make_fake_system_random(scheduler: EventScheduler) -> Callable[[], random.Random]:
+    return lambda: _get_current_process(scheduler).random
+
+
+class InlineExecutor:
+    """A fake ``ThreadPool`` that runs submitted jobs immediately. The simulated event loop ignores
+    it in ``run_in_executor``."""
+
+    def __init__(self, size: int | None, name: str) -> None:
+        pass
+
+    def submit(self, work: Callable[..., Any], *arguments: Any) -> concurrent.futures.Future[Any]:
+        future: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        try:
+            future.set_result(work(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+    def __enter__(self) -> InlineExecutor:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        pass
+
+
+def _make_disk_thread_class(scheduler: EventScheduler) -> type:
+    class FakeDiskThread:
+        """A fake `kvorum.member.server.disk.disk_thread.DiskThread`."""
+
+        def __init__(self, name: str, loop: object) -> None:
+            process = _get_current_process(scheduler)
+            self._thread = SimWorkerThread(process, process.sample_sync_duration)
+
+        def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+            self._thread.submit(job, on_done)
+
+        def close(self) -> None:
+            self._thread.drain_without_callbacks()
+
+    return FakeDiskThread
+
+
+def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> type:
+    class FakeKernelSync:
+        """A fake `kvorum.member.server.disk.aio_fsync.AioFileSyncer`."""
+
+        def __init__(self) -> None:
+            process = _get_current_process(scheduler)
+            self._kernel = SimWorkerThread(process, process.sample_sync_duration)
+            self._random = process.random
+            self._eagain_probability = process.random.choice([0.0, 0.0, 0.05])
+            self._einval_probability = process.random.choice([0.0, 0.0, 0.005])
+
+        @classmethod
+        def open_if_supported(cls, loop: object) -> FakeKernelSync | None:
+            """Return an instance, or sometimes None to simulate a kernel without support."""
+            return cls() if _get_current_process(scheduler).random.random() < 0.7 else None
+
+        def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
+            """Start a sync. Occasionally fail with EAGAIN (queue full) or EINVAL (unsupported)."""
+            assert not self._kernel.pending, "one sync at a time"
+            if self._random.random() < self._eagain_probability:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            if self._random.random() < self._einval_probability:
+                raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+            self._kernel.submit(lambda: system.os.fdatasync(fd), on_done)
+
+        def wait_for_data(self) -> None:
+            self._kernel.drain()
+
+        def close(self) -> None:
+            pass
+
+    return FakeKernelSync
+
+
+def _make_worker_class(scheduler: EventScheduler) -> type:
+    class FakeWorker:
+        """A fake `kvorum.member.backend.commit_thread.CommitThread`."""
+
+        def __class_getitem__(cls, item: object) -> type:
+            return cls
+
+        def __init__(self, name: str, loop: object, done: Callable[[Any], None]) -> None:
+            process = _get_current_process(scheduler)
+            self._thread = SimWorkerThread(process, process.sample_sync_duration)
+            self._on_done = done
+
+        def submit(self, work: Callable[[], Any]) -> None:
+            self._thread.submit(work, self._on_done)
+
+        def stop(self) -> None:
+            self._thread.drain()
+
+    return FakeWorker

@@ -1,0 +1,254 @@
+"""Derives a run's cluster size, network conditions, workload and faults from its seed.
+
+Each run gets a different mix: one has five members on a bad network, and the next has three with
+only slow disks. If every run enabled all faults, they would mask each other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from random import Random
+
+from sim.peer_network import NetworkConditions
+
+RUN_SECONDS = 6.0
+"""Duration of the workload and faults. Bugs tend to show up early, so many short runs find more
+than a few long ones."""
+LONG_RUN_SECONDS = 20.0
+"""Duration of the occasional long run, for bugs that take longer to appear."""
+LONG_RUN_ONE_IN = 25
+
+
+@dataclass(slots=True)
+class FaultIntervals:
+    """Mean seconds between faults of each type. 0 disables the fault."""
+
+    kill: float = 0.0
+    power_loss: float = 0.0
+    blackout: float = 0.0
+    """All members crash at once."""
+    pause: float = 0.0
+    partition: float = 0.0
+    slow_link: float = 0.0
+    slow_disk: float = 0.0
+    disk_error: float = 0.0
+    client_disconnect: float = 0.0
+    leader_isolation: float = 0.0
+    """A new leader is elected while the old one keeps appending to its log."""
+    crash_after_send: float = 0.0
+    """A member crashes right after sending a certain type of message."""
+    leader_transfer: float = 0.0
+    membership: float = 0.0
+    forgery: float = 0.0
+    """A member receives a forged message."""
+    dial_fault: float = 0.0
+    """Dialing between some members fails in one direction."""
+    corruption: float = 0.0
+    """A disk corrupts or loses data."""
+    etcd_proposal: float = 0.0
+    """A member receives a type of proposal that only etcd members send."""
+
+
+CLUSTER_ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
+"""How the data directories are created. With ``joined``, the first member bootstraps the cluster
+alone, as with ``kvorum up``. ``restored`` covers both archives and snapshots, which produce the
+same files."""
+DATABASE_CORRUPTION = (
+    *("record", "record", "record", "record", "flipped row", "flipped table", "older page"),
+    *(f"{action} database" for action in ("missing", "empty", "older")),
+    *(f"{action} index" for action in ("missing", "empty", "older")),
+    *(f"{action} {file}" for action in ("missing", "flipped") for file in (".snap", "manifest")),
+)
+LOG_CORRUPTION = ("flipped log", "missing log")
+SILENT_CORRUPTION = ("truncated log", "older directory", "older directory")
+"""Data loss that only a peer that remembers the lost entries can detect."""
+
+
+@dataclass(slots=True)
+class CorruptionScenario:
+    """Describes how a disk is corrupted, and the state of the cluster at the time. See
+    `sim.disk_corruption`."""
+
+    origin: str
+    role: str
+    kinds: list[str]
+    others: str
+    interruption: str
+
+
+@dataclass(slots=True)
+class Scenario:
+    seed: int
+    members: int = 3
+    duration: float = RUN_SECONDS
+    clients: int = 8
+    think_time: float = 0.05
+    """Mean seconds between a client's requests."""
+    max_in_flight: int = 1
+    """Maximum number of concurrent requests per client."""
+    keys: int = 8
+    watchers: int = 3
+    lease_clients: int = 2
+    compaction_interval: float = 4.0
+    """Mean seconds between compactions. 0 disables compaction."""
+    network: NetworkConditions = field(default_factory=NetworkConditions)
+    faults: FaultIntervals = field(default_factory=FaultIntervals)
+    corruption: CorruptionScenario | None = None
+    slow_disks: int = 0
+    """Number of members whose disks are slow for the entire run."""
+    sync_ms: int = 0
+    """Extra time per sync on the slow disks."""
+    disks_stall: bool = False
+    """Whether the slow disks also stall periodically for several seconds."""
+    clock_offset: float = 0.0
+    clock_drift: float = 0.0
+    snapshot_count: int = 200
+    catchup_entries: int = 50
+    heartbeat_ms: int = 100
+    election_ms: int = 1000
+    pre_vote: bool = True
+
+    def member_settings(self) -> dict[str, object]:
+        """Return the server settings that all members share."""
+        return {
+            "snapshot_count": self.snapshot_count,
+            "snapshot_catchup_entries": self.catchup_entries,
+            "heartbeat_interval": self.heartbeat_ms,
+            "election_timeout": self.election_ms,
+            "pre_vote": self.pre_vote,
+            "max_snapshots": 3,
+            "max_wals": 3,
+            "self_check_interval": 86400.0 if self.corruption is None else 3.0,
+        }
+
+
+def generate_scenario(seed: int) -> Scenario:
+    """Generate the scenario for a seed."""
+    random = Random(f"plan {seed}")
+    scenario = Scenario(
+        seed, duration=RUN_SECONDS if random.randrange(LONG_RUN_ONE_IN) else LONG_RUN_SECONDS
+    )
+    scenario.members = random.choices([1, 3, 5], [1, 14, 5])[0]
+    scenario.clients = random.randint(3, 12)
+    scenario.think_time = random.choice([0.02, 0.05, 0.1]) * scenario.clients / 8
+    scenario.max_in_flight = random.choice([1, 4, 12])
+    scenario.keys = random.choice([2, 6, 12])
+    scenario.watchers = random.randint(1, 5)
+    scenario.lease_clients = random.choice([0, 2, 8])
+    scenario.compaction_interval = random.choice([0.0, 1.0, 3.0])
+    scenario.network = _generate_network_conditions(random)
+    scenario.faults = _generate_fault_intervals(random)
+    if scenario.faults.membership and random.random() < 0.5:
+        # An unhealthy cluster rejects membership changes, so disable process faults in some runs.
+        scenario.faults.kill = scenario.faults.power_loss = scenario.faults.blackout = 0.0
+        scenario.faults.pause = scenario.faults.crash_after_send = 0.0
+    # Use a separate generator so that the other draws are unaffected.
+    forgery_rng = Random(f"strangers {seed}")
+    if forgery_rng.random() < 0.2:
+        scenario.faults.forgery = forgery_rng.choice([0.3, 1.0])
+    if forgery_rng.random() < 0.2:
+        scenario.faults.etcd_proposal = forgery_rng.choice([0.3, 1.0])
+    disk_rng = Random(f"disks {seed}")  # also a separate generator
+    if disk_rng.random() < 0.3:
+        scenario.sync_ms = disk_rng.choice([1, 5, 20, 300, 300])
+        scenario.disks_stall = disk_rng.random() < 0.2
+        # If every disk took 300 ms per sync, elections would keep timing out.
+        is_very_slow = scenario.sync_ms == 300 or scenario.disks_stall
+        scenario.slow_disks = 1 if is_very_slow else disk_rng.choice([1, scenario.members])
+        if disk_rng.random() < 0.6:
+            scenario.faults = FaultIntervals()  # a restart would clear the backlog of disk writes
+    corruption_rng = Random(f"decay {seed}")
+    if corruption_rng.random() < 0.25:
+        scenario.corruption = _generate_corruption_scenario(corruption_rng)
+        if scenario.corruption.kinds == ["record"]:
+            # With fewer keys, records are overwritten before they reach the database.
+            scenario.keys = 60
+        scenario.members = 1 if scenario.corruption.role == "single" else max(scenario.members, 3)
+        # Other faults could prevent peers from reporting the log loss.
+        is_silent = not set(SILENT_CORRUPTION).isdisjoint(scenario.corruption.kinds)
+        partition = 0.0 if is_silent else corruption_rng.choice([0.0, 0.0, 1.0])
+        scenario.faults = FaultIntervals(
+            corruption=corruption_rng.choice([0.3, 1.0]), partition=partition
+        )
+    firewall_rng = Random(f"doors {seed}")
+    if firewall_rng.random() < 0.3 and scenario.corruption is None:
+        scenario.faults.dial_fault = firewall_rng.choice([1.0, 2.0])
+    scenario.clock_offset = random.choice([0.0, 0.5, 100.0])
+    scenario.clock_drift = random.choice([0.0, 0.001, 0.05])
+    scenario.snapshot_count = random.choice([20, 50, 500])
+    scenario.catchup_entries = random.choice([5, 20, 200])
+    scenario.pre_vote = random.random() < 0.8
+    # Prefer short timeouts, which cause many elections, unless persisting a vote would take too
+    # long.
+    has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
+    short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
+    scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
+    return scenario
+
+
+def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
+    role = random.choice(["leader", "leader", "follower", "learner", "single"])
+    others = random.choice(
+        ["healthy", "one down", "frozen", "damaged", "damaged, one down", "etcd"]
+    )
+    interruption = random.choice(["none", "victim", "helper"])
+    groups = [
+        DATABASE_CORRUPTION,
+        DATABASE_CORRUPTION,
+        ("record",),
+        LOG_CORRUPTION,
+        SILENT_CORRUPTION,
+    ]
+    kinds = random.choice(groups)
+    if role == "single":
+        others, interruption = "healthy", random.choice(["none", "victim"])
+        kinds = random.choice(groups[:-1])
+    elif kinds is SILENT_CORRUPTION:
+        role = random.choice([role, "leader", "leader"])  # a leader has the most to lose
+        # Only a member that missed the lost entries may be down, so that a running peer can detect
+        # the loss.
+        others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
+        interruption = random.choice(["none", "victim"])
+    elif others == "damaged, one down":
+        kinds = ("record",)  # no running member could supply an intact database
+    return CorruptionScenario(
+        random.choice(CLUSTER_ORIGINS),
+        role,
+        random.sample(kinds, min(3, len(kinds))),
+        others,
+        interruption,
+    )
+
+
+def _generate_network_conditions(random: Random) -> NetworkConditions:
+    return NetworkConditions(
+        delay=random.choice([0.0002, 0.001, 0.005]),
+        jitter=random.choice([0.0005, 0.002, 0.01]),
+        loss_rate=random.choice([0.0, 0.0, 0.01, 0.05]),
+        duplicate_rate=random.choice([0.0, 0.0, 0.02]),
+        in_order=random.random() < 0.6,
+        retransmits=random.random() < 0.5,
+    )
+
+
+def _generate_fault_intervals(random: Random) -> FaultIntervals:
+    """Enable a random subset of the faults, at random frequencies."""
+
+    def pick_interval(probability: float, *means: float) -> float:
+        return random.choice(means) if random.random() < probability else 0.0
+
+    return FaultIntervals(
+        kill=pick_interval(0.5, 1.2, 3.0),
+        power_loss=pick_interval(0.5, 1.2, 3.0),
+        blackout=pick_interval(0.25, 3.0, 6.0),
+        pause=pick_interval(0.4, 1.2, 3.0),
+        partition=pick_interval(0.6, 1.2, 3.0),
+        slow_link=pick_interval(0.3, 2.0),
+        slow_disk=pick_interval(0.3, 2.0),
+        disk_error=pick_interval(0.3, 1.5),
+        client_disconnect=pick_interval(0.3, 2.0),
+        leader_isolation=pick_interval(0.5, 1.0, 2.0),
+        crash_after_send=pick_interval(0.5, 0.7, 2.0),
+        leader_transfer=pick_interval(0.4, 1.2, 3.0),
+        membership=pick_interval(0.4, 0.3, 1.0),
+    )

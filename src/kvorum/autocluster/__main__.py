@@ -1,0 +1,96 @@
+"""Takes a node through its stages, and then runs its member like ``kvorum --config-file``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+
+from kvorum.autocluster.app_connections import AppConnections
+from kvorum.autocluster.bootstrap_protocol import NodeStage
+from kvorum.autocluster.local_node import AlreadyRunningError, ClusterLostError, LocalNode
+from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, MembershipController
+from kvorum.autocluster.node_addresses import peer_url_for
+from kvorum.autocluster.standby import (
+    find_or_create_cluster,
+    wait_for_majority,
+    wait_until_added_as_learner,
+)
+from kvorum.cli.server import process_setup
+from kvorum.cli.server.startup import start_from_args
+from kvorum.cli.up.default_settings import build_join_settings
+from kvorum.cli.up.errors import SetupError
+from kvorum.member.ipc.exit_report import ExitReport
+
+
+def main() -> int:
+    """Return the exit code. The applications restart this process, unless they are leaving."""
+    process_setup.configure_signals()
+    apps = AppConnections()
+    try:
+        return _run_node(LocalNode(apps))
+    except AlreadyRunningError:
+        apps.report("restart", "another process runs this copy's member")
+        return 0
+    except ClusterLostError as loss_error:
+        apps.report("lost", str(loss_error))
+    except SetupError as setup_error:
+        apps.report("refused", str(setup_error))
+    except OSError as error:
+        apps.report("refused", f"{error.filename or apps.options.data_dir}: {error.strerror}")
+    return 1
+
+
+def _run_node(node: LocalNode) -> int:
+    try:
+        node.write_member_config(build_join_settings(_become_member(node)))
+        return _run_member(node)
+    except Exception:  # without its files, any step can fail in any way
+        if not node.is_directory_deleted():
+            raise
+        node.report_directory_deleted()
+        return 1
+
+
+def _become_member(node: LocalNode) -> str:
+    """Return ``--initial-cluster`` once the node has a member to run."""
+    find_or_create_cluster(node)
+    if node.state.charter is not None:
+        from kvorum.autocluster.auth_bootstrap import bootstrap_cluster
+
+        bootstrap_cluster(node, node.state.charter)
+    if node.state.stage is NodeStage.MEMBER:
+        if not node.has_wal():
+            wait_for_majority(node)
+        if node.has_wal():
+            return f"{node.state.name}={peer_url_for(node.address)}"  # the log has the others
+    node.enter_stage(NodeStage.STANDBY)
+    cluster = wait_until_added_as_learner(node)
+    node.enter_stage(NodeStage.MEMBER)
+    return cluster
+
+
+def _run_member(node: LocalNode) -> int:
+    controller = MembershipController(node)
+    node.apps.is_member_needed = controller.is_member_needed
+    threading.Thread(target=controller.run, name="steward", daemon=True).start()
+
+    def on_member_exit(exit_report: ExitReport) -> None:
+        # A new member fails to start if the member list has just changed. The node then retries.
+        kind = "refused" if node.has_wal() else "failed"
+        node.apps.report(
+            kind, f"the member stopped: {exit_report.error} (see {node.member_dir.log_file})"
+        )
+
+    code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
+    if code:
+        return code
+    node.enter_stage(NodeStage.STANDBY)  # without a signal, only a removal stops the member
+    node.apps.report("restart", REMOVED_MESSAGE)
+    return 0
+
+
+if __name__ == "__main__":
+    code = main()
+    sys.stderr.flush()
+    os._exit(code)  # do not wait for status exchanges that are in flight

@@ -1,0 +1,206 @@
+"""The connections to the applications that use this member. `kvorum.embed.cluster_join` is their other
+end.
+
+The application that started this process is connected to standard input. Others, such as additional
+workers of a web server, connect to a Unix socket in the data directory. Each sends its
+`JoinOptions` first, so that the secret is in neither the command line nor the environment. Any
+further line means that it is leaving. This process sends reports. Each message is one line of JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from select import POLLOUT, poll
+from typing import Final, NoReturn
+
+from kvorum.cli.up.errors import SetupError
+from kvorum.embed.join_ipc import (
+    STOP_TIMEOUT_SECONDS,
+    JoinOptions,
+    get_pid_namespace,
+    read_lines,
+    short_socket_path,
+)
+
+_POLL_SECONDS: Final = 0.05
+"""The interval between two checks of whether a handover has finished."""
+_MIN_REPORTED_WAIT_SECONDS: Final = 3.0
+"""Waits that are shorter than this are normal, and are not reported."""
+_REPLAYED_REPORT_KINDS: Final = ("process", "cluster", "access", "reason", "waiting", "ready")
+"""The kinds of reports that an application receives when it connects, in order."""
+
+
+class AppConnections:
+    """The application processes that have called `kvorum.embed.join` for this directory. This
+    process stops when the last of them has left or exited."""
+
+    def __init__(self) -> None:
+        first = socket.socket(fileno=os.dup(0))
+        first.setblocking(True)  # gevent creates non-blocking sockets
+        with open(os.devnull, "rb") as devnull:  # the member's children must not keep it open
+            os.dup2(devnull.fileno(), 0)
+        lines = read_lines(first)
+        options = _parse_join_options(next(lines, b""))
+        if options is None:
+            sys.exit()
+        self.options = options
+        """The options of the application that started last, so that a reload can change them."""
+        self.is_member_needed: Callable[[], bool] = lambda: False
+        """Whether the cluster is about to change, and needs this member until then."""
+        self._all_left = threading.Event()
+        self._lock = threading.RLock()
+        self._connections = {first: options}
+        self._socket_cleanup = ExitStack()
+        """Removes the Unix socket."""
+        self._last_reports: dict[str, object] = {}
+        self._waiting_since = 0.0
+        self.report("process", [os.getpid(), get_pid_namespace()])
+        _start_daemon_thread(self._wait_for_disconnect, first, lines)
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the last application has left its ``with`` block, or has exited."""
+        return self._all_left.is_set()
+
+    def wait_until_all_left(self, timeout: float) -> None:
+        self._all_left.wait(timeout)
+
+    def listen(self, check: Callable[[JoinOptions], None]) -> None:
+        """Accept more applications, unless ``check`` raises `SetupError` for them. The directory
+        must be locked."""
+        listener = socket.socket(socket.AF_UNIX)
+        try:
+            path = self._socket_cleanup.enter_context(short_socket_path(self.options.data_dir))
+            with suppress(FileNotFoundError):
+                os.unlink(path)
+            listener.bind(path)
+            self._socket_cleanup.callback(os.unlink, path)
+            os.chmod(path, 0o600)
+        except OSError as error:  # a single application does not need it
+            self.report("warning", f"other processes cannot share this member: {error}")
+            return
+        listener.listen()
+        _start_daemon_thread(self._accept_connections, listener, check)
+
+    def report(self, kind: str, value: object) -> None:
+        """Send a report to all applications, unless it repeats the previous one of its kind."""
+        with self._lock:
+            if self._last_reports.get(kind) != value:
+                self._last_reports[kind] = value
+                for connection in self._connections:
+                    _send_report(connection, kind, value)
+
+    def report_serving(self) -> None:
+        """Report that the member is serving clients. Skip applications that are not reading."""
+        with self._lock:
+            for connection in self._connections:
+                poller = poll()
+                poller.register(connection, POLLOUT)
+                if poller.poll(0):
+                    _send_report(connection, "serves", True)
+
+    def report_waiting(self, reason: str) -> None:
+        """Report what this node is waiting for; empty if it no longer waits."""
+        now = time.monotonic()
+        if reason != self._last_reports.get("reason"):
+            self._waiting_since = now
+        self.report("reason", reason)
+        if now - self._waiting_since >= _MIN_REPORTED_WAIT_SECONDS or not reason:
+            self.report("waiting", reason)
+
+    def _accept_connections(
+        self, listener: socket.socket, check: Callable[[JoinOptions], None]
+    ) -> None:
+        while not self.is_leaving:
+            try:
+                _start_daemon_thread(self._handle_connection, listener.accept()[0], check)
+            except OSError:  # for example, there are too many open files
+                time.sleep(_POLL_SECONDS)
+        listener.close()
+
+    def _handle_connection(
+        self, connection: socket.socket, check: Callable[[JoinOptions], None]
+    ) -> None:
+        with connection:
+            lines = read_lines(connection)
+            if (options := _parse_join_options(next(lines, b""))) is None:
+                return
+            try:
+                check(options)
+            except SetupError as error:
+                _send_report(connection, "refused", str(error))
+                return
+            with self._lock:
+                if self.is_leaving:
+                    return  # the application starts another process, which waits for this one
+                self._connections[connection] = options
+                self._adopt_newest_options()
+                for kind in _REPLAYED_REPORT_KINDS:
+                    if kind in self._last_reports:
+                        _send_report(connection, kind, self._last_reports[kind])
+            self._wait_for_disconnect(connection, lines)
+
+    def _adopt_newest_options(self) -> None:
+        # An application that has been in a cluster must never help to create another one.
+        connected = self._connections.values()
+        cluster = next(
+            (options.cluster for options in (self.options, *connected) if options.cluster), ""
+        )
+        self.options = max(connected, key=lambda options: options.started)._replace(cluster=cluster)
+
+    def _wait_for_disconnect(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
+        """Wait until an application leaves or exits."""
+        has_exited = next(lines, None) is None
+        with self._lock:
+            if len(self._connections) > 1:
+                del self._connections[connection]
+                self._adopt_newest_options()
+                _send_report(connection, "released", True)
+                connection.close()
+                return
+            self._all_left.set()
+            self.report("stopping", True)
+        self._stop_process(0 if has_exited else self.options.handover)
+
+    def _stop_process(self, handover_timeout: float) -> NoReturn:
+        with suppress(OSError):
+            self._socket_cleanup.close()
+        deadline = time.monotonic() + handover_timeout
+        while time.monotonic() < deadline and self.is_member_needed():
+            time.sleep(_POLL_SECONDS)
+        # A running member hands over its leadership and closes its files.
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(STOP_TIMEOUT_SECONDS)
+        os._exit(1)
+
+
+def _parse_join_options(line: bytes) -> JoinOptions | None:
+    """Parse an application's options; None if it sent none. Fields of later releases are
+    ignored."""
+    with suppress(ValueError, TypeError):
+        data = json.loads(line)
+        return JoinOptions(**{name: data[name] for name in JoinOptions._fields if name in data})
+    return None
+
+
+def _send_report(connection: socket.socket, kind: str, value: object) -> None:
+    """Send a report without waiting. An application that is hundreds of reports behind is
+    disconnected, and receives the current state when it reconnects."""
+    line = f"{json.dumps([kind, value])}\n".encode()
+    with suppress(OSError):
+        if connection.send(line, socket.MSG_DONTWAIT) == len(line):
+            return
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+def _start_daemon_thread(function: Callable[..., object], *arguments: object) -> None:
+    threading.Thread(target=function, args=arguments, name="program", daemon=True).start()

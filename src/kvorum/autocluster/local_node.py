@@ -1,0 +1,401 @@
+"""This node: its directory, its state, and its connections to the others."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import secrets
+import shutil
+import socket
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from kvorum.autocluster import derived_credentials, node_addresses
+from kvorum.autocluster.app_connections import AppConnections
+from kvorum.autocluster.bootstrap_protocol import (
+    NodeStage,
+    NodeStatus,
+    PeerStatuses,
+    PersistentNodeState,
+)
+from kvorum.autocluster.membership_policy import NodePreferences
+from kvorum.autocluster.status_exchange import StatusExchanger, state_from_json, state_to_json
+from kvorum.cli.up import default_settings
+from kvorum.cli.up.bootstrap import ADMIN_USER
+from kvorum.cli.up.errors import SetupError
+from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
+from kvorum.cli.up.member_dir import (
+    ClusterAccess,
+    MemberDir,
+    read_text_or_empty,
+    write_private_file,
+)
+from kvorum.client import Client
+from kvorum.client.errors import Error
+from kvorum.client.results import Member
+from kvorum.embed.join_ipc import (
+    JOIN_SOCKET_NAME,
+    STARTING_MESSAGE,
+    STOP_TIMEOUT_SECONDS,
+    JoinOptions,
+    connect_to_member_process,
+)
+from kvorum.member.wal.segment_names import wal_exists
+
+FAST_POLL_SECONDS: Final = 0.2
+"""The polling interval while something is about to change."""
+POLL_SECONDS: Final = 1.0
+"""The polling interval at other times."""
+_REQUEST_TIMEOUT_SECONDS: Final = 2.0
+_STATE_FILE: Final = "copy.json"
+_MEMBERS_FILE: Final = "members.txt"
+_CONFIG_HEADER: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
+_REGENERATED_FILES: Final = (
+    _STATE_FILE,
+    _MEMBERS_FILE,
+    JOIN_SOCKET_NAME,
+    "kvorum.log",
+    "kvorum.yaml",
+    "kvorumctl.env",
+    "tls",
+)
+"""Files without data, which a process may write again just after its directory was deleted."""
+
+
+class ClusterLostError(SetupError):
+    """Raised when this node can never reach its cluster again."""
+
+
+class AlreadyRunningError(Exception):
+    """Raised when another process runs the member of this directory, and accepts applications."""
+
+
+class FixedEndpointClient(Client[bytes]):
+    """A client that uses only the given addresses, so that its responses come from them."""
+
+    def __init__(self, access: ClusterAccess, targets: list[str]) -> None:
+        self.targets = targets
+        user, password, cacert = access.user, access.password, access.cacert
+        super().__init__(
+            targets, user=user, password=password, cacert=cacert, timeout=_REQUEST_TIMEOUT_SECONDS
+        )
+        session = self._view.session
+        session.settings = session.settings._replace(discover_endpoints=False)
+
+
+class LocalNode:
+    """Locks the directory, and starts to serve this node's status. Raises `SetupError`, OSError."""
+
+    def __init__(self, apps: AppConnections) -> None:
+        self.apps = apps
+        options = apps.options
+        self.member_dir = member_dir = MemberDir(options.data_dir)
+        _parse_address_list(options)
+        self._lock_fd = _lock_directory(member_dir.path, apps)
+        self.state = self._load_or_create_state()
+        self.address = node_addresses.parse_address(options.address) if options.address else ""
+        apps.listen(self._check_compatible_options)
+        password = derived_credentials.install_derived_credentials(
+            member_dir, options.secret, is_bound=bool(self.state.cluster)
+        )
+        self.address = self._find_address()
+        self.access = ClusterAccess(
+            str(node_addresses.client_url_for(self.address)),
+            ADMIN_USER,
+            password,
+            member_dir.ca_cert_file,
+        )
+        others = (member_dir.load_access() or self.access).members
+        write_private_file(
+            member_dir.access_file, self.access._replace(members=others).format_env_file()
+        )
+        self.view: tuple[str, ...] = ()
+        self.is_serving = self.is_ready = False
+        self._client: FixedEndpointClient | None = None
+        self._members_file = os.path.join(member_dir.path, _MEMBERS_FILE)
+        self.member_addresses = (
+            read_text_or_empty(self._members_file).split() if self.state.cluster else []
+        )
+        """The addresses of the members, when this node last saw them. They are saved because none
+        of them may be in the list after a deployment."""
+        self.exchanger = StatusExchanger(member_dir, self.build_status)
+        threading.Thread(target=self._watch_for_deletion, name="folder", daemon=True).start()
+
+    @property
+    def options(self) -> JoinOptions:
+        return self.apps.options
+
+    @property
+    def _address_list(self) -> node_addresses.NodeAddressList:
+        return _parse_address_list(self.options)
+
+    def _check_compatible_options(self, options: JoinOptions) -> None:
+        """Raise `SetupError` unless another application with these options can share this
+        member."""
+        address_list, directory = _parse_address_list(options), self.member_dir.path
+        address = (
+            node_addresses.parse_address(options.address)
+            if options.address
+            else address_list.find_own_address()
+        )
+        if not secrets.compare_digest(options.secret, self.options.secret):
+            raise SetupError(f"another process is using {directory} with a different secret")
+        if address and self.address and address != self.address:
+            raise SetupError(
+                f"another copy is using {directory} for {self.address}: each copy needs its own"
+                " data_dir"
+            )
+
+    def _load_or_create_state(self) -> PersistentNodeState:
+        member_dir, options = self.member_dir, self.options
+        state = _load_state(member_dir)
+        was_member = state.stage is NodeStage.MEMBER if state else bool(options.cluster)
+        has_lost_data = was_member and not (state and self.has_wal())
+        if has_lost_data and options.members == 1 and self._is_only_node():
+            raise ClusterLostError(
+                f"the data of the cluster's only member is missing from {member_dir.path}: put it back,"
+                " or delete that directory to create an empty cluster. Then restart the program"
+            )
+        if state is None:
+            if options.cluster:
+                self.quarantine_old_data()
+            else:
+                _check_directory_empty(member_dir)
+            host = default_settings.choose_member_name("", socket.gethostname(), ())
+            state = PersistentNodeState(f"{host}-{secrets.token_hex(4)}")
+            _write_state(member_dir, state)
+        return state
+
+    def _is_only_node(self) -> bool:
+        """Whether the list has no other node that could have replaced this node's member."""
+        return self._address_list.resolve() == (self._find_address(),)
+
+    def has_wal(self) -> bool:
+        return wal_exists(Path(self.member_dir.data_dir, "member", "wal"))
+
+    def quarantine_old_data(self) -> None:
+        """Move the data of a former member out of the way. The most recent one is kept."""
+        data = self.member_dir.data_dir
+        if os.path.exists(data):
+            shutil.rmtree(f"{data}.removed", ignore_errors=True)
+            os.rename(data, f"{data}.removed")
+
+    def is_directory_deleted(self) -> bool:
+        """Whether the directory that this process has locked, or the state in it, is gone."""
+        try:
+            os.stat(os.path.join(self.member_dir.path, _STATE_FILE))
+            return not os.path.samestat(os.stat(self.member_dir.path), os.fstat(self._lock_fd))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+
+    def report_directory_deleted(self) -> None:
+        self.apps.report(
+            "failed", f"{self.member_dir.path} was deleted while this copy was running"
+        )
+
+    def _watch_for_deletion(self) -> NoReturn:
+        """Exit if the directory is deleted, at any stage. The next process starts over."""
+        while not self.is_directory_deleted():
+            time.sleep(POLL_SECONDS)
+        time.sleep(
+            2 * POLL_SECONDS
+        )  # a member notices it, too, and hands over its leadership first
+        self.report_directory_deleted()
+        os._exit(1)
+
+    def _find_address(self) -> str:
+        if self.options.address:
+            return node_addresses.parse_address(self.options.address)
+        while not (address := self._address_list.find_own_address()):
+            self.apps.report_waiting(f"cannot resolve or reach {', '.join(self.options.copies)}")
+            time.sleep(POLL_SECONDS)
+        return address
+
+    def build_status(self) -> NodeStatus:
+        return NodeStatus(
+            self.address,
+            self.state,
+            self.view,
+            self.options.members,
+            may_found=self.options.create and not self.options.cluster,
+            serves=self.is_serving,
+            leaves=self.apps.is_leaving,
+        )
+
+    def save_state(self, state: PersistentNodeState) -> None:
+        """Change the state. Others see it only after it is on disk."""
+        if state != self.state:
+            _write_state(self.member_dir, state)
+            self.state = state
+
+    def enter_stage(self, stage: NodeStage) -> None:
+        self.save_state(self.state._replace(stage=stage, charter=None))
+
+    def poll_peers(self) -> PeerStatuses:
+        """Resolve the list again, and exchange status messages with all known nodes."""
+        self.view = self._address_list.resolve()
+        proposed = dict(self.state.charter.copies) if self.state.charter else {}
+        return self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
+
+    def check_split_brain_risk(self) -> None:
+        """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""
+        max_nodes = 2 * self.options.members - 1
+        if self._address_list.is_dns and self.options.create and len(self.view) > max_nodes:
+            raise SetupError(
+                f"{self.options.copies[0]} has {len(self.view)} addresses, so incomplete DNS"
+                f" responses could create two clusters: start at most {max_nodes} copies until the"
+                " cluster exists, or list the addresses"
+            )
+
+    def filter_serving_peers(self, others: PeerStatuses) -> list[str]:
+        """Return the addresses of the nodes whose members serve this node's cluster."""
+        return [
+            address
+            for address, status in others.items()
+            if isinstance(status, NodeStatus)
+            and status.serves
+            and status.state.cluster == self.state.cluster
+        ]
+
+    def collect_node_preferences(
+        self, members: list[Member], others: PeerStatuses
+    ) -> list[NodePreferences]:
+        """Return the preferences of this node, and of the members and standbys that responded."""
+        member_addresses = {
+            node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
+        }
+        return [
+            NodePreferences(status.address, status.members, status.view, status.leaves)
+            for status in {**others, self.address: self.build_status()}.values()
+            if isinstance(status, NodeStatus) and status.state.cluster == self.state.cluster
+            if status.address in member_addresses or status.state.stage is NodeStage.STANDBY
+        ]
+
+    def report_ready(self, size: int) -> None:
+        """Let the applications continue, in a cluster of this size."""
+        desired = self.options.members
+        self.apps.report_waiting("")
+        if size < desired and not self.is_ready:
+            text = (
+                f"members={desired}, but the cluster keeps {size} until enough copies are running"
+            )
+            self.apps.report("warning", text)
+        self.is_ready = True
+        self.apps.report("ready", True)
+
+    def get_client(self, targets: list[str]) -> FixedEndpointClient:
+        """Return a client for these addresses, which is valid until the next call. It is reused if
+        possible, because each login is a write to the cluster."""
+        if self._client is None or self._client.targets != targets:
+            if self._client is not None:
+                self._client.close()
+            self._client = FixedEndpointClient(self.access, targets)
+        return self._client
+
+    def fetch_members(self, targets: list[str]) -> list[Member]:
+        """Fetch the current members from these nodes; empty if no majority confirms them."""
+        if not targets:
+            return []
+        try:
+            members = self.get_client(targets).cluster.members()
+        except Error:
+            return []
+        member_addresses = [
+            node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
+        ]
+        if member_addresses != self.member_addresses:
+            self.member_addresses = member_addresses
+            with suppress(OSError):  # a full disk must not keep the node from working
+                write_private_file(
+                    self._members_file, "".join(f"{address}\n" for address in member_addresses)
+                )
+        return members
+
+    def publish_endpoints(self, members: list[Member]) -> None:
+        """Publish the voters' URLs to the application and ``kvorumctl``, this node's first."""
+        voters = [url for member in members if not member.learner for url in member.client_urls]
+        own = self.access.endpoints
+        voters.sort(key=lambda url: url != own)
+        access = self.access
+        self.member_dir.update_access(endpoints=own if own in voters else ",".join(voters))
+        self.apps.report("access", [voters, access.user, access.password, access.cacert])
+
+    def write_member_config(self, cluster: dict[str, Any]) -> dict[str, Any]:
+        """Write the member's settings and certificate, and return the settings."""
+        member_dir, member_addresses = (
+            self.member_dir,
+            node_addresses.resolve_listen_addresses(self.address),
+        )
+        disk = shutil.disk_usage(member_dir.path).total
+        settings = (
+            default_settings.build_member_settings(
+                member_dir, self.state.name, member_addresses, disk_bytes=disk
+            )
+            | cluster
+        )
+        write_private_file(
+            member_dir.config_file,
+            default_settings.render_config_file(settings, header=_CONFIG_HEADER),
+        )
+        write_member_certificate(member_dir, load_member_config(member_dir.config_file))
+        return settings
+
+
+def _parse_address_list(options: JoinOptions) -> node_addresses.NodeAddressList:
+    return node_addresses.NodeAddressList(options.copies, options.members)
+
+
+def _lock_directory(directory: str, apps: AppConnections) -> int:
+    """Lock a directory until this process exits, and return its descriptor. The previous process
+    may still be stopping. Raises `AlreadyRunningError` if the application can share a running
+    process."""
+    in_use_message = f"another copy is using {directory}: each copy needs its own data_dir"
+    os.makedirs(directory, mode=0o700, exist_ok=True)
+    descriptor = os.open(directory, os.O_RDONLY)
+    deadline = time.monotonic() + apps.options.handover + STOP_TIMEOUT_SECONDS + POLL_SECONDS
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if (running := connect_to_member_process(directory)) is not None:
+                running.close()
+                raise AlreadyRunningError from None
+            if time.monotonic() > deadline:
+                raise SetupError(in_use_message) from None
+            apps.report_waiting(in_use_message)
+        else:
+            apps.report("reason", STARTING_MESSAGE)
+            return descriptor
+        time.sleep(FAST_POLL_SECONDS / 4)
+
+
+def _load_state(member_dir: MemberDir) -> PersistentNodeState | None:
+    path = os.path.join(member_dir.path, _STATE_FILE)
+    if os.path.exists(path):
+        try:
+            return state_from_json(json.loads(read_text_or_empty(path)))
+        except (KeyError, TypeError, ValueError):
+            raise SetupError(
+                f"{path} is damaged: if a majority of the members is running, delete"
+                f" {member_dir.path}, and this copy joins again"
+            ) from None
+    return None
+
+
+def _check_directory_empty(member_dir: MemberDir) -> None:
+    """Raise `SetupError` if a directory without a state has other files, such as a member's
+    data."""
+    names = {name.removesuffix(".part") for name in os.listdir(member_dir.path)}
+    if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
+        raise SetupError(
+            f"{member_dir.path} contains {min(unexpected)}, but not {_STATE_FILE}: data_dir must be empty at the"
+            " first start"
+        )
+
+
+def _write_state(member_dir: MemberDir, state: PersistentNodeState) -> None:
+    write_private_file(os.path.join(member_dir.path, _STATE_FILE), json.dumps(state_to_json(state)))

@@ -1,0 +1,142 @@
+"""Finds the addresses of the nodes, including this one.
+
+An address is ``host:port``, with the port for clients. Members connect to each other on the next
+port, and nodes exchange their status on the port after that.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from ipaddress import ip_address
+from itertools import combinations
+from typing import Final
+
+from kvorum.cli.up.change_address import is_local_address
+from kvorum.cli.up.default_settings import MemberAddresses
+from kvorum.cli.up.errors import SetupError
+from kvorum.client.settings import parse_endpoint
+from kvorum.net.urls import URL
+
+PORTS_PER_NODE: Final = 3
+"""How many consecutive ports a node uses."""
+_MAX_CLIENT_PORT: Final = 65536 - PORTS_PER_NODE
+MAX_NODES: Final = 64
+"""The maximum number of addresses in a list. A node without a member polls all of them."""
+
+
+class NodeAddressList:
+    """The first argument of `kvorum.embed.join`: one address for each node, or a single DNS name
+    for all of them. Raises `SetupError` if it is invalid."""
+
+    def __init__(self, entries: list[str], members: int) -> None:
+        self._entries = sorted({parse_address(entry) for entry in entries})
+        self.is_dns = len(self._entries) == 1 and not _is_ip(client_url_for(self._entries[0]).host)
+        """Whether the list comes from DNS, so that it may be incomplete."""
+        if not self.is_dns and not members <= len(self._entries) <= MAX_NODES:
+            raise SetupError(
+                f"members={members} requires a DNS name, or a list of {members} to {MAX_NODES}"
+                f" different addresses, but the list has {len(self._entries)}"
+            )
+        for url, other in combinations(map(client_url_for, self._entries), 2):
+            if url.host == other.host and abs(url.port - other.port) < PORTS_PER_NODE:
+                raise SetupError(
+                    f"the ports of {url.netloc} and {other.netloc} overlap: each copy uses {PORTS_PER_NODE}"
+                    " consecutive ports"
+                )
+
+    def resolve(self) -> tuple[str, ...]:
+        """Return the sorted addresses; empty if the DNS name cannot be resolved at the moment."""
+        if not self.is_dns:
+            return tuple(self._entries)
+        url = client_url_for(self._entries[0])
+        return tuple(sorted(_join_host_port(ip, url.port) for ip in _resolve_host(url.host)))[
+            :MAX_NODES
+        ]
+
+    def find_own_address(self) -> str:
+        """Return this node's address; empty if DNS does not provide enough to find it yet. Raises
+        `SetupError` if several addresses belong to this machine."""
+        resolved = {
+            address: _resolve_host(client_url_for(address).host) for address in self.resolve()
+        }
+        local = [address for address, ips in resolved.items() if any(map(is_local_address, ips))]
+        if len(local) > 1:
+            raise SetupError(
+                f"several addresses belong to this machine ({', '.join(local)}): pass this copy's"
+                f' address, such as address="{local[0]}"'
+            )
+        if local or not resolved or not all(resolved.values()):
+            return local[0] if local else ""
+        # This node is not in the list. It cannot create a cluster, but it can join one.
+        address, ips = next(iter(resolved.items()))
+        return _find_source_address(ips[0], client_url_for(address).port)
+
+
+def parse_address(text: str) -> str:
+    """Return the address for ``host`` or ``host:port``. Raises `SetupError`."""
+    with suppress(ValueError):
+        url = parse_endpoint(text.lower(), secure=True)
+        if url.scheme == "https" and url.port > 0 and " " not in url.host:
+            if url.port > _MAX_CLIENT_PORT:
+                raise SetupError(
+                    f"the port of {text} must be at most {_MAX_CLIENT_PORT}, because each copy uses"
+                    f" {PORTS_PER_NODE} consecutive ports"
+                )
+            return url.netloc
+    raise SetupError(f"an address must be HOST or HOST:PORT, such as 10.0.0.1:2379, not {text!r}")
+
+
+def client_url_for(address: str) -> URL:
+    """Return the URL at which a node's member serves clients."""
+    return URL("https", address)
+
+
+def peer_url_for(address: str) -> str:
+    return str(MemberAddresses(client_url_for(address), client_url_for(address)).peer_advertise_url)
+
+
+def address_from_peer_url(peer_url: str) -> str:
+    """Return the address of the node whose member has this peer URL."""
+    url = parse_endpoint(peer_url, secure=True)
+    return url.with_port(url.port - 1).netloc
+
+
+def resolve_listen_addresses(address: str) -> MemberAddresses:
+    """Return where the node with this address listens. If the address does not belong to this
+    machine, the node is behind NAT, so it listens on all addresses."""
+    url = client_url_for(address)
+    host = next(filter(is_local_address, _resolve_host(url.host)), "0.0.0.0")
+    return MemberAddresses(client_url_for(_join_host_port(host, url.port)), url)
+
+
+def _resolve_host(host: str) -> list[str]:
+    """Return a host's IPv4 addresses, or else its IPv6 addresses. With both, each node would be
+    counted twice."""
+    try:
+        infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return []
+    ips = sorted({str(info[4][0]) for info in infos})
+    return [ip for ip in ips if ":" not in ip] or ips
+
+
+def _find_source_address(ip: str, port: int) -> str:
+    """Return the address from which this machine reaches ``ip``; empty if there is no route."""
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((ip, port))  # this sends nothing
+        return _join_host_port(probe.getsockname()[0], port)
+    return ""
+
+
+def _join_host_port(ip: str, port: int) -> str:
+    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
+
+
+def _is_ip(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True

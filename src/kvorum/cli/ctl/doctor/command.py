@@ -1,0 +1,101 @@
+"""``run_doctor``: report what is wrong with a cluster, and what to do about it.
+
+`diagnosis_collector` gets the diagnosis, and this module prints it.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from kvorum.cli.ctl.cluster_events import OUTPUT_FORMATS
+from kvorum.cli.ctl.connection import require_args
+from kvorum.cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN, collect_diagnosis
+from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports
+from kvorum.cli.ctl.insight_client import format_short_time, message_to_dict
+from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.common.stdio import escape_for_terminal
+from kvorum.pb import insightpb as pb
+
+EXIT_HEALTHY: Final = 0
+EXIT_WARNING: Final = 1
+EXIT_FAILING: Final = 2
+"""Exit codes, as expected by monitoring programs such as Nagios."""
+
+_SEVERITY_LABELS: Final = {
+    pb.SOUND: "ok",
+    pb.LATER: "later",
+    pb.WARNING: "WARNING",
+    pb.FAILING: "FAILING",
+    pb.UNKNOWN: "unknown",
+}
+_LABEL_WIDTH: Final = 9
+
+
+def run_doctor(invocation: Invocation) -> int:
+    require_args(invocation, 0, 0, "doctor command accepts no arguments")
+    output_format = check_output_format(invocation, OUTPUT_FORMATS)
+    response = collect_diagnosis(invocation)
+    add_local_exit_reports(response, os.environ)
+    if output_format == "json":
+        print_json(message_to_dict(response))
+    else:
+        write_stdout(
+            "".join(f"{escape_for_terminal(line)}\n" for line in format_diagnosis(response))
+        )
+    return compute_exit_code(response)
+
+
+def compute_exit_code(response: pb.DiagnoseResponse) -> int:
+    severities = [
+        *map(_get_effective_severity, response.facts),
+        *(finding.severity for finding in response.findings),
+    ]
+    if pb.FAILING in severities:
+        return EXIT_FAILING
+    if response.facts[0].severity == pb.UNKNOWN:
+        return EXIT_UNKNOWN
+    return EXIT_WARNING if pb.WARNING in severities else EXIT_HEALTHY
+
+
+def _get_effective_severity(fact: pb.Fact) -> pb.Severity.ValueType:
+    """A line has only one label, and a partial failure must not be marked as ok."""
+    return fact.detail_severity if fact.severity == pb.SOUND else fact.severity
+
+
+def format_diagnosis(response: pb.DiagnoseResponse) -> Iterator[str]:
+    """Yield the state of the cluster, then the findings with their commands."""
+    for fact in response.facts:
+        detail = f": {fact.detail}" if fact.detail else ""
+        yield f"{_SEVERITY_LABELS[_get_effective_severity(fact)]:<{_LABEL_WIDTH}}{fact.answer}{detail}".rstrip(
+            "."
+        )
+    yield ""
+    is_healthy = compute_exit_code(response) == EXIT_HEALTHY
+    # A certificate that is valid for months only distracts from a problem that exists now.
+    upcoming = [
+        finding for finding in response.next if is_healthy or finding.rule != "certificate-later"
+    ]
+    for finding in (*response.findings, *upcoming):
+        yield f"{_SEVERITY_LABELS[finding.severity]:<{_LABEL_WIDTH}}{_format_finding(finding)}"
+        if finding.first:
+            yield f"{'':<{_LABEL_WIDTH}}first: {finding.first}"
+        if finding.command:
+            location = f"   (on {finding.on})" if finding.on else ""
+            yield f"{'':<{_LABEL_WIDTH}}do: {finding.command}{location}"
+    if not response.findings and _get_effective_severity(response.facts[0]) == pb.SOUND:
+        yield f"{_SEVERITY_LABELS[pb.SOUND]:<{_LABEL_WIDTH}}No problems found: {response.checks} checks passed."
+
+
+def _format_finding(finding: pb.Finding) -> str:
+    """Return what is wrong, the evidence, and the date."""
+    fault, figures = finding.fault, f" {finding.figures}".rstrip()
+    if finding.HasField("ended") or not finding.HasField("since"):
+        return f"{fault}{figures}"
+    if finding.since > time.time() * 1000:
+        day = time.strftime("%-d %b %Y", time.gmtime(finding.since / 1000))
+        return f"{fault.removesuffix('.')} on {day}.{figures}"
+    return f"{fault}{figures} Since {format_short_time(finding.since)}."

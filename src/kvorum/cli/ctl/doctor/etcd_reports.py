@@ -1,0 +1,137 @@
+"""Creates the reports for ``doctor`` from the status and metrics of members that run etcd, which
+cannot report on themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
+from kvorum.cli.ctl.connection import TlsFlags, parse_endpoint_url
+from kvorum.cli.ctl.insight_client import describe_unreachable
+from kvorum.cli.ctl.metrics_scraper import compute_histogram_quantile
+from kvorum.cli.ctl.top import ALARM_PATTERN, FSYNC_METRIC, MemberSample, MemberSampler
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.client.errors import Error
+from kvorum.client.rpc_methods import MEMBER_LIST, RANGE
+from kvorum.client.session import Endpoint
+from kvorum.pb import etcdserverpb as etcdpb
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState, reconcile_member_reports
+
+SAMPLE_INTERVAL_SECONDS: Final = 1.0
+"""The time between two samples, from which rates and latencies are computed. It is also the
+timeout for each member."""
+
+
+def probe_cluster_state(invocation: Invocation) -> ClusterState:
+    """Return reports on all members, based on two samples. Raises the client's errors if no server
+    lists the members."""
+
+    async def sample_members(connections: ClusterConnections) -> tuple[MemberSampler, set[str]]:
+        # This includes the login, which may take longer than the requests below.
+        await connections.transport.run(
+            connections.view.call(MEMBER_LIST, etcdpb.MemberListRequest())
+        )
+        if "command-timeout" not in invocation.explicit_flags:
+            connections.view.timeout = SAMPLE_INTERVAL_SECONDS
+        sampler = MemberSampler(invocation, connections)
+        await asyncio.gather(sampler.sample_all(), asyncio.sleep(SAMPLE_INTERVAL_SECONDS))
+        urls = list(sampler.latest)
+        reads = asyncio.gather(
+            *(_can_read_linearizably(invocation, connections, url) for url in urls)
+        )
+        await asyncio.gather(sampler.sample_all(), reads)
+        return sampler, {
+            url for url, can_read in zip(urls, reads.result(), strict=True) if can_read
+        }
+
+    sampler, confirmed = run_with_connections(invocation, sample_members)
+    samples = [sample for sample in sampler.latest.values() if isinstance(sample, MemberSample)]
+    reports = [_build_member_report(member, sampler) for member in sampler.members]
+    committed = max((report.committed for report in reports), default=0)
+    for report in reports:
+        if not report.silence:
+            report.behind = max(0, committed - report.applied)
+            report.confirmed = report.client_urls[0] in confirmed
+    revision = max((sample.status.header.revision for sample in samples), default=0)
+    return ClusterState(reconcile_member_reports(reports), round(time.time() * 1000), revision)
+
+
+async def _can_read_linearizably(
+    invocation: Invocation, connections: ClusterConnections, url: str
+) -> bool:
+    """Whether a member completes a linearizable read, which a majority has to confirm."""
+    endpoint = Endpoint(
+        parse_endpoint_url(url, TlsFlags.from_invocation(invocation)), is_configured=True
+    )
+    request = etcdpb.RangeRequest(key=b"health", count_only=True)
+    try:
+        await connections.transport.run(
+            connections.session.call(RANGE, request, connections.view.timeout, at=endpoint)
+        )
+    except Error as error:
+        # Members check these two after the majority has confirmed the read.
+        return error.message in ("etcdserver: permission denied", "etcdserver: corrupt cluster")
+    return True
+
+
+def _build_member_report(member: etcdpb.Member, sampler: MemberSampler) -> pb.MemberReport:
+    url = member.clientURLs[0] if member.clientURLs else ""
+    report = pb.MemberReport(
+        id=member.ID,
+        name=member.name or f"{member.ID:x}",
+        client_urls=member.clientURLs,
+        learner=member.isLearner,
+        release="etcd",
+    )
+    sample = sampler.latest.get(url)
+    if sample is None:
+        report.silence = "it was never started"
+    elif isinstance(sample, Error):
+        report.silence = describe_unreachable(sample)
+    else:
+        _fill_status_fields(report, sample)
+        if (before := sampler.previous.get(url)) is not None:
+            _fill_rates_and_latencies(report, before, sample)
+    return report
+
+
+def _fill_status_fields(report: pb.MemberReport, sample: MemberSample) -> None:
+    status, metrics = sample.status, sample.metrics
+    report.version = status.version
+    if metrics.is_kvorum:
+        # A Kvorum member that does not support this request runs an earlier, unknown release.
+        report.release = ""
+    report.state = pb.MemberReport.FOLLOWER if status.leader else pb.MemberReport.CANDIDATE
+    if status.isLearner:
+        report.state = pb.MemberReport.LEARNER
+    elif status.leader == status.header.member_id:
+        report.state = pb.MemberReport.LEADER
+    report.leader, report.term = status.leader, status.raftTerm
+    report.committed, report.applied = status.raftIndex, status.raftAppliedIndex
+    report.db_size, report.db_size_in_use = status.dbSize, status.dbSizeInUse
+    # Before etcd 3.6, only the metrics contain the quota.
+    quota = status.dbSizeQuota or int(metrics.sum_samples("etcd_server_quota_backend_bytes"))
+    if quota > 0:
+        report.quota = quota
+    report.compacted = max(0, int(metrics.sum_samples("etcd_debugging_mvcc_compact_revision")))
+    report.memory = int(metrics.sum_samples("process_resident_memory_bytes"))
+    report.started = round(metrics.sum_samples("process_start_time_seconds") * 1000)
+    report.log_term, report.log_index = status.raftTerm, status.raftIndex
+    for member, alarm in ALARM_PATTERN.findall("\n".join(status.errors)):
+        report.cluster_alarms.add(member=int(member), name=alarm)
+
+
+def _fill_rates_and_latencies(
+    report: pb.MemberReport, before: MemberSample, sample: MemberSample
+) -> None:
+    handled = "grpc_server_handled_total"
+    calls = sample.metrics.sum_samples(handled) - before.metrics.sum_samples(handled)
+    report.calls = calls / (sample.time - before.time)
+    # The CPU usage is omitted: etcd uses all cores, so 100% of one core is not a limit.
+    for name, fraction in (("sync_p50", 0.5), ("sync_p99", 0.99)):
+        latency = compute_histogram_quantile(before.metrics, sample.metrics, FSYNC_METRIC, fraction)
+        if latency is not None:
+            setattr(report, name, latency)

@@ -1,0 +1,134 @@
+"""Adds information from the files of a member on this machine to a diagnosis: how each member was
+started, whether it is running, and its exit report. The other members may not know these, or may
+all be down."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from kvorum.cli.up.change_address import has_lost_address, uses_default_route
+from kvorum.cli.up.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
+from kvorum.member.ipc.exit_report import (
+    MemberIdentity,
+    has_run_since_exit,
+    is_data_dir_unused,
+    read_exit_report_file,
+)
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
+from kvorum.sidecar.insight.launch_info import read_launch_info_file
+from kvorum.sidecar.insight.rules.stopped_members import (
+    add_exit_reasons_to_findings,
+    update_findings_for_stopped_member,
+)
+
+ETCD_DEFAULT_DATA_DIR: Final = "/var/lib/etcd"
+"""The usual data directory of a member that was migrated from etcd."""
+_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
+
+
+def _list_candidate_data_dirs(environ: Mapping[str, str]) -> list[str]:
+    """Return where a member's data may be on this machine. The most specific path comes last."""
+    member_dir = find_local_member_dir(environ)
+    return list(
+        filter(
+            None,
+            (
+                ETCD_DEFAULT_DATA_DIR,
+                member_dir.path,
+                member_dir.data_dir,
+                environ.get("ETCD_DATA_DIR"),
+            ),
+        )
+    )
+
+
+def add_local_launch_info(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
+    """Complete the members' launch info. Only a member's own file has the command that starts it.
+    Without a majority, members cannot verify that a user is root, so they hide other parts, too."""
+    stored = {
+        record.id: record.launch
+        for data_dir in _list_candidate_data_dirs(environ)
+        for record in read_launch_info_file(os.path.join(data_dir, "member"))
+    }
+    for member in members:
+        if member.silence and not member.launch.data_dir and member.id in stored:
+            member.launch.CopyFrom(stored[member.id])
+        if member.launch.data_dir and not member.launch.command:
+            for own in read_launch_info_file(os.path.join(member.launch.data_dir, "member"))[-1:]:
+                # A member that joins again keeps its URLs, but gets a new ID.
+                if own.id == member.id or not {*own.peer_urls}.isdisjoint(member.peer_urls):
+                    member.launch.CopyFrom(own.launch)
+
+
+def identify_members_from_files(
+    members: Sequence[pb.MemberReport], environ: Mapping[str, str]
+) -> None:
+    """Fill in the ID, name and launch info of members that are only known by an endpoint."""
+    for data_dir in _list_candidate_data_dirs(environ):
+        identity, _ = read_exit_report_file(data_dir)
+        stored = read_launch_info_file(os.path.join(data_dir, "member"))
+        if identity is None or not stored:
+            continue
+        # Unless this member was queried, too, these may be another cluster on the same hosts.
+        if not any(_matches_identity(member, identity) for member in members):
+            continue
+        for member in members:
+            host = _split_host_port(member.name)[0]
+            same_host = [
+                record
+                for record in stored
+                if host in (_split_host_port(url)[0] for url in record.peer_urls)
+            ]
+            # Members on one host cannot be told apart, because only their peer URLs are stored.
+            matches = stored[-1:] if _matches_identity(member, identity) else same_host
+            if len(matches) == 1 and matches[0].launch.member:
+                member.id, member.name = matches[0].id, matches[0].launch.member
+                member.launch.CopyFrom(matches[0].launch)
+
+
+def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str, str]) -> None:
+    """Explain why a member is not responding, if its data directory is on this machine."""
+    for data_dir in _list_candidate_data_dirs(environ):
+        identity, exit_report = read_exit_report_file(data_dir)
+        if identity is None:
+            continue
+        for member in diagnosis.members:
+            if not member.silence or not _matches_identity(member, identity):
+                continue
+            if exit_report is not None and not has_run_since_exit(identity, exit_report):
+                member.last_words.CopyFrom(exit_report_to_proto(exit_report))
+                add_exit_reasons_to_findings(diagnosis.findings, diagnosis.members)
+            elif not member.HasField("last_words") and is_data_dir_unused(data_dir, identity):
+                member_dir = find_local_member_dir(environ)
+                update_findings_for_stopped_member(
+                    diagnosis.findings,
+                    member,
+                    _describe_lost_address(member_dir) if data_dir == member_dir.data_dir else "",
+                )
+
+
+def _describe_lost_address(member_dir: MemberDir) -> str:
+    """Return a notice if the machine has lost its member's address. The text is empty or starts
+    with a space."""
+    host = read_text_or_empty(member_dir.address_file).partition("\n")[0].partition(" ")[0]
+    if not has_lost_address(member_dir, host):
+        return ""
+    lost = f" This machine no longer has the address {host}."
+    if uses_default_route(member_dir):
+        return f"{lost} `kvorum up` moves the member to the new one."
+    return f"{lost} If it has a new one, start the member with `kvorum up --advertise NEW_ADDRESS`."
+
+
+def _matches_identity(member: pb.MemberReport, identity: MemberIdentity) -> bool:
+    # If no member responds, the diagnosis has no IDs, and uses the endpoints as names.
+    return member.id == identity.member or _split_host_port(member.name) in map(
+        _split_host_port, identity.client_urls
+    )
+
+
+def _split_host_port(url: str) -> tuple[str, str]:
+    host, _, port = url.rpartition("://")[2].rpartition(":")
+    return "localhost" if host in _LOCAL_HOSTS else host, port

@@ -1,0 +1,51 @@
+"""Uses the member that ``kvorum up`` created on this machine, unless other servers are given."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.up.member_dir import MEMBERS_VARIABLE, find_local_member_dir, read_env_file_or_empty
+from kvorum.common.member_env_file import DIR_ENV_VAR, read_member_client_env
+
+_ENDPOINT_FLAGS: Final = frozenset(("discovery-srv", "endpoints"))
+_SECURITY_FLAGS: Final = frozenset(
+    ("auth-jwt-token", "cacert", "cert", "insecure-skip-tls-verify", "insecure-transport", "key")
+)
+_LOGIN_FLAGS: Final = frozenset(("password", "user"))
+_IDENTITY_FLAGS: Final = _LOGIN_FLAGS | {"auth-jwt-token", "cert"}
+OTHER_MEMBERS_KEY: Final = "other members"
+"""The entry of `Invocation.explicit_flags` that has the other members' URLs from the file. It is
+not a flag. Only ``doctor`` uses it."""
+
+
+def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, str]) -> None:
+    """Set the remaining flags from the member's file. If a flag or a variable specifies a server,
+    nothing is set, because the password in the file must not be sent to other servers. Raises
+    `CommandError` if ``KVORUM_DIR`` is set, and cannot be used."""
+    if _ENDPOINT_FLAGS.intersection(invocation.explicit_flags):
+        return
+    if DIR_ENV_VAR in environ:
+        try:
+            variables = read_member_client_env(environ[DIR_ENV_VAR])
+        except ValueError as error:
+            raise CommandError(str(error), EXIT_BAD_ARGS) from None
+    elif "ETCDCTL_ENDPOINTS" in environ:
+        raise CommandError("ETCDCTL_ENDPOINTS is set, but empty", EXIT_BAD_ARGS)
+    elif _SECURITY_FLAGS.intersection(invocation.explicit_flags):
+        return  # as with etcdctl, these are meant for the default server
+    else:
+        variables = read_env_file_or_empty(find_local_member_dir(environ).access_file)
+    skipped = {
+        *invocation.explicit_flags,
+        *(_LOGIN_FLAGS if _IDENTITY_FLAGS.intersection(invocation.explicit_flags) else ()),
+    }
+    for flag in invocation.path[0].shared_flags:
+        value = variables.get(f"ETCDCTL_{flag.name.upper()}")
+        if value and flag.name not in skipped:
+            invocation.explicit_flags[flag.name] = flag.parse_value(value)
+    invocation.explicit_flags[OTHER_MEMBERS_KEY] = [
+        url for url in variables.get(MEMBERS_VARIABLE, "").split(",") if url
+    ]

@@ -1,0 +1,56 @@
+"""The entry point of ``kvorumctl``."""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from typing import Final, NoReturn
+
+from kvorum.cli.ctl.command_definitions import ROOT_COMMAND
+from kvorum.cli.ctl.local_member_defaults import apply_local_member_defaults
+from kvorum.cli.framework import runner
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.env_flags import apply_env_flags
+
+_GC_THRESHOLD: Final = 200_000
+"""The garbage collector only runs after this number of new objects. Most commands finish before."""
+_OFFLINE_COMMANDS: Final = frozenset(("completion", "help", "options", "version"))
+"""The commands that do not connect to a server."""
+
+
+def run_and_exit() -> NoReturn:
+    """Run the program. Two shortcuts save a third of a short command's time: the garbage collector
+    does not run while modules are imported, and memory is not freed before the process exits."""
+    gc.set_threshold(_GC_THRESHOLD)
+    code = main()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def main(args: list[str] | None = None) -> int:
+    return runner.main(ROOT_COMMAND, args, run=run_ctl_command)
+
+
+def run_ctl_command(invocation: Invocation) -> int:
+    """Run a command. Its flags may also come from etcdctl's environment variables, or from the file
+    of a member that ``kvorum up`` created on this machine."""
+    apply_env_flags(invocation, os.environ)
+    if invocation.path[1:] and invocation.path[1].name not in _OFFLINE_COMMANDS:
+        apply_local_member_defaults(invocation, os.environ)
+    if invocation["debug"]:
+        from kvorum.cli.ctl.global_flags import enable_debug_output
+
+        enable_debug_output(invocation)
+    try:
+        return runner.run_command(invocation)
+    except Exception as error:
+        # Imported here because commands such as `help` and `version` do not need a client.
+        from kvorum.client.errors import Error
+
+        if not isinstance(error, Error):
+            raise
+        from kvorum.cli.ctl.error_messages import to_command_error
+
+        raise to_command_error(error, invocation) from None

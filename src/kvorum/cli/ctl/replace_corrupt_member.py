@@ -1,0 +1,184 @@
+"""The part of ``member replace`` that resolves a CORRUPT alarm.
+
+The alarm blocks all writes, so no replacement could join first. Instead, the member is removed, the
+alarm is cleared, and a new member is added with the same URLs, so that the machine can rejoin.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from kvorum.cli.ctl.connection import Connection
+from kvorum.cli.ctl.doctor.local_member_files import add_local_launch_info
+from kvorum.cli.ctl.endpoint_commands import query_endpoints
+from kvorum.cli.ctl.insight_client import MEMBERS
+from kvorum.cli.ctl.printer import write_stdout
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import CommandError
+from kvorum.cli.up.member_replacement import RETRY_INTERVAL_SECONDS, retry_request
+from kvorum.client import Client
+from kvorum.client.errors import Error
+from kvorum.client.results import Member
+from kvorum.client.rpc_methods import ALARM, HASH_KV, MEMBER_REMOVE
+from kvorum.common import errors
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import insightpb
+from kvorum.sidecar.insight.rules import remediation
+from kvorum.sidecar.insight.rules.report_sanitizer import sanitize_member_report
+
+MemberHashes = dict[str, tuple[int, int]]
+"""By member name: the hash of its keys, and the revision of its last compaction."""
+_REPORT_TIMEOUT_SECONDS: Final = 5.0
+"""How long to wait until the members' reports include a member that has just been added."""
+
+
+def fetch_corrupt_member_ids(connection: Connection) -> list[int]:
+    """Return the member IDs in all CORRUPT alarms."""
+    alarms = connection.request(ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET)).alarms
+    return [alarm.memberID for alarm in alarms if alarm.alarm == pb.CORRUPT]
+
+
+def remove_corrupt_member(
+    invocation: Invocation, members: list[Member], old: Member
+) -> Invocation | None:
+    """Remove a member, and clear the CORRUPT alarms if the remaining members have the same data.
+    Return the invocation with their endpoints, or None if the alarm is still active."""
+    others = [member for member in members if member != old]
+    urls = [url for member in others for url in member.client_urls]
+    if not urls:
+        raise CommandError(
+            f"{old.name} has the only copy of the data. Restore the cluster from a backup"
+        )
+    # The given endpoints come last, because the removed member may be among them.
+    remaining = Invocation(
+        invocation.path,
+        invocation.args,
+        {**invocation.explicit_flags, "endpoints": [*urls, *invocation["endpoints"]]},
+        invocation.trailing_count,
+    )
+    connection = Connection(remaining)
+    hashes = _fetch_member_hashes(connection, members)
+    refuse_if_hash_matches_majority(old.name, hashes, len(members))
+    alarmed_ids = fetch_corrupt_member_ids(connection)
+    # A member with an alarm that does not respond may still have the wrong data.
+    unchecked = [
+        member.name for member in others if member.id in alarmed_ids and member.name not in hashes
+    ]
+    if old.id not in alarmed_ids and 0 not in alarmed_ids and len(set(hashes.values())) < 2:
+        raise CommandError(
+            f"the CORRUPT alarm is not for {old.name}. To resolve it first, run `kvorumctl doctor`"
+        )
+    request = pb.MemberRemoveRequest(ID=old.id)
+    retry_request(lambda: connection.request(MEMBER_REMOVE, request), errors.MemberNotFound.message)
+    write_stdout(f"Removed {old.name} from the cluster.\n")
+    hashes.pop(old.name, None)
+    if unchecked or len(set(hashes.values())) > 1:
+        if not unchecked and all(member.id not in alarmed_ids for member in others):
+            # Otherwise, `doctor` would suggest clearing the removed member's alarm.
+            connection.request(
+                ALARM, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.CORRUPT)
+            )
+        write_stdout("The data of other members differs, too. Run `kvorumctl doctor` again.\n")
+        return None
+    for member in alarmed_ids:
+        clear = pb.AlarmRequest(
+            action=pb.AlarmRequest.DEACTIVATE, memberID=member, alarm=pb.CORRUPT
+        )
+        retry_request(partial(connection.request, ALARM, clear), "")
+    write_stdout("Cleared the CORRUPT alarm. The cluster accepts reads and writes again.\n")
+    return remaining
+
+
+def _fetch_member_hashes(connection: Connection, members: list[Member]) -> MemberHashes:
+    """Return the hashes of the members that respond. They are for each member's latest revision,
+    which should be the same everywhere, because the alarm refuses writes."""
+    names = {member.client_urls[0]: member.name for member in members if member.client_urls}
+    request = pb.HashKVRequest()
+    replies = query_endpoints(
+        connection,
+        list(names),
+        lambda conn, endpoint: conn.request(HASH_KV, request, endpoint=endpoint),
+    )
+    return {
+        names[reply.endpoint]: (reply.response.hash, reply.response.compact_revision)
+        for reply in replies
+        if reply.response is not None
+    }
+
+
+def refuse_if_hash_matches_majority(name: str, hashes: MemberHashes, member_count: int) -> None:
+    """Raise `CommandError` if this member agrees with the majority, and another one does not. An
+    etcd leader whose own data is wrong raises the alarm for a healthy follower."""
+    own = hashes.get(name)
+    differing = [other for other, other_hash in hashes.items() if other_hash != own]
+    if own is not None and differing and Counter(hashes.values())[own] > member_count // 2:
+        raise CommandError(
+            f"{name} has the same data as the majority, but {differing[0]} does not. Nothing was"
+            f" changed. Run this instead: kvorumctl member replace {differing[0]}"
+        )
+
+
+def re_add_member(invocation: Invocation, client: Client, old: Member) -> None:
+    """Add a member with the URLs and the role of a removed one, and print how to start it."""
+    # A second voter that has not started yet would stop the first.
+    learner = old.learner or sum(not member.learner for member in client.cluster.members()) == 1
+    retry_request(
+        lambda: client.cluster.add_member(*old.peer_urls, learner=learner),
+        errors.PeerURLExist.message,
+    )
+    members = client.cluster.members()
+    new = next(member for member in members if member.peer_urls == old.peer_urls)
+    promote = f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
+    promote = promote if learner and not old.learner else ""
+    report, reports = wait_for_member_report(Connection(invocation), new.id)
+    if command := remediation.build_rejoin_command(report, reports):
+        instruction = "Run it on its machine" if remediation.get_command_host(report) else "Run it"
+        write_stdout(
+            f"{old.name} can now rejoin. {remediation.explain_rejoin_command(report.launch)} {instruction}, then run"
+            f" `kvorumctl doctor` again:\n{command}\n{promote}"
+        )
+        return
+    cluster = ",".join(
+        f"{old.name if member == new else member.name}={url}"
+        for member in members
+        for url in member.peer_urls
+    )
+    data_dir = report.launch.data_dir or "the value of its --data-dir"
+    write_stdout(
+        f"{old.name} can now rejoin. Run `kvorumctl doctor` on its machine, which may know a single"
+        f" command for that. If it does not, rename the data directory ({data_dir}), and start"
+        f" {old.name} in the same way as before, but with these settings:\n"
+        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n{promote}"
+    )
+
+
+def wait_for_member_report(
+    connection: Connection, member_id: int
+) -> tuple[insightpb.MemberReport, list[insightpb.MemberReport]]:
+    """Return the report on a member that has just been added, and the reports on all members. The
+    first has no launch if no member knows how it ran."""
+    deadline = time.monotonic() + _REPORT_TIMEOUT_SECONDS
+    while True:
+        is_pending = False
+        for name in connection.endpoints:
+            with suppress(Error):  # etcd does not have this method
+                request = insightpb.MembersRequest()
+                response = connection.request(
+                    MEMBERS, request, endpoint=connection.make_endpoint(name)
+                )
+                reports = list(map(sanitize_member_report, response.members))
+                add_local_launch_info(reports, os.environ)
+                report = next(
+                    (candidate for candidate in reports if candidate.id == member_id), None
+                )
+                if report is not None and report.launch.data_dir:
+                    return report, reports
+                is_pending |= report is None
+        if not is_pending or time.monotonic() > deadline:
+            return insightpb.MemberReport(), []
+        time.sleep(RETRY_INTERVAL_SECONDS)

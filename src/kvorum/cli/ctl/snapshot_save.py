@@ -1,0 +1,50 @@
+"""``snapshot save``, which writes a member's database to a file."""
+
+from __future__ import annotations
+
+import sys
+
+from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
+from kvorum.cli.ctl.connection import require_args
+from kvorum.cli.ctl.error_messages import to_command_error
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import EXIT_INTERRUPTED, CommandError
+from kvorum.cli.framework.progress_bar import ProgressBar
+from kvorum.client.aio import snapshot
+from kvorum.client.errors import Error
+from kvorum.pb import etcdserverpb as pb
+
+
+def run_snapshot_save(invocation: Invocation) -> int:
+    [path] = require_args(invocation, 1, 1, "snapshot save expects one argument <filename>")
+    # Here and below: etcdctl uses the same exit code for all errors when saving a backup.
+    if len(invocation["endpoints"]) != 1:
+        names = " ".join(invocation["endpoints"])
+        raise CommandError(
+            f"snapshot must be requested to one selected node, not multiple [{names}]",
+            EXIT_INTERRUPTED,
+        )
+    bar = ProgressBar("saved", "B")
+    version = ""
+
+    def on_chunk(chunk: pb.SnapshotResponse) -> None:
+        nonlocal version
+        version = chunk.version or version
+        bar.advance(len(chunk.blob), chunk.remaining_bytes)
+
+    async def save_snapshot(connections: ClusterConnections) -> None:
+        await snapshot.save_snapshot(connections.transport, connections.view, path, on_chunk)
+
+    try:
+        run_with_connections(invocation, save_snapshot)
+    except Error as error:
+        raise to_command_error(error, invocation, code=EXIT_INTERRUPTED) from None
+    except OSError as error:
+        text = f"open {error.filename}: {(error.strerror or '').lower()}"
+        raise CommandError(f"could not open {error.filename} ({text})", EXIT_INTERRUPTED) from None
+    finally:
+        bar.close()
+    sys.stdout.write(f"Snapshot saved at {path}\n")
+    if version:
+        sys.stdout.write(f"Server version {version}\n")
+    return 0

@@ -1,0 +1,323 @@
+"""``run_top``: show on one page how busy a cluster is, and with what.
+
+Rates and latencies come from the members' metrics, and the busiest keys from a watch on all keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from time import monotonic
+from typing import Final, NamedTuple
+
+from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
+from kvorum.cli.ctl.connection import TlsFlags, parse_endpoint_url
+from kvorum.cli.ctl.error_messages import format_error
+from kvorum.cli.ctl.insight_client import MEMBERS, UNKNOWN_METHOD
+from kvorum.cli.ctl.metrics_scraper import ScrapedMetrics, scrape_metrics
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.client.aio.watch_stream import WatchStream
+from kvorum.client.errors import Error
+from kvorum.client.rpc_methods import MEMBER_LIST, STATUS
+from kvorum.client.session import Endpoint
+from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.stdio import escape_for_terminal
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import insightpb
+
+_MIN_INTERVAL_SECONDS: Final = 0.1
+_MAX_TRACKED_PREFIXES: Final = 10_000
+"""Maximum number of key prefixes that are counted at the same time, to limit memory use."""
+_MAX_SHOWN_PREFIXES: Final = 10
+FSYNC_METRIC: Final = "etcd_disk_wal_fsync_duration_seconds"
+_COMMIT_METRIC: Final = "etcd_disk_backend_commit_duration_seconds"
+ALARM_PATTERN: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
+"""How a member's status reports an alarm."""
+_TABLE_HEADERS: Final = (
+    "MEMBER",
+    "ROLE",
+    "REQUESTS/s",
+    "FAILED/s",
+    "FSYNC",
+    "COMMIT",
+    "WATCHES",
+    "CPU",
+    "MEMORY",
+    "DB",
+    "IN USE",
+    "BEHIND",
+    "CLOCK",
+)
+
+
+class MemberSample(NamedTuple):
+    """One member's response at one moment."""
+
+    time: float
+    status: pb.StatusResponse
+    metrics: ScrapedMetrics
+
+
+def run_top(invocation: Invocation) -> int:
+    if invocation["interval"] < _MIN_INTERVAL_SECONDS:
+        raise CommandError(f"--interval must be at least {_MIN_INTERVAL_SECONDS:g}s", EXIT_BAD_ARGS)
+    is_live = sys.stdout.isatty() and not invocation["once"]
+    with _use_alternate_screen() if is_live else nullcontext(), suppress(KeyboardInterrupt):
+        run_with_connections(
+            invocation,
+            lambda connections: _run_refresh_loop(invocation, connections, is_live=is_live),
+        )
+    return 0
+
+
+async def _run_refresh_loop(
+    invocation: Invocation, connections: ClusterConnections, *, is_live: bool
+) -> None:
+    writes = PrefixWriteCounter(connections)
+    watch_task = asyncio.ensure_future(writes.watch_writes())
+    quit_requested = asyncio.Event()
+    if is_live:
+        loop = asyncio.get_running_loop()
+        loop.add_reader(sys.stdin, lambda: _on_keypress(quit_requested))
+    sampler = MemberSampler(invocation, connections)
+    try:
+        # Rates need two samples, so the first one is not shown.
+        await sampler.sample_all()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(invocation["interval"]):
+                    await quit_requested.wait()
+                    return
+            await sampler.sample_all()
+            page = [*map(escape_for_terminal, sampler.format_table()), "", *writes.format_table()]
+            if not is_live:
+                sys.stdout.write("\n".join(page) + "\n")
+                return
+            _draw_screen(page)
+    finally:
+        watch_task.cancel()
+
+
+def _on_keypress(quit_requested: asyncio.Event) -> None:
+    # An empty read means that the terminal was closed.
+    if os.read(sys.stdin.fileno(), 64)[:1] in (b"q", b"Q", b"\x1b", b""):
+        quit_requested.set()
+
+
+class MemberSampler:
+    """The latest and the previous sample of each member by address, from which rates are computed.
+    ``members`` has all members of the cluster."""
+
+    def __init__(self, invocation: Invocation, connections: ClusterConnections) -> None:
+        self._invocation = invocation
+        self._connections = connections
+        self.members: list[pb.Member] = []
+        self.previous: dict[str, MemberSample] = {}
+        self.latest: dict[str, MemberSample | Error] = {}
+        self._names: dict[str, str] = {}
+        self._clock_offsets: dict[int, float] | None = {}
+        """How much each member's clock differs, by member ID. None if no member can tell."""
+
+    async def sample_all(self) -> None:
+        """Query all members at the same time."""
+        request = pb.MemberListRequest()
+        response = await self._connections.transport.run(
+            self._connections.view.call(MEMBER_LIST, request)
+        )
+        self.members = list(response.members)
+        self._names = {
+            member.clientURLs[0]: member.name for member in response.members if member.clientURLs
+        }
+        self.previous = {
+            url: sample for url, sample in self.latest.items() if not isinstance(sample, Error)
+        }
+        samples, _ = await asyncio.gather(
+            asyncio.gather(*map(self._sample_member, self._names)), self._fetch_clock_offsets()
+        )
+        self.latest = dict(zip(self._names, samples, strict=True))
+
+    async def _fetch_clock_offsets(self) -> None:
+        """Read the clock offsets, which only Kvorum members know."""
+        if self._clock_offsets is None:
+            return
+        session, timeout = self._connections.session, self._connections.view.timeout
+        try:
+            operation = session.call(MEMBERS, insightpb.MembersRequest(), timeout)
+            response = await self._connections.transport.run(operation)
+        except Error as error:
+            self._clock_offsets = None if error.code == UNKNOWN_METHOD else {}
+            return
+        with_offset = (member for member in response.members if member.HasField("clock_offset"))
+        self._clock_offsets = {member.id: member.clock_offset for member in with_offset}
+
+    async def _sample_member(self, address: str) -> MemberSample | Error:
+        url = parse_endpoint_url(address, TlsFlags.from_invocation(self._invocation))
+        endpoint = Endpoint(url, is_configured=True)
+        session, timeout = self._connections.session, self._connections.view.timeout
+        try:
+            operation = session.call(STATUS, pb.StatusRequest(), timeout, at=endpoint)
+            status = await self._connections.transport.run(operation)
+            metrics = await asyncio.to_thread(scrape_metrics, self._invocation, url)
+        except Error as error:
+            return error
+        return MemberSample(monotonic(), status, metrics)
+
+    def format_table(self) -> Iterator[str]:
+        samples = [sample for sample in self.latest.values() if not isinstance(sample, Error)]
+        revision = max((sample.status.header.revision for sample in samples), default=0)
+        yield f"{len(samples)} of {len(self.latest)} members responding, revision {revision:,}"
+        yield ""
+        committed = max((sample.status.raftIndex for sample in samples), default=0)
+        yield from align_columns(
+            [_TABLE_HEADERS, *(self._make_row(url, committed) for url in self.latest)]
+        )
+        # Every member reports all alarms.
+        names = {str(member.ID): member.name for member in self.members}
+        errors = {error.strip() for sample in samples for error in sample.status.errors}
+        for member, alarm in sorted(ALARM_PATTERN.findall("\n".join(errors))):
+            yield f"ALARM {alarm} on {names.get(member, member)}"
+        for url, sample in self.latest.items():
+            if isinstance(sample, Error):
+                yield f"{self._names[url]} at {url}: {format_error(sample)}"
+
+    def _make_row(self, url: str, committed: int) -> tuple[str, ...]:
+        sample, before = self.latest[url], self.previous.get(url)
+        if isinstance(sample, Error):
+            return self._names[url], "unreachable", *[""] * (len(_TABLE_HEADERS) - 2)
+        status = sample.status
+        role = "learner" if status.isLearner else "follower"
+        if status.leader == status.header.member_id:
+            role = "leader"
+        rates = format_rates(before, sample) if before else [""] * 5
+        offset = (self._clock_offsets or {}).get(status.header.member_id)
+        watches = sample.metrics.sum_samples("etcd_debugging_mvcc_watcher_total")
+        return (
+            self._names[url],
+            role,
+            *rates[:4],
+            f"{watches:.0f}",
+            rates[4],
+            format_byte_size(int(sample.metrics.sum_samples("process_resident_memory_bytes"))),
+            format_byte_size(status.dbSize),
+            format_byte_size(status.dbSizeInUse),
+            f"{max(0, committed - status.raftAppliedIndex):,}",
+            "-" if offset is None else f"{offset:+.2f} s",
+        )
+
+
+def format_rates(before: MemberSample, sample: MemberSample) -> list[str]:
+    """Return requests per second, failed requests per second, mean disk latencies and CPU use
+    between two samples of a member."""
+    seconds = sample.time - before.time
+
+    def get_delta(name: str, label: str = "") -> float:
+        return sample.metrics.sum_samples(name, label=label) - before.metrics.sum_samples(
+            name, label=label
+        )
+
+    def format_mean(name: str) -> str:
+        count = get_delta(f"{name}_count")
+        return f"{get_delta(f'{name}_sum') / count * 1000:.1f} ms" if count else "-"
+
+    handled = get_delta("grpc_server_handled_total")
+    failed = handled - get_delta("grpc_server_handled_total", 'grpc_code="OK"')
+    return [
+        f"{handled / seconds:,.0f}",
+        f"{failed / seconds:,.0f}",
+        format_mean(FSYNC_METRIC),
+        format_mean(_COMMIT_METRIC),
+        f"{get_delta('process_cpu_seconds_total') / seconds:.0%}",
+    ]
+
+
+class PrefixWriteCounter:
+    """Counts the writes under each key prefix."""
+
+    def __init__(self, connections: ClusterConnections) -> None:
+        self._connections = connections
+        self._counts: Counter[str] = Counter()
+        self._since = monotonic()
+        self._error = ""
+
+    async def watch_writes(self) -> None:
+        watch = WatchStream(self._connections.transport, self._connections.view, (b"\0", b"\0"))
+        watch.on_response = self._count_events
+        try:
+            while True:
+                await watch.read()
+        except Error as error:
+            self._error = f"cannot count writes: {format_error(error)}"
+
+    def _count_events(self, response: pb.WatchResponse) -> None:
+        for event in response.events:
+            prefix = get_key_prefix(event.kv.key)
+            if prefix in self._counts or len(self._counts) < _MAX_TRACKED_PREFIXES:
+                self._counts[prefix] += 1
+
+    def format_table(self) -> list[str]:
+        """Return a table of the busiest prefixes since the last call."""
+        seconds = monotonic() - self._since
+        counts, self._counts, self._since = self._counts, Counter(), monotonic()
+        if self._error:
+            return [escape_for_terminal(self._error)]
+        rows = [
+            (prefix, f"{count / seconds:,.1f}")
+            for prefix, count in counts.most_common(_MAX_SHOWN_PREFIXES)
+        ]
+        return align_columns([("BUSIEST KEYS", "WRITES/s"), *(rows or [("none", "0")])])
+
+
+def get_key_prefix(key: bytes) -> str:
+    """Return at most the first two parts of a key, such as ``/a/b/`` for ``/a/b/c``."""
+    parts = key.lstrip(b"/").split(b"/")
+    start = b"/" * (len(key) - len(key.lstrip(b"/")))
+    ending = b"/" if len(parts) > 2 else b""
+    return escape_for_terminal(start + b"/".join(parts[:2]) + ending)
+
+
+def align_columns(rows: list[tuple[str, ...]]) -> list[str]:
+    """Format rows as lines with aligned columns: the first column to the left, the others to the
+    right."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = []
+    for first, *rest in rows:
+        cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
+        lines.append("  ".join([f"{first:<{widths[0]}}", *cells]).rstrip())
+    return lines
+
+
+# --- the terminal -------------------------------------------------------------------------------
+
+
+@contextmanager
+def _use_alternate_screen() -> Iterator[None]:
+    """Switch to the terminal's alternate screen, which preserves the previous content, and read
+    keys without waiting for Enter."""
+    import termios
+    import tty
+
+    terminal = sys.stdin.fileno()
+    before = termios.tcgetattr(terminal)
+    sys.stdout.write("\x1b[?1049h\x1b[?25l")
+    try:
+        tty.setcbreak(terminal)
+        yield
+    finally:
+        termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+        sys.stdout.write("\x1b[?25h\x1b[?1049l")
+        sys.stdout.flush()
+
+
+def _draw_screen(page: list[str]) -> None:
+    width, height = os.get_terminal_size()
+    lines = [*page[: height - 2], "", "q: quit"]
+    # Overwrite each line in place. Clearing the page first would make it flicker.
+    sys.stdout.write("\x1b[H" + "".join(f"{line[:width]}\x1b[K\n" for line in lines[:-1]))
+    sys.stdout.write(f"{lines[-1]}\x1b[J")
+    sys.stdout.flush()

@@ -1,0 +1,160 @@
+"""Starts a member from a command line."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NoReturn
+
+from kvorum import compiled_modules
+from kvorum.cli.server import process_setup
+from kvorum.cli.up.member_dir import find_member_dir_by_data_dir
+from kvorum.common import failpoint, log
+from kvorum.common.buildinfo import format_version_output
+from kvorum.common.fast_imports import pause_gc_then_freeze, preload_btrees
+from kvorum.common.redact import redact_arguments
+from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
+from kvorum.config.flag_parser import ParsedCommandLine
+from kvorum.config.logging_setup import configure_logging
+from kvorum.config.startup_log_fields import build_startup_log_fields
+
+if TYPE_CHECKING:
+    from kvorum.member.ipc.exit_report import ExitReport
+
+USAGE_HINT = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
+
+lg = log.get_logger()
+
+
+def start_from_args(
+    args: list[str], on_error: Callable[[ExitReport], None] = lambda _: None
+) -> int:
+    """Run ``kvorum`` with these arguments. Return the exit code: 0 for help, version and a clean
+    exit, 1 for invalid settings or a failed start, and 2 for an invalid command line. If the member
+    stops because of an error, ``on_error`` is called with the reason."""
+    try:
+        _start_failpoints()
+        loaded = load_config(args, os.environ)
+        if isinstance(loaded, ParsedCommandLine):
+            # Imported here because a normal start does not need it.
+            from kvorum.config.help_text import format_help
+
+            sys.stdout.write(format_help() if loaded.wants_help else format_version_output())
+            return 0
+        process_setup.configure_signals()
+        configure_logging(loaded.config)
+    except FlagError as error:
+        sys.stderr.write(f"{error}\n{USAGE_HINT}")
+        return 2
+    except ConfigError as error:
+        return _report_bad_settings(args, error)
+    return _prepare_and_run(args, loaded, on_error)
+
+
+def run_up_command(args: list[str]) -> int:
+    """Run ``kvorum up`` with these arguments, which creates a member's settings and starts it."""
+    from kvorum.cli.up.main import build_parser, main
+
+    options = build_parser().parse_args(args)
+    process_setup.configure_signals()
+    return main(options, start_from_args)
+
+
+def _start_failpoints() -> None:
+    """Enable the failpoints in the environment variables. Raises ConfigError if the variables are
+    malformed."""
+    try:
+        unknown = failpoint.init_from_gofail_env(os.environ)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"failpoints: {error}") from None
+    if unknown:
+        lg.warn("ignoring unknown failpoints", names=unknown)
+
+
+def _report_bad_settings(args: list[str], error: ConfigError) -> int:
+    lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
+    lg.warn("failed to verify flags", error=error)
+    if "--advertise-client-urls is required" in str(error):
+        lg.warn("advertise client URLs are not set", error=error)
+    return 1
+
+
+def _prepare_and_run(
+    args: list[str], loaded: ResolvedConfig, on_error: Callable[[ExitReport], None]
+) -> int:
+    lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
+    for level, msg, fields in loaded.notices:
+        {"info": lg.info, "warn": lg.warn}[level](msg, **fields)
+    _check_data_dir(loaded.config)
+    process_setup.prepare_process()
+    initialized = _is_initialized(loaded.config)
+    lg.info(
+        "starting an etcd server",
+        **build_startup_log_fields(loaded.config, member_initialized=initialized),
+    )
+    # Import the member's modules here, so that the errors above are reported without delay.
+    with pause_gc_then_freeze():
+        preload_btrees()
+        from kvorum.cli.server.member_runner import run_member
+
+    _log_compilation_status()
+    _start_maintenance_tasks(loaded.config)
+    return run_member(loaded.config, on_error)
+
+
+def _start_maintenance_tasks(config: ServerConfig) -> None:
+    """Start the background tasks of a member that ``kvorum up`` created, no matter how it is
+    started."""
+    member_dir = find_member_dir_by_data_dir(config.data_dir)
+    if member_dir is not None:
+        from kvorum.cli.up.background_tasks import start_maintenance_threads
+        from kvorum.cli.up.backup_setup import export_backup_credentials
+
+        export_backup_credentials(member_dir)
+        start_maintenance_threads(member_dir, config)
+
+
+def _log_compilation_status() -> None:
+    """Log whether the hot modules are compiled, because this explains why a member is slow."""
+    if compiled_modules.is_compiled():
+        lg.info("hot modules are compiled")
+    elif os.environ.get("KVORUM_NO_EXTENSIONS"):
+        lg.info("hot modules run as plain Python because KVORUM_NO_EXTENSIONS is set")
+    else:
+        lg.warn("hot modules are not compiled; the member runs at half speed")
+
+
+def _is_initialized(config: ServerConfig) -> bool:
+    """Whether the member has run before, so that it has a write-ahead log."""
+    try:
+        return any(name.endswith(".wal") for name in os.listdir(config.wal_path))
+    except OSError:
+        return False
+
+
+def _check_data_dir(config: ServerConfig) -> None:
+    """Log whether the data directory already contains data. Exit the process if the directory
+    cannot be read, or contains the data of a v2 proxy."""
+    try:
+        names = sorted(os.listdir(config.data_dir))
+    except FileNotFoundError:
+        names = []
+    except OSError as error:
+        _exit_with_data_dir_error("failed to list data directory", config, error)
+    for name in names:
+        # --auto-tls stores its certificates in ``fixtures``.
+        if name not in ("member", "proxy", "fixtures"):
+            lg.warn(
+                "found invalid file under data directory", filename=name, data_dir=config.data_dir
+            )
+    if "proxy" in names:
+        _exit_with_data_dir_error("v2 http proxy data in the data directory", config, None)
+    if "member" in names:
+        lg.info("server has already been initialized", data_dir=config.data_dir, dir_type="member")
+    else:
+        lg.info("Initialize and start etcd server", data_dir=config.data_dir, dir_type="empty")
+
+
+def _exit_with_data_dir_error(msg: str, config: ServerConfig, error: OSError | None) -> NoReturn:
+    lg.fatal(msg, dir=config.data_dir, error=error)

@@ -1,0 +1,277 @@
+"""``kvorum service install``, which runs this machine's member under systemd."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.server.systemd_unit import (
+    SystemdUnitSettings,
+    get_group_ids,
+    is_in_state_dir,
+    render_environment_file,
+    render_unit,
+)
+from kvorum.cli.up import backup_setup as backup_setup_module
+from kvorum.cli.up.errors import SetupError
+from kvorum.cli.up.member_dir import MemberDir, get_default_member_path
+from kvorum.common.member_env_file import DIR_ENV_VAR
+from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
+
+UNIT_PATH: Final = Path("/etc/systemd/system/kvorum.service")
+START_COMMAND: Final = ("systemctl", "enable", "--now", "--no-block", UNIT_PATH.name)
+"""This command does not wait for the member, which may have to wait for a majority."""
+
+_DESCRIPTION: Final = """\
+Run this machine's member under systemd. By default, this is the member that `kvorum up` created in
+/var/lib/kvorum, or in the directory in KVORUM_DIR. Run `kvorum up` in a terminal first, because it
+prints a password and a join command. The service also gets Kvorum's environment variables from this
+terminal, which are stored in a file that only root can read.
+"""
+
+ENV_PREFIXES: Final = ("ETCD_", "KVORUM_", "AWS_", "AZURE_", "GOOGLE_")
+"""The prefixes of environment variables with a member's settings or its archive's credentials."""
+_UNPRIVILEGED_UID: Final = -1
+
+
+def main(args: list[str]) -> int:
+    """Run ``kvorum service`` with these arguments, and return the exit code."""
+    options = _build_parser().parse_args(args)
+    executable = str(Path(sys.argv[0]).absolute())
+    up_options = _parse_up_flags(options.command)
+    member_dir = (
+        MemberDir(up_options.data_dir or get_default_member_path(os.environ))
+        if up_options
+        else None
+    )
+    backup_setup = None
+    required_files = [executable, str(Path(sys.executable).resolve()), __file__]
+    if up_options is not None and member_dir is not None:
+        try:
+            backup_setup = (
+                backup_setup_module.resolve_backup_config(member_dir, up_options.backup_to)
+                if up_options.backup_to
+                else None
+            )
+        except SetupError as setup_error:
+            return _report_failure(str(setup_error))
+        service = _unit_settings_for_up(
+            member_dir,
+            executable,
+            (backup_setup or backup_setup_module.load_backup_config(member_dir)).url,
+        )
+    else:
+        try:
+            loaded = load_config(options.command, os.environ)
+        except (ConfigError, FlagError) as error:
+            return _report_failure(f"A member cannot start with these settings: {error}")
+        if not isinstance(loaded, ResolvedConfig):
+            return _report_failure("These flags do not start a member.")
+        service = _unit_settings_from_config(loaded.config, [executable, *options.command])
+        required_files += _list_configured_files(loaded.config)
+    unit = render_unit(service, str(_get_secrets_path()))
+    if options.action == "show":
+        sys.stdout.write(unit)
+        return 0
+    if sys.platform != "linux":
+        return _report_failure("`kvorum service install` requires Linux with systemd.")
+    if member_dir is not None and not member_dir.has_member:
+        return _report_failure(
+            f"There is no member in {member_dir.path}. First run `kvorum up` as root in a terminal: it"
+            " prints a password and a join command, which should not end up in a log. If the member"
+            f" is in another directory, run: {DIR_ENV_VAR}=DIR kvorum service install"
+        )
+    paths = map(Path, required_files)
+    owner = service.owner
+    unreadable = (
+        find_not_world_readable(paths) if owner is None else find_unreadable_path(paths, owner)
+    )
+    if unreadable:
+        return _report_failure(
+            f"The service's user cannot read {unreadable}. Install Kvorum in a directory that all users"
+            " can read, such as /opt/kvorum. Move private keys to the member's directory, or allow"
+            " the service's user to read them."
+        )
+    if member_dir is not None and backup_setup is not None:
+        backup_setup_module.save_backup_config(member_dir, backup_setup, print)
+        print("If the service is already running, restart it: systemctl restart kvorum")
+    return _install_unit(unit, service.secrets)
+
+
+def _install_unit(unit: str, secrets: Mapping[str, str]) -> int:
+    try:
+        _write_secrets(secrets)
+        UNIT_PATH.write_text(unit)
+        subprocess.run(["systemctl", "daemon-reload"], check=True)
+        subprocess.run(START_COMMAND, check=True)
+    except OSError as error:
+        return _report_failure(
+            f"{error.filename}: {error.strerror}. This command requires root and systemd."
+        )
+    except subprocess.CalledProcessError as error:
+        return _report_failure(
+            f"Created {UNIT_PATH}, but this command failed: {shlex.join(error.cmd)}"
+        )
+    print(
+        f"The member now runs under systemd, as {UNIT_PATH}. To check it: systemctl status kvorum"
+    )
+    return 0
+
+
+def _report_failure(message: str) -> int:
+    print(message, file=sys.stderr)
+    return 1
+
+
+def _build_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="kvorum service", description=_DESCRIPTION, allow_abbrev=False
+    )
+    parser.add_argument(
+        "action",
+        choices=["install", "show"],
+        help="install and start the service, or only show its unit file",
+    )
+    parser.add_argument(
+        "command",
+        nargs=argparse.REMAINDER,
+        help="arguments for `kvorum`, such as --config-file /etc/kvorum.yaml (default: up)",
+    )
+    return parser
+
+
+# --- settings that the service takes from the terminal ------------------------------------------
+
+
+def _parse_up_flags(command: list[str]) -> argparse.Namespace | None:
+    """Return the flags of ``kvorum up``; None for any other command."""
+    # With only this flag, the user wants backups for the existing member, and not a new member.
+    flags = [arg.partition("=")[0] for arg in command if arg.startswith("-")]
+    if flags == ["--backup-to"] and command[0].startswith("-"):
+        command = ["up", *command]
+    if command[:1] not in ([], ["up"]):
+        return None
+    from kvorum.cli.up.main import build_parser
+
+    return build_parser().parse_args(command[1:])
+
+
+def _unit_settings_for_up(
+    member_dir: MemberDir, executable: str, backup_to: str
+) -> SystemdUnitSettings:
+    archive = _get_archive_dir(backup_to)
+    # Omit the flags of `up`: they are only for the first start, and a join token is a secret.
+    return SystemdUnitSettings(
+        [executable, "up"],
+        writable_dirs=[member_dir.path],
+        required_paths=[member_dir.config_file, member_dir.data_dir],
+        owner=_choose_service_uid([member_dir.path], archive),
+        archive_dir=archive,
+        variables={DIR_ENV_VAR: member_dir.path},
+        secrets=_filter_environment(os.environ),
+    )
+
+
+def _unit_settings_from_config(config: ServerConfig, command: list[str]) -> SystemdUnitSettings:
+    log_dirs = [os.path.dirname(output) for output in config.log_outputs if os.path.isabs(output)]
+    configured = dict.fromkeys(filter(None, (config.data_dir, config.wal_dir, *log_dirs)))
+    directories = list(map(_find_existing_ancestor, configured))
+    archive = _get_archive_dir(config.backup_to)
+    owner = _choose_service_uid(directories, archive)
+    cwd = os.getcwd()
+    return SystemdUnitSettings(
+        command,
+        writable_dirs=directories,
+        required_paths=[
+            os.path.abspath(path)
+            for path in (config.member_dir, config.wal_path)
+            if os.path.exists(path)
+        ],
+        owner=owner,
+        archive_dir=archive,
+        variables={},
+        secrets=_filter_environment(os.environ),
+        # Omit a directory that the service's user cannot enter.
+        working_dir="" if owner is None and find_not_world_readable([Path(cwd)]) else cwd,
+    )
+
+
+def _find_existing_ancestor(path: str) -> str:
+    """Return the path, or its nearest parent that exists."""
+    path = os.path.abspath(path)
+    # systemd creates everything in its state directory.
+    while not os.path.exists(path) and not is_in_state_dir(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def _get_archive_dir(url: str) -> str:
+    """Return the directory of an archive; empty for a bucket, or for a path inside systemd's state
+    directory."""
+    directory = url.removeprefix("file://") if url.startswith("file://") else ""
+    return "" if is_in_state_dir(directory) else directory
+
+
+def _choose_service_uid(directories: list[str], archive: str) -> int | None:
+    """Return the ID of the user who must run a member that writes to these directories. None means
+    a dynamic user of systemd."""
+    owned_dir = next((path for path in directories if not is_in_state_dir(path)), None)
+    if owned_dir is None and archive:
+        # A dynamic user could not own the backups, because its ID changes.
+        owned_dir = directories[0]
+    return None if owned_dir is None else os.stat(_find_existing_ancestor(owned_dir)).st_uid
+
+
+def _filter_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    return {
+        name: value
+        for name, value in sorted(environ.items())
+        if name.startswith(ENV_PREFIXES) and name != DIR_ENV_VAR
+    }
+
+
+def _list_configured_files(config: ServerConfig) -> list[str]:
+    """Return the files in the settings, except for those that systemd makes readable for the
+    service's user."""
+    configured = (value for name, value in vars(config).items() if name.endswith("_file"))
+    paths = [os.path.abspath(path) for path in configured if path and os.path.exists(path)]
+    return [path for path in paths if not is_in_state_dir(path)]
+
+
+def _get_secrets_path() -> Path:
+    return UNIT_PATH.with_suffix(".env")
+
+
+def _write_secrets(variables: Mapping[str, str]) -> None:
+    path = _get_secrets_path()
+    with suppress(FileNotFoundError):
+        path.unlink()
+    if variables:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+            file.write(render_environment_file(variables))
+
+
+def find_not_world_readable(paths: Iterable[Path]) -> Path | None:
+    """Return the first of these files, or of their parent directories, that some user cannot
+    access."""
+    return find_unreadable_path(paths, _UNPRIVILEGED_UID)
+
+
+def find_unreadable_path(paths: Iterable[Path], uid: int) -> Path | None:
+    """Return the first of these files, or of their parent directories, that this user cannot
+    access. Root is treated like any other user, because the service has no capabilities."""
+    groups = get_group_ids(uid)
+    for path in paths:
+        for part in (*reversed(path.parents), path):
+            stat = os.stat(part)
+            shift = 6 if stat.st_uid == uid else 3 if stat.st_gid in groups else 0
+            if not stat.st_mode >> shift & (0o1 if part.is_dir() else 0o4):
+                return part
+    return None

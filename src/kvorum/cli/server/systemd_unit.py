@@ -1,0 +1,185 @@
+"""Creates the systemd unit for a member."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from kvorum.cli.up.member_dir import SYSTEM_DIR
+
+_UNQUOTED_WORD: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
+_QUOTED_ESCAPES: Final = str.maketrans(
+    {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"}
+)
+_ENV_FILE_ESCAPES: Final = str.maketrans({char: f"\\{char}" for char in '\\"$`'})
+
+
+class SystemdUnitSettings(NamedTuple):
+    """The command of a member, and the settings that it takes from the terminal."""
+
+    command: list[str]
+    """The program's absolute path and its arguments."""
+    writable_dirs: list[str]
+    """The directories that the member writes to."""
+    required_paths: list[str]
+    """The files of the existing member. If they are missing, the service must not start a new
+    one."""
+    owner: int | None
+    """The user ID of the member; None for a dynamic user of systemd."""
+    variables: dict[str, str]
+    """Environment variables that every user of the machine can read."""
+    secrets: dict[str, str]
+    """Environment variables in a file that only root can read."""
+    working_dir: str = ""
+    """The working directory; empty for none."""
+    archive_dir: str = ""
+    """The directory for backups, if it is not in systemd's state directory. The member also runs if this
+    directory is not mounted."""
+
+
+_UNIT_TEMPLATE: Final = """\
+# Written by `kvorum service install`. To change a setting: systemctl edit kvorum
+[Unit]
+Description=Kvorum, a member of a replicated key-value store
+Wants=network-online.target
+After=network-online.target remote-fs.target
+{conditions}
+[Service]
+Type=notify
+{context}# A member is ready once its cluster has a majority. Wait for that without a time limit.
+TimeoutStartSec=infinity
+# A member that was removed from its cluster exits with 0, and is not restarted.
+Restart=on-failure
+RestartSec=5
+
+# Each client and each peer uses a file descriptor.
+LimitNOFILE=65536
+# If memory runs out, the kernel stops other processes first.
+OOMScoreAdjust=-500
+
+{user}UMask=0077
+CapabilityBoundingSet=
+LockPersonality=yes
+PrivateDevices=yes
+PrivateUsers=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectProc=invisible
+RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
+RestrictNamespaces=yes
+RestrictRealtime=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallFilter=~@privileged
+SystemCallErrorNumber=EPERM
+# MemoryDenyWriteExecute is not set, because Python's ctypes needs such memory with old versions of
+# libffi.
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+_DYNAMIC_USER_SECTION: Final = """\
+# A user that only exists for this service, and can only write to /var/lib/kvorum.
+# At the first start, systemd changes the owner of the existing files there to this user.
+DynamicUser=yes
+StateDirectory=kvorum
+StateDirectoryMode=0700
+"""
+
+_FIXED_USER_TEMPLATE: Final = """\
+# The owner of the member's files. The service can only write to these directories.
+User={user}
+ReadWritePaths={places}
+NoNewPrivileges=yes
+PrivateTmp=yes
+ProtectSystem=strict
+RestrictSUIDSGID=yes
+"""
+
+
+def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
+    """Return the text of the unit."""
+    conditions = [f"RequiresMountsFor={_quote_words(service.writable_dirs)}"]
+    if service.required_paths:
+        conditions.append("# If these files are missing, do not start a new and empty member.")
+    conditions += [f"AssertPathExists={_escape_path(path)}" for path in service.required_paths]
+    context = [
+        f"Environment={_quote_word(f'{name}={value}')}" for name, value in service.variables.items()
+    ]
+    if service.secrets:
+        context.append(f"EnvironmentFile={_escape_path(secrets_file)}")
+    if service.working_dir:
+        # Because of the dash, the service also starts if the directory does not exist.
+        context.append(f"WorkingDirectory=-{_escape_path(service.working_dir)}")
+    executable, *arguments = service.command
+    # systemd replaces variables in the arguments, but not in the program's path.
+    words = [_quote_word(executable), *(_quote_word(word.replace("$", "$$")) for word in arguments)]
+    context.append(f"ExecStart={' '.join(words)}")
+    user = _DYNAMIC_USER_SECTION
+    if service.owner is not None:
+        # Because of the dash, a directory that is missing is not an error.
+        writable_dirs = [
+            *service.writable_dirs,
+            *([f"-{service.archive_dir}"] if service.archive_dir else []),
+        ]
+        user = _FIXED_USER_TEMPLATE.format(
+            user=_get_user_name(service.owner), places=_quote_words(writable_dirs)
+        )
+    return _UNIT_TEMPLATE.format(
+        conditions=_join_lines(conditions), context=_join_lines(context), user=user
+    )
+
+
+def is_in_state_dir(path: str) -> bool:
+    """Whether a path is in the directory that systemd assigns to a dynamic user."""
+    return f"{path}/".startswith(f"{SYSTEM_DIR}/")
+
+
+def render_environment_file(variables: Mapping[str, str]) -> str:
+    """Return the contents of a file for ``EnvironmentFile=``."""
+    return _join_lines(
+        f'{name}="{value.translate(_ENV_FILE_ESCAPES)}"' for name, value in variables.items()
+    )
+
+
+def _join_lines(lines: Iterable[str]) -> str:
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _escape_path(path: str) -> str:
+    """Escape a path for settings that consist of one path."""
+    return path.replace("%", "%%")
+
+
+def _quote_words(words: Iterable[str]) -> str:
+    return " ".join(map(_quote_word, words))
+
+
+def _quote_word(word: str) -> str:
+    """Escape one word for systemd, where % starts a specifier, and quoted strings are as in C."""
+    text = word.replace("%", "%%")
+    return text if _UNQUOTED_WORD.fullmatch(text) else f'"{text.translate(_QUOTED_ESCAPES)}"'
+
+
+def _get_user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def get_group_ids(uid: int) -> list[int]:
+    """Return the groups of a service that runs as this user."""
+    try:
+        user = pwd.getpwuid(uid)
+    except KeyError:
+        return []
+    return os.getgrouplist(user.pw_name, user.pw_gid)

@@ -1,0 +1,89 @@
+"""Finds the files in a data directory, waits for files that are in use, and converts errors to
+messages."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, TypeVar
+
+from kvorum.bolt.errors import BoltError, BoltLockedError
+from kvorum.cli.framework.errors import CommandError
+from kvorum.common import log
+from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
+from kvorum.member.snap.errors import SnapError
+from kvorum.member.wal.errors import WALError
+
+T = TypeVar("T")
+
+ETCD_DB_NAME: Final = "db"
+"""The name of etcd's database in ``member/snap``. Kvorum's is `DB_FILE_NAME`."""
+LOCK_RETRY_SECONDS: Final = 0.05
+"""Seconds between two attempts to open a database that is in use."""
+
+
+@contextmanager
+def translate_file_errors(template: str = "{}") -> Iterator[None]:
+    """Convert errors about files to a `CommandError`. ``template`` is its message, with ``{}`` as a
+    placeholder for the error. Log lines are written to standard error in a readable format."""
+    log.configure_logging(format="console")
+    try:
+        yield
+    except (BackendError, BoltError, SnapError, WALError) as error:
+        raise CommandError(template.format(error)) from error
+    except OSError as error:
+        raise CommandError(template.format(format_os_error(error))) from error
+
+
+def format_os_error(error: OSError) -> str:
+    """Return the error message in Go's form: ``open backup.db: permission denied``."""
+    reason = (error.strerror or str(error)).lower()
+    return f"open {error.filename}: {reason}" if error.filename else reason
+
+
+def check_exists(path: Path, template: str = "{}") -> None:
+    """Raise `CommandError` with etcdutl's message if a file does not exist. For ``template``, see
+    `translate_file_errors`."""
+    try:
+        path.stat()
+    except OSError as error:
+        text = f"stat {path}: {(error.strerror or '').lower()}"
+        raise CommandError(template.format(text)) from None
+
+
+def get_snap_dir(data_dir: Path) -> Path:
+    return data_dir / "member" / "snap"
+
+
+def get_wal_dir(data_dir: Path) -> Path:
+    return data_dir / "member" / "wal"
+
+
+def find_database_in_data_dir(data_dir: Path) -> Path:
+    """Return the database that a Kvorum member would use in this directory. If there are both
+    kinds, this is Kvorum's."""
+    kvorum_db = get_snap_dir(data_dir) / DB_FILE_NAME
+    return kvorum_db if kvorum_db.exists() else get_snap_dir(data_dir) / ETCD_DB_NAME
+
+
+def resolve_database_path(path: Path) -> Path:
+    """Return the path itself if it is a file, or the path of the database in a data directory.
+    Raises `CommandError` if the file does not exist."""
+    db_path = find_database_in_data_dir(path) if path.is_dir() else path
+    check_exists(db_path)
+    return db_path
+
+
+def retry_while_locked(attempt: Callable[[], T], timeout: float) -> T:
+    """Try to open a database, and retry for up to ``timeout`` seconds while another process uses
+    it. 0 means no limit."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return attempt()
+        except (BoltLockedError, DatabaseLockedError):
+            if timeout and time.monotonic() >= deadline:
+                raise
+            time.sleep(LOCK_RETRY_SECONDS)

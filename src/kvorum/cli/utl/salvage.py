@@ -1,0 +1,142 @@
+"""``salvage``, which lets a member start again by replacing or dropping its corrupt records."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import CommandError, UsageError
+from kvorum.cli.utl.data_dir_files import check_exists, get_snap_dir, translate_file_errors
+from kvorum.common.types import MemberID
+from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
+from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
+from kvorum.member.membership import RaftCluster
+from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
+from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key, main_revision
+from kvorum.member.mvcc.store_reader import StoreReader
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.replace_db import write_records
+
+BACKUP_SUFFIX = ".before-salvage"
+
+
+def run_salvage(invocation: Invocation) -> int:
+    if not invocation["data-dir"]:
+        raise UsageError('required flag(s) "data-dir" not set')
+    path = get_snap_dir(Path(invocation["data-dir"])) / DB_FILE_NAME
+    check_exists(path)
+    with translate_file_errors():
+        manifest = DataDirManifest(path.parent.parent)
+        is_corrupt = _has_corrupt_records(path)
+        if invocation["from"] and is_corrupt:
+            result = _repair_records_from(path, Path(invocation["from"]))
+        else:
+            result = (_drop_corrupt_records if is_corrupt else _discard_suspect_index)(
+                path, manifest
+            )
+        # Copying records does not fix a suspect index, so clearing that fault takes another run.
+        if manifest.data.fault == StorageFault.SUSPECT and not (invocation["from"] and is_corrupt):
+            manifest.update(fault=StorageFault.NONE, last_scrub=0.0)
+    sys.stdout.write(f"{result}\n")
+    return 0
+
+
+def _has_corrupt_records(path: Path) -> bool:
+    try:
+        check_file_integrity(path, check_records=True)
+    except RecordChecksumError:
+        return True
+    except CorruptDatabaseError as error:
+        raise CommandError(
+            f"{path} cannot be salvaged, because {error}. Restore a backup"
+        ) from error
+    return False
+
+
+def _discard_suspect_index(path: Path, manifest: DataDirManifest) -> str:
+    """Delete an index that may be wrong, and return a summary."""
+    if manifest.data.fault != StorageFault.SUSPECT:
+        return f"{path} has no damaged records. Nothing was changed."
+    with closing(Backend(path)) as backend:
+        backend.index_file.remove()
+    return "The records are used as they are. You can start the member again."
+
+
+def _repair_records_from(path: Path, source: Path) -> str:
+    """Replace the corrupt records that are intact in ``source``, and return a summary."""
+    check_exists(source)
+    with closing(Backend(path)) as backend:
+        corrupt = list_corrupt_revisions(backend)
+    local_records, source_records = (
+        _read_raw_records(path, corrupt),
+        _read_raw_records(source, corrupt),
+    )
+    # Either the record or its checksum must match, or the source may be from another cluster.
+    copies = {
+        rev: copy[:-CHECKSUM_BYTES]
+        for rev, copy in source_records.items()
+        if checksum_matches(rev, copy)
+        and (
+            copy[-CHECKSUM_BYTES:] == local_records[rev][-CHECKSUM_BYTES:]
+            or copy[:-CHECKSUM_BYTES] == local_records[rev][:-CHECKSUM_BYTES]
+        )
+    }
+    write_records(path, copies)
+    if missing := [rev for rev in corrupt if rev not in copies]:
+        raise CommandError(
+            f"{source} has no intact copy of these revisions: {_format_revisions(missing)}. Try the database"
+            " of another member"
+        )
+    return f"Repaired the writes of these revisions: {_format_revisions(corrupt)}. Nothing is lost."
+
+
+def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
+    """Return records with their checksums, whether or not they are intact."""
+    try:
+        with (
+            lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=1) as env,
+            env.begin() as txn,
+        ):
+            table = env.open_db(Bucket.KEY.encode(), txn, create=False)
+            return {rev: stored for rev in revisions if (stored := txn.get(rev, None, table))}
+    except lmdb.Error as error:
+        raise CommandError(f"cannot read {path} as a member's database: {error}") from error
+
+
+def _drop_corrupt_records(path: Path, manifest: DataDirManifest) -> str:
+    """Delete the corrupt records, and return a summary."""
+    with closing(Backend(path)) as backend:
+        cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
+        cluster.restore()
+        store.load_compaction_markers()
+        shutil.copy(path, f"{path}{BACKUP_SUFFIX}")
+        lost = list_corrupt_revisions(backend)
+        # The log would rebuild the database as it was, not as clients see it from now on.
+        manifest.update(log_is_complete=False)
+        if has_peers := len(cluster.members) > 1:
+            manifest.update(fault=StorageFault.DIVERGED)
+        backend.index_file.remove()
+        backend.delete_revisions(lost)
+        # Without this, a watch would skip the lost revisions without an error.
+        backend.put(Bucket.META, SCHEDULED_COMPACT_KEY, encode_rev_key(store.rev))
+        backend.commit_now()
+    return (
+        f"Dropped the damaged writes of these revisions: {_format_revisions(lost)}.\n"
+        "Their keys are now missing, or have an earlier value. All history is compacted.\n"
+        f"The damaged database is kept as {path}{BACKUP_SUFFIX}.\n"
+    ) + (
+        "It now differs from the other members, so only a new cluster can be restored from it."
+        if has_peers
+        else f"You can start the member again. Check the writes after revision {store.rev}: they"
+        " are applied again, and a transaction that compares a lost key may take its other branch."
+    )
+
+
+def _format_revisions(revisions: list[bytes]) -> str:
+    return ", ".join(map(str, sorted(set(map(main_revision, revisions)))))

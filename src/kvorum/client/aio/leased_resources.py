@@ -1,0 +1,413 @@
+"""Leases that are renewed automatically, and the locks and elections that depend on them.
+
+The keys are the same as etcdctl's. Each participant writes a key below the queue's name, named
+after its lease. The participant with the oldest key has the lock, or leads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+from contextlib import suppress
+from time import monotonic
+from typing import Final, TypeVar
+
+from kvorum.client.aio.resource_lifecycle import (
+    RELEASE_TIMEOUT_SECONDS,
+    Resource,
+    current_task_or_thread,
+)
+from kvorum.client.aio.retry_tasks import (
+    cancel_and_wait,
+    log,
+    retry_while_unavailable,
+    start_background_task,
+)
+from kvorum.client.aio.transport import Transport
+from kvorum.client.aio.watch_stream import WatchStream
+from kvorum.client.backoff import OutageBackoff
+from kvorum.client.errors import (
+    Compacted,
+    Error,
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    Unavailable,
+    WaitTimeout,
+)
+from kvorum.client.lease import Lease, Lock, boottime
+from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.transactions import commit
+from kvorum.client.operations.watch import PROGRESS_MARKER
+from kvorum.client.results import StrOrBytes
+from kvorum.client.rpc_methods import IDEMPOTENT_TXN, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE
+from kvorum.client.session import DeadlineExceeded
+from kvorum.client.txn_ops import Get, Key, Put
+from kvorum.client.validation import check_int, check_seconds
+from kvorum.pb import etcdserverpb as pb
+
+T = TypeVar("T")
+
+_RENEWALS_PER_TTL: Final = 3
+"""A lease is renewed after a third of its lifetime, as in etcd's client."""
+_RETRY_INTERVAL_SECONDS: Final = 0.5
+"""Seconds before a failed request is retried."""
+_HELD_LOCKS: Final[dict[tuple[object, bytes], Lock]] = {}
+"""The locks held in this process, by owner (a task or thread) and queue."""
+
+
+class LeaseBackedResource(Resource[T]):
+    """A resource that depends on a lease. The lease is renewed until it is released or lost."""
+
+    def __init__(self, transport: Transport, view: SessionView, ttl: int) -> None:
+        self.lease = Lease(0, check_int("ttl", ttl, 1), 0.0)
+        self._transport = transport
+        self._view = view
+        self._ttl = ttl
+        self._expires_at = 0.0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def __str__(self) -> str:
+        return f"lease {self.lease.id:x}"
+
+    async def grant_lease(self) -> Lease:
+        """Create a new lease. The client chooses the lease's ID, so that it can revoke the lease
+        even if the response is lost."""
+        # Never 0, because etcd would then choose the ID itself.
+        self.lease = Lease(1 + secrets.randbits(62), self._ttl, 0.0)
+        self._expires_at = boottime() + self._ttl
+        # The server starts counting when the request arrives. The client counts from here, so the
+        # lease expires on this side first, and no client believes that it holds a lock which
+        # another one can get.
+        sent_at = boottime()
+        request = pb.LeaseGrantRequest(ID=self.lease.id, TTL=self._ttl)
+        try:
+            response = await self._transport.run(self._view.call(LEASE_GRANT, request))
+        except Unavailable:
+            self._expires_at = 0.0  # no server can be reached to revoke it, either
+            raise
+        except InvalidRequest as error:
+            if error.message != "etcdserver: lease already exists":
+                raise
+            # An earlier attempt created it, with at least this lifetime.
+        else:
+            self.lease.ttl = response.TTL
+        self._expires_at = sent_at + self.lease.ttl
+        self.lease.set_expiry(self._expires_at)
+        self.is_lost = False
+        self._tasks = [start_background_task(self._keep_alive_loop())]
+        return self.lease
+
+    async def close(self) -> None:
+        """Revoke the lease, which deletes the keys attached to it."""
+        # An application that was frozen may get here before `_keep_alive_loop` notices that the time is up.
+        if boottime() >= self._expires_at and not all(task.done() for task in self._tasks):
+            self.mark_lost("it could not be renewed in time")
+        # Stop the tasks first. They would mistake what follows for a loss.
+        await cancel_and_wait(self._tasks)
+        self.lease.mark_ended()
+        if boottime() >= self._expires_at:
+            return  # it has expired, or was never requested
+        request = pb.LeaseRevokeRequest(ID=self.lease.id)
+        with suppress(LeaseLost):
+            await self._transport.run(
+                self._view.session.call(LEASE_REVOKE, request, RELEASE_TIMEOUT_SECONDS)
+            )
+        self._expires_at = 0.0
+
+    def mark_lost(self, reason: str) -> None:
+        """Record that the lease or its key was lost, and report it once."""
+        if self.is_lost:
+            return
+        log.warning("%s was lost: %s", self, reason)
+        self.is_lost = True
+        self.lease.mark_ended()
+        for task in self._tasks:
+            # A task that notices the loss calls this method itself, and ends afterwards.
+            if task is not asyncio.current_task():
+                task.cancel()
+        if self.on_lost is not None:
+            self.on_lost()
+
+    async def _keep_alive_loop(self) -> None:
+        request = pb.LeaseKeepAliveRequest(ID=self.lease.id)
+        delay = self.lease.ttl / _RENEWALS_PER_TTL
+        while True:
+            await asyncio.sleep(min(delay, max(self._expires_at - boottime(), 0)))
+            sent_at = boottime()
+            remaining = self._expires_at - sent_at
+            if remaining <= 0:
+                self.mark_lost("it could not be renewed in time")
+                return
+            if sent_at > self.lease._heartbeat_deadline:
+                self.mark_lost("the program has missed a heartbeat")
+                return
+            try:
+                response = await self._transport.run(
+                    self._view.session.call(KEEP_ALIVE, request, min(remaining, self._view.timeout))
+                )
+            except (Unavailable, OutcomeUnknown):
+                delay = _RETRY_INTERVAL_SECONDS
+                continue
+            except Exception as error:
+                self.mark_lost(str(error))
+                return
+            # This is etcd's response for a lease that does not exist: no error, but no lifetime
+            # either.
+            if response.TTL <= 0:
+                self._expires_at = 0.0
+                self.mark_lost("it expired or was revoked")
+                return
+            self._expires_at = sent_at + response.TTL
+            self.lease.set_expiry(self._expires_at)
+            delay = response.TTL / _RENEWALS_PER_TTL
+
+
+class LeaseResource(LeaseBackedResource[Lease]):
+    """A lease without a lock."""
+
+    async def acquire(self) -> Lease:
+        return await self.grant_lease()
+
+
+class LockResource(LeaseBackedResource[Lock]):
+    """A position in the queue for a lock or an election, and then the lock itself. Raises
+    WaitTimeout if it does not reach the front within ``timeout`` seconds; 0 checks once. Raises
+    Unavailable if no server responds to the first request, or at the timeout."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        view: SessionView,
+        name: StrOrBytes,
+        value: StrOrBytes,
+        *,
+        ttl: int,
+        timeout: float | None = None,
+    ) -> None:
+        # The value tells others who holds the lock. It is text, even if the client is typed.
+        super().__init__(transport, view.replace(model=bytes), ttl)
+        self._name = name
+        self._queue_range = view.namespace.lock_queue_range(name)
+        self._value = self._view.encode_value(value)
+        self._timeout = None if timeout is None else check_seconds("timeout", timeout)
+        self._registry_key = current_task_or_thread(), self._queue_range[0]
+
+    async def acquire(self) -> Lock:
+        deadline = None if self._timeout is None else monotonic() + self._timeout
+        original_view, self._view = self._view, self._view.replace(deadline=deadline)
+        await self.grant_lease()
+        while (lock := await self._wait_for_lock(deadline)) is None:
+            # The lease was lost while waiting: start again at the end of the queue.
+            await retry_while_unavailable(self.grant_lease, self._new_backoff())
+        self._view = original_view
+        self._tasks.append(start_background_task(self._watch_lock_key(lock)))
+        _HELD_LOCKS[self._registry_key] = lock
+        return lock
+
+    def _new_backoff(self) -> OutageBackoff:
+        return OutageBackoff(f"the lock {self._name!r}", self._view.deadline)
+
+    async def close(self) -> None:
+        if _HELD_LOCKS.get(self._registry_key) is self.lease:
+            del _HELD_LOCKS[self._registry_key]
+        await super().close()
+
+    async def _join_queue(self) -> Lock:
+        """Write the key, unless an earlier attempt has already done so. No other client creates a
+        key with this name."""
+        raw_key = self._queue_range[0] + b"%x" % self.lease.id
+        key = Key(self._view.namespace.to_client_key(raw_key))
+        put = Put(key, self._value, lease=self.lease.id)
+        plan = commit(self._view, (put,), key.missing, Get(key), method=IDEMPOTENT_TXN)
+        result = await self._transport.run(plan)
+        token = result.revision if result else result.found[key].create_revision
+        lock = self.lease = Lock(self.lease, key=key, raw_key=raw_key, token=token)
+        return lock
+
+    async def _wait_for_lock(self, deadline: float | None) -> Lock | None:
+        """Join the queue, and wait until there is no older key. Return None if the lease is lost
+        before that."""
+        lock = None
+        try:
+            # This has no time limit until the lease is lost. The limit is then set to now, which
+            # interrupts whatever the code below is waiting for.
+            async with asyncio.timeout(None) as loss_timeout:
+                self.on_lost = lambda: loss_timeout.reschedule(0)
+                lock = await retry_while_unavailable(self._join_queue, self._new_backoff())
+                while (predecessor := await self._find_predecessor(lock)) is not None:
+                    if deadline is not None and monotonic() >= deadline:
+                        raise WaitTimeout(f"another client holds {self._name!r}")
+                    await retry_while_unavailable(self._check_self_deadlock, self._new_backoff())
+                    # Each client watches only the key before its own, as in etcd's client. If all
+                    # of them watched the holder's key, its deletion would wake them all for a
+                    # single lock.
+                    await self._wait_for_deletion(predecessor, deadline)
+        except TimeoutError:
+            if not self.is_lost:
+                raise
+        except LeaseLost as error:
+            self.on_lost = None
+            self.mark_lost(str(error))
+        finally:
+            self.on_lost = None
+        return None if self.is_lost else lock
+
+    async def _check_self_deadlock(self) -> None:
+        """Raise RuntimeError if the caller already holds this lock and would wait for itself
+        forever. The lock with this name may belong to another cluster, so this checks whether its
+        key exists here."""
+        held_lock = _HELD_LOCKS.get(self._registry_key)
+        if self._timeout is None and held_lock is not None and held_lock.held:
+            request = pb.RangeRequest(key=held_lock.raw_key, count_only=True)
+            if (await self._transport.run(self._view.call(RANGE, request))).count:
+                raise RuntimeError(
+                    f"{self._name!r} is already held here, so this would wait for itself forever"
+                )
+
+    async def _find_predecessor(self, lock: Lock) -> bytes | None:
+        """Return the key that precedes the lock's key in the queue. Mark the lock as lost if its
+        key was deleted."""
+
+        async def fetch_queue_tail() -> pb.RangeResponse:
+            request = pb.RangeRequest(
+                key=self._queue_range[0],
+                range_end=self._queue_range[1],
+                max_create_revision=lock.token,
+                sort_order=pb.RangeRequest.DESCEND,
+                sort_target=pb.RangeRequest.CREATE,
+                limit=2,
+                keys_only=True,
+            )
+            return await self._transport.run(self._view.call(RANGE, request))
+
+        response = await retry_while_unavailable(fetch_queue_tail, self._new_backoff())
+        self._revision = response.header.revision
+        if not response.kvs or response.kvs[0].create_revision != lock.token:
+            self.mark_lost("its key was deleted")
+            return None
+        return response.kvs[1].key if len(response.kvs) > 1 else None
+
+    async def _wait_for_deletion(self, key: bytes, deadline: float | None) -> None:
+        """Wait until the key may have been deleted since the last check, or until the time is
+        up."""
+        stream = WatchStream(self._transport, self._view, (key, b""), after=self._revision)
+        exists = True
+        try:
+            while exists:
+                batch = await stream.read(deadline)
+                exists = all(change is PROGRESS_MARKER or change.entry for change, _ in batch)
+        except (Compacted, DeadlineExceeded):
+            pass
+        finally:
+            stream.cancel_call()
+
+    async def _watch_lock_key(self, lock: Lock) -> None:
+        """Detect when another client deletes the key to break the lock."""
+        try:
+            while not self.is_lost:
+                await self._wait_for_deletion(lock.raw_key, None)
+                await self._find_predecessor(lock)
+        except Error as error:
+            log.warning("lease %x: its key is no longer watched: %s", lock.id, error)
+
+
+class EphemeralKeyResource(Resource["Announcing"]):
+    """A key that exists as long as this is held, even if its lease expires or somebody else
+    overwrites or deletes it. The exception is another client that announces the same key: its value
+    is left alone."""
+
+    def __init__(
+        self, transport: Transport, view: SessionView, key: StrOrBytes, value: object, *, ttl: int
+    ) -> None:
+        self._transport = transport
+        self._view = view
+        self._put_request = pb.PutRequest(
+            key=view.namespace.to_server_key(key), value=view.encode_value(value)
+        )
+        self._lease_resource = LeaseResource(transport, view, ttl)
+        self._revision = 0
+        self._tasks: list[asyncio.Task[None]] = []
+        self._needs_rewrite = asyncio.Event()
+        """Set when the key may be missing or have the wrong value."""
+
+    def __str__(self) -> str:
+        return f"the announcement of {self._view.namespace.to_client_key(self._put_request.key)!r}"
+
+    async def update(self, value: object) -> None:
+        self._put_request.value = self._view.encode_value(value)
+        try:
+            await self._write_key()
+        except BaseException:
+            self._needs_rewrite.set()
+            raise
+
+    async def acquire(self) -> EphemeralKeyResource:
+        await self._lease_resource.acquire()
+        await self._write_key()
+        self._lease_resource.on_lost = self._needs_rewrite.set
+        self._tasks = [
+            start_background_task(self._rewrite_loop()),
+            start_background_task(self._watch_key()),
+        ]
+        self._view.session.announced_keys.add(self._put_request.key)
+        return self
+
+    async def close(self) -> None:
+        self._view.session.announced_keys.discard(self._put_request.key)
+        # Before the lease is revoked, because these tasks would write the key again.
+        await cancel_and_wait(self._tasks)
+        await self._lease_resource.close()
+
+    async def _write_key(self) -> None:
+        self._put_request.lease = self._lease_resource.lease.id
+        request = pb.TxnRequest(success=[pb.RequestOp(request_put=self._put_request)])
+        response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
+        self._revision = response.header.revision
+
+    async def _rewrite_loop(self) -> None:
+        """Write the key again whenever necessary."""
+        while True:
+            await self._needs_rewrite.wait()
+            self._needs_rewrite.clear()
+            try:
+                if self._lease_resource.is_lost:
+                    await self._lease_resource.acquire()
+                await self._write_key()
+            except Error as error:
+                log.warning("%s failed and will be retried: %s", self, error)
+                if isinstance(error, LeaseLost):
+                    self._lease_resource.mark_lost(str(error))
+                self._needs_rewrite.set()
+                await asyncio.sleep(_RETRY_INTERVAL_SECONDS)
+
+    async def _watch_key(self) -> None:
+        """Detect when the key is deleted, or written without a lease, which would make it
+        permanent."""
+        while True:
+            stream = WatchStream(
+                self._transport, self._view, (self._put_request.key, b""), after=self._revision
+            )
+            try:
+                while True:
+                    for change, position in await stream.read():
+                        is_intact = change is PROGRESS_MARKER or (
+                            change.entry and change.entry.lease
+                        )
+                        # Changes before the client's latest write were already corrected by it.
+                        if not is_intact and position > self._revision:
+                            self._needs_rewrite.set()
+            except Compacted:
+                self._needs_rewrite.set()
+            except Error as error:
+                log.warning("%s is no longer watched: %s", self, error)
+                return
+            finally:
+                stream.cancel_call()
+
+
+def get_host_and_pid() -> str:
+    """Return the name of this host and process, to show who holds a lock."""
+    return f"{socket.gethostname()} {os.getpid()}"

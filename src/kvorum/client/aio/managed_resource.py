@@ -1,0 +1,174 @@
+"""Context managers for locks, leases and mirrors, which also offer `acquire` and `release`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+
+from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
+from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
+from kvorum.client.aio.transport import Transport
+from kvorum.client.errors import WaitTimeout
+from kvorum.client.lease import Lock
+from kvorum.client.operations.kv import list_contenders
+from kvorum.client.validation import check_callback, check_seconds
+
+if TYPE_CHECKING:
+    from kvorum.client.aio.leased_resources import LockResource
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class AsyncManagedResource(AbstractAsyncContextManager[R]):
+    """A lock, lease, announcement or mirror that you can hold: in an ``async with`` block, or from
+    `acquire` to `release`.
+
+    If it is lost in the meantime, ``on_lost`` is called, and the end of the block raises LeaseLost,
+    unless the block has raised another error.
+
+    Losing it also cancels the block.
+
+    You can keep this object, share it and hold it repeatedly. If a task or thread waits for a lock
+    that it already holds, it gets a RuntimeError instead of waiting forever.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        factory: Callable[[Any], Resource[T]],
+        wrap: Callable[[T, BackgroundRunner], R],
+        on_lost: Callable[[], object] | None = None,
+    ) -> None:
+        self._transport = transport
+        self._factory = factory
+        self._wrap: Callable[[Any, BackgroundRunner], R] = wrap
+        self._on_lost = on_lost
+        check_callback("on_lost", on_lost)
+        self._acquisitions: list[
+            tuple[object, ResourceHandle[Any], BackgroundRunner, LeaseLossScope]
+        ] = []
+        """The current acquisitions, each with its owner (a task or thread), handle, runner and
+        scope."""
+
+    async def acquire(self) -> R:
+        """Acquire the resource, and hold it until you call `release` or close the client. If it is lost, the
+        running code is not cancelled."""
+        return await self._acquire(self._factory)
+
+    async def _acquire(self, factory: Callable[[Any], Resource[Any]]) -> R:
+        value = await self._acquire_in_scope(LeaseLossScope(self._on_lost), factory)
+        self._transport.acquired.append(self)
+        return value
+
+    async def release(self) -> None:
+        """Release the resource. Raises LeaseLost if it was lost before, and RuntimeError if it is not held."""
+        if self in self._transport.acquired:
+            self._transport.acquired.remove(self)
+        await self.__aexit__(None, None, None)
+
+    async def __aenter__(self) -> R:
+        scope = LeaseLossScope(self._on_lost)
+        await scope.enter()
+        return await self._acquire_in_scope(scope, self._factory)
+
+    async def _acquire_in_scope(
+        self, scope: LeaseLossScope, factory: Callable[[Any], Resource[Any]]
+    ) -> R:
+        background = self._transport.background
+        handle = ResourceHandle(background.transport, factory(background.transport))
+        acquisition = current_task_or_thread(), handle, background, scope
+        try:
+            value = await background.run(lambda: handle.acquire(scope.notify_lost))
+            result = self._wrap(value, background)
+            self._acquisitions.append(acquisition)
+            return result
+        except BaseException:
+            background.call_soon(handle.release_nowait)
+            with suppress(ValueError):  # an interrupt may have come before it was added
+                self._acquisitions.remove(acquisition)
+            raise
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if not self._acquisitions:
+            raise RuntimeError("nothing is held: call acquire() first, or use a with block")
+        # Some frameworks leave a block in a different thread or task from the one that entered it.
+        owned = [
+            acquisition
+            for acquisition in self._acquisitions
+            if acquisition[0] is current_task_or_thread()
+        ] or self._acquisitions
+        acquisition = owned[-1]
+        self._acquisitions.remove(acquisition)
+        _, handle, background, scope = acquisition
+        if not background.is_running:
+            return  # in a fork it belongs to the parent; otherwise it was released with the client
+        try:
+            # The block has ended, so there is nothing left to cancel. `check` reports a loss.
+            handle.set_on_lost(None)
+            if await scope.exit(exc_type, error, traceback):
+                exc_type = None
+            await background.run(handle.release)
+        except BaseException:
+            background.call_soon(handle.release_nowait)
+            raise
+        if exc_type is None:
+            handle.raise_if_lost()
+
+
+class AsyncMutex(AsyncManagedResource[Lock]):
+    """A lock or an election, with the additional methods of redis-py's and kazoo's locks."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        factory: partial[LockResource],
+        on_lost: Callable[[], object] | None,
+    ) -> None:
+        super().__init__(transport, factory, identity, on_lost)
+        self._lock_factory = factory
+
+    @overload
+    async def acquire(self) -> Lock: ...
+    @overload
+    async def acquire(
+        self, blocking: bool = True, blocking_timeout: float | None = None
+    ) -> Lock | Literal[False]: ...
+    async def acquire(
+        self, blocking: bool = True, blocking_timeout: float | None = None
+    ) -> Lock | Literal[False]:
+        """Acquire the lock, and hold it until you call `release` or close the client.
+
+        With ``blocking=False``, or after `blocking_timeout` seconds, return False instead of
+        raising WaitTimeout. Raises Unavailable if no server can tell whether the lock is free.
+        """
+        if blocking and blocking_timeout is None:
+            return await super().acquire()
+        timeout = check_seconds("blocking_timeout", blocking_timeout or 0) if blocking else 0
+        try:
+            return await self._acquire(partial(self._lock_factory, timeout=timeout))
+        except WaitTimeout:
+            return False
+
+    async def locked(self) -> bool:
+        """Whether anybody holds the lock at the moment."""
+        return bool(await self.contenders())
+
+    async def contenders(self) -> list[str]:
+        """Return the holder, and then the waiters, in order. Each is ``"host pid"`` for a lock,
+        or the candidate's value for an election."""
+        kwargs = self._lock_factory.keywords
+        return await self._transport.run(list_contenders(kwargs["view"], kwargs["name"]))
+
+
+def identity(value: T, _: object) -> T:
+    """Return the lease or lock itself, because applications use these directly."""
+    return value

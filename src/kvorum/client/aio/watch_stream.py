@@ -1,0 +1,140 @@
+"""Receives changes from the server exactly once and in order, even across failures."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from itertools import chain, repeat
+from time import monotonic
+from typing import Final
+
+from kvorum.client.aio.streaming_calls import (
+    READABLE_AFTER_INTERRUPT,
+    Call,
+    Flag,
+    cancel_orphaned_call,
+    interrupt_read,
+    read_message,
+    wait_for_flag,
+)
+from kvorum.client.aio.transport import Transport
+from kvorum.client.errors import OutcomeUnknown, Unavailable, is_transient, to_client_error
+from kvorum.client.namespace import RequestRange
+from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.watch import PROGRESS_REQUEST, NextWatchAction, WatchBatch, WatchState
+from kvorum.client.results import WatchEvent
+from kvorum.client.session import DeadlineExceeded
+from kvorum.http2.core.grpc_headers import RpcError
+
+log: Final = logging.getLogger("kvorum.client")
+
+_RECONNECT_DELAYS_SECONDS: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
+"""Seconds between attempts to reach a server. The last value is used for all further attempts."""
+
+
+class WatchStream(WatchState):
+    """A stream of changes to a key range. Only one caller may `read`, but any may `close`."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        view: SessionView,
+        key_range: RequestRange,
+        *,
+        after: int | None = None,
+        previous: bool = False,
+    ) -> None:
+        # This comes first because `__del__` reads it, even if an invalid ``after`` raises
+        # ValueError below.
+        self._call: Call | None = None
+        super().__init__(view, key_range, after=after, previous=previous)
+        self._transport = transport
+        self._closed = Flag()
+        self._pid = os.getpid()
+
+    async def start(self) -> int:
+        """Connect to a server within the client's timeout. Return the position at which the changes
+        start."""
+        self._set_call(await self._transport.run(self.open_call()))
+        return self.position
+
+    async def read(self, deadline: float | None = None) -> WatchBatch[WatchEvent]:
+        """Return the changes that have arrived since the last call, or nothing if the stream is
+        closed. If there are none yet, wait for them, even during an outage. Raises DeadlineExceeded
+        at ``deadline`` (monotonic clock)."""
+        if self._pid != os.getpid():
+            raise RuntimeError(
+                "a watch cannot be used in a forked process; create a new watch in that process"
+            )
+        while not self._closed.is_set():
+            if self._call is None:
+                await self._reconnect(deadline)
+                continue
+            try:
+                result = self.handle_response(await read_message(self._call, deadline))
+                if result is NextWatchAction.REQUEST_PROGRESS:
+                    await self.request_progress()
+            except RpcError as error:
+                if not (is_transient(error) or self._closed.is_set()):
+                    raise to_client_error(error) from None
+                result = NextWatchAction.RECONNECT
+            if isinstance(result, list):
+                return result
+            if result is NextWatchAction.RECONNECT:
+                self.cancel_call()
+        return []
+
+    async def request_progress(self) -> None:
+        """Ask the server up to which revision it has sent everything. `read` then returns that
+        revision."""
+        if self._call is not None:
+            with suppress(RpcError):  # `read` notices, and opens another call
+                await self._call.send(PROGRESS_REQUEST)
+
+    def resume_after(self, position: int) -> None:
+        """Read the changes after a position again, because an exception interrupted `read` and may
+        have lost them."""
+        if not READABLE_AFTER_INTERRUPT:
+            self.cancel_call()
+            self.rewind(position)
+
+    async def _reconnect(self, deadline: float | None) -> None:
+        for delay in chain(_RECONNECT_DELAYS_SECONDS, repeat(_RECONNECT_DELAYS_SECONDS[-1])):
+            if deadline is not None and monotonic() >= deadline:
+                raise DeadlineExceeded
+            try:
+                self._set_call(await self._transport.run(self.open_call()))
+                return
+            except (Unavailable, OutcomeUnknown) as error:
+                if delay == _RECONNECT_DELAYS_SECONDS[0]:
+                    log.warning("a watch is waiting for a server: %s", error)
+            if await wait_for_flag(self._closed, delay):
+                return
+
+    def _set_call(self, call: Call) -> None:
+        self.cancel_call()
+        self._call = call
+        # This may have been closed while the call was being opened, when there was no call to
+        # cancel.
+        if self._closed.is_set():
+            self.cancel_call()
+
+    def cancel_call(self) -> None:
+        """Stop receiving changes for now. The next `read` continues."""
+        call, self._call = self._call, None
+        if call is not None:
+            call.cancel()
+
+    def close(self) -> None:
+        """Stop receiving changes. Anyone waiting in `read` gets an empty result."""
+        self._closed.set()
+        # `cancel_call` would be wrong here. In the blocking client, another thread may be reading from the
+        # call's connection and would not notice. In a fork, the connection belongs to the parent.
+        call = self._call
+        if call is not None and self._pid == os.getpid():
+            interrupt_read(call)
+
+    def __del__(self) -> None:
+        if self._call is not None and self._pid == os.getpid():
+            cancel_orphaned_call(self._call)

@@ -1,3 +1,0 @@
-from kvorum.common.pb import load
-
-globals().update(load("mvccpb"))

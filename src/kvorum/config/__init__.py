@@ -1,0 +1,26 @@
+"""The settings of a member. Flags, environment variables and a configuration file become one
+immutable `ServerConfig`.
+
+Applications that embed a member call `make_config`; the command line of the server calls `load_config`.
+"""
+
+from kvorum.config.errors import ConfigError, FlagError
+from kvorum.config.feature_gates import FeatureGates, parse_feature_gates
+from kvorum.config.loader import load_config
+from kvorum.config.resolve_defaults import ResolvedConfig, make_config
+from kvorum.config.server_config import ServerConfig
+from kvorum.config.validation import parse_compaction_retention
+from kvorum.net.urls import parse_urls
+
+__all__ = [
+    "ConfigError",
+    "FeatureGates",
+    "FlagError",
+    "ResolvedConfig",
+    "ServerConfig",
+    "load_config",
+    "make_config",
+    "parse_compaction_retention",
+    "parse_feature_gates",
+    "parse_urls",
+]

@@ -1,0 +1,114 @@
+"""Settings for TLS, CORS and passwords."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from kvorum.config.setting_spec import setting, settings_section
+from kvorum.config.value_types import HOSTS, ORIGINS, UINT
+
+
+@settings_section
+class SecuritySettings:
+    """Settings for certificates, CORS and host names."""
+
+    SECTION: ClassVar[str] = "Security"
+
+    cert_file: str = setting("", "File with the server's certificate for clients.")
+    key_file: str = setting("", "File with the private key of cert-file.")
+    client_cert_auth: bool = setting(
+        False, "Require client certificates that are signed by a CA in trusted-ca-file."
+    )
+    client_cert_file: str = setting(
+        "",
+        "File with the certificate that this member uses as a client; by default, cert-file.",
+    )
+    client_key_file: str = setting(
+        "", "File with the private key of client-cert-file; by default, key-file."
+    )
+    client_crl_file: str = setting(
+        "", "File with the revocation list for client certificates.", in_file=False
+    )
+    client_cert_allowed_hostname: tuple[str, ...] = setting(
+        (), "Host names (SANs) accepted in client certificates."
+    )
+    client_cert_allowed_cn: tuple[str, ...] = setting(
+        (), "Common names accepted in client certificates.", flag=False
+    )
+    client_skip_client_san_verification: bool = setting(
+        False, "Do not check the host names (SANs) in client certificates.", flag=False
+    )
+    trusted_ca_file: str = setting(
+        "", "File with the CA certificates that verify client certificates."
+    )
+    auto_tls: bool = setting(
+        False, "Serve clients with a self-signed certificate that the member generates."
+    )
+    peer_cert_file: str = setting("", "File with the certificate for connections between members.")
+    peer_key_file: str = setting("", "File with the private key of peer-cert-file.")
+    peer_client_cert_auth: bool = setting(
+        False,
+        "Require that certificates of other members are signed by a CA in peer-trusted-ca-file.",
+    )
+    peer_client_cert_file: str = setting(
+        "",
+        "File with the certificate for outgoing connections to members; by default, "
+        "peer-cert-file.",
+    )
+    peer_client_key_file: str = setting(
+        "", "File with the private key of peer-client-cert-file; by default, peer-key-file."
+    )
+    peer_trusted_ca_file: str = setting(
+        "", "File with the CA certificates that verify other members' certificates."
+    )
+    peer_cert_allowed_cn: tuple[str, ...] = setting(
+        (), "Common names accepted in other members' certificates."
+    )
+    peer_cert_allowed_hostname: tuple[str, ...] = setting(
+        (), "Host names (SANs) accepted in other members' certificates."
+    )
+    peer_auto_tls: bool = setting(
+        False, "Connect members with self-signed certificates that they generate."
+    )
+    self_signed_cert_validity: int = setting(
+        1,
+        "How long the generated certificates are valid, in years.",
+        kind=UINT,
+        zero_is_default=True,
+    )
+    peer_crl_file: str = setting(
+        "", "File with the revocation list for other members' certificates.", in_file=False
+    )
+    cipher_suites: tuple[str, ...] = setting(
+        (),
+        "TLS cipher suites for clients and members, by their names in Go. Cannot be set if "
+        "tls-min-version is TLS1.3.",
+    )
+    cors: tuple[str, ...] = setting(
+        ("",),
+        "Origins of web pages that can send requests (CORS); * allows all. The member's own "
+        "pages are always allowed.",
+        kind=ORIGINS,
+    )
+    host_whitelist: tuple[str, ...] = setting(
+        ("*",),
+        "Host names accepted in HTTP requests without TLS; * or an empty value accepts all.",
+        kind=HOSTS,
+    )
+    tls_min_version: str = setting("TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3.")
+    tls_max_version: str = setting("", "Maximum TLS version: TLS1.2 or TLS1.3; empty for no limit.")
+
+
+@settings_section
+class AuthSettings:
+    """Settings for tokens and passwords."""
+
+    SECTION: ClassVar[str] = "Auth"
+
+    auth_token: str = setting(
+        "simple",
+        "Type of authentication tokens: simple, or jwt with options after a comma (pub-key, "
+        "priv-key, sign-method, ttl).",
+    )
+    bcrypt_cost: int = setting(10, "Cost factor of password hashes, from 4 to 31.", kind=UINT)
+    auth_token_ttl: int = setting(300, "How long a simple token is valid, in seconds.", kind=UINT)

@@ -1,0 +1,39 @@
+"""The entry points of the three commands.
+
+They are installed with the client, although the commands are part of the server. That way they can
+explain how to install it, and ``pipx install 'kvorum[server]'`` finds them.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from kvorum.server_install_check import require_server_installed
+
+
+def kvorum() -> int:
+    _exit_if_server_not_installed()
+    from kvorum.cli.server.main import main
+
+    return main()
+
+
+def kvorumctl() -> int:
+    _exit_if_server_not_installed()
+    from kvorum.cli.ctl.main import run_and_exit
+
+    run_and_exit()
+
+
+def kvorumutl() -> int:
+    _exit_if_server_not_installed()
+    from kvorum.cli.utl.main import main
+
+    return main()
+
+
+def _exit_if_server_not_installed() -> None:
+    try:
+        require_server_installed("This command")
+    except ImportError as error:
+        sys.exit(str(error))

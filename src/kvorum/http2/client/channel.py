@@ -1,0 +1,325 @@
+"""The client on an asyncio event loop. A channel makes calls to one server, over one connection at
+a time."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from typing import Final, cast
+
+from kvorum.common.errors import Code
+from kvorum.http2.client.calls import StreamCall, UnaryCall
+from kvorum.http2.client.connection import (
+    NO_RESPONSE_MESSAGE,
+    ClientConnection,
+    Metadata,
+    RequestHeaderCache,
+    explain_handshake_failure,
+    format_connect_error,
+)
+from kvorum.http2.core.call_deadlines import DeadlineTimer
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.http2.core.limits import Limits
+from kvorum.net.dialer import Dialer
+from kvorum.net.tls_credentials import TlsCredentials
+from kvorum.net.urls import URL
+
+_READ_BUFFER_BYTES: Final = 64 * 1024
+"""Bytes to read from the socket at a time. With 256 KiB, the C library mapped and unmapped memory
+for each read, whatever its size: a get took 287 us of CPU time instead of 163."""
+_TIMEOUT_CHECK_SECONDS: Final = 0.5  # seconds between checks of the connection's timeouts
+_INITIAL_BACKOFF_SECONDS: Final = 0.05
+_BACKOFF_MULTIPLIER: Final = 1.6
+"""The backoff after the first failed connection attempt, and the factor by which it grows, as in
+gRPC."""
+_MAX_WAITING_CALLS: Final = 10_000
+"""Maximum number of calls that wait for a connection or for a free stream. Further ones fail
+immediately."""
+
+
+class _ChannelProtocol(asyncio.BufferedProtocol):
+    """Connects a socket to the I/O-free ``ClientConnection``."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._buffer = memoryview(bytearray(_READ_BUFFER_BYTES))
+        self.conn = ClientConnection(
+            channel.limits, self._schedule_flush, self._loop.time(), channel
+        )
+        self.transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._channel.protocols.add(self)
+        self._timer = self._loop.call_later(_TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+        self.flush()
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.conn.receive(bytes(self._buffer[:nbytes]), self._loop.time())
+        self.flush()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._channel.protocols.discard(self)
+        self._channel.transport_error = str(exc or "")
+        if self._timer is not None:
+            self._timer.cancel()
+        self.conn.on_connection_lost()
+
+    def pause_writing(self) -> None:
+        self.conn.pause_writing()
+
+    def resume_writing(self) -> None:
+        self.conn.resume_writing()
+
+    def _schedule_flush(self) -> None:
+        self._loop.call_soon(self.flush)
+
+    def flush(self) -> None:
+        data = self.conn.take_output()
+        if data and not self.transport.is_closing():
+            self.transport.write(data)
+        if self.conn.closed:
+            self.transport.close()
+
+    def _check_timeouts(self) -> None:
+        now = self._loop.time()
+        if self.conn.next_check <= now:
+            self.conn.check_timeouts(now)
+            self.flush()
+        self._timer = self._loop.call_later(_TIMEOUT_CHECK_SECONDS, self._check_timeouts)
+
+
+class Channel:
+    """Makes calls to the server at ``url``. The channel connects when it is first used, and
+    reconnects after a lost connection, with exponential backoff.
+
+    While there is no connection, a call waits for the current attempt to connect, and fails with
+    UNAVAILABLE if that fails. Every call raises RpcError if it ends with a status other than OK.
+    """
+
+    max_backoff = 1.0
+    """Maximum seconds between two attempts to connect."""
+
+    def __init__(
+        self,
+        url: URL,
+        credentials: TlsCredentials | None,
+        limits: Limits,
+        *,
+        connect_timeout: float,
+    ) -> None:
+        """``credentials`` are used for https and unixs URLs. If ``limits.keepalive_interval`` is
+        greater than 0, the client sends keepalive pings."""
+        self.limits = limits
+        self.protocols: set[_ChannelProtocol] = set()
+        self.transport_error = ""
+        """The system or TLS error that ended the last connection, if any."""
+        self._url = url
+        self._credentials = credentials if url.is_tls else None
+        self._connect_timeout = connect_timeout
+        self._backoff = _INITIAL_BACKOFF_SECONDS
+        self._loop = asyncio.get_running_loop()
+        self._protocol: _ChannelProtocol | None = None
+        self._closed = False
+        self._connect_task: asyncio.Task[None] | None = None
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._failure_message = format_connect_error(url, "the server closed the connection")
+        self._retry_at = 0.0
+        self._header_cache = RequestHeaderCache(url)
+        self._deadlines = DeadlineTimer(self._loop, self._report_error)
+
+    # --- calls ----------------------------------------------------------------------------------
+
+    def try_start_unary(
+        self, path: str, message: bytes, timeout: float, metadata: Metadata
+    ) -> UnaryCall | None:
+        """Send one message if the connection can accept a call right now; otherwise, return None.
+        Callers that stop waiting for the call's future must cancel its ``rpc``."""
+        conn = self._get_ready_connection()
+        if conn is None:
+            return None
+        return self._send_unary(conn, path, message, timeout, metadata=metadata)
+
+    async def start_unary(
+        self,
+        path: str,
+        message: bytes,
+        timeout: float,  # noqa: ASYNC109 - it is sent to the server
+        metadata: Metadata,
+    ) -> UnaryCall:
+        """Like `try_start_unary`, but wait until the connection can accept a call. If this is cancelled,
+        nothing was sent."""
+        deadline = self._loop.time() + timeout
+        conn = await self._wait_for_connection(deadline)
+        remaining = max(0.0, deadline - self._loop.time())
+        return self._send_unary(conn, path, message, remaining, metadata=metadata)
+
+    def _send_unary(
+        self,
+        conn: ClientConnection,
+        path: str,
+        message: bytes,
+        timeout: float,
+        *,
+        metadata: Metadata,
+    ) -> UnaryCall:
+        header_block = self._header_cache.get(path, metadata, timeout)
+        call = UnaryCall(conn, header_block, self._loop.create_future())
+        self._deadlines.add(call.rpc, self._loop.time(), timeout)
+        call.rpc.send_and_half_close(message)
+        return call
+
+    async def open_stream(self, path: str, metadata: Metadata) -> StreamCall:
+        """Start a call that sends and receives any number of messages, without a timeout."""
+        conn = self._get_ready_connection() or await self._wait_for_connection(None)
+        return StreamCall(conn, self._header_cache.get(path, metadata, None))
+
+    async def open_stream_unless_full(self, path: str, metadata: Metadata) -> StreamCall | None:
+        """Like `open_stream`, but return None instead of waiting for another call to end."""
+        conn = self._get_ready_connection() or await self._wait_for_connection(
+            None, even_if_full=True
+        )
+        return (
+            None
+            if conn.at_stream_limit
+            else StreamCall(conn, self._header_cache.get(path, metadata, None))
+        )
+
+    @property
+    def max_streams(self) -> int:
+        """How many calls the server has allowed to be open. Until that is known, any number."""
+        return 2**32 - 1 if self._protocol is None else self._protocol.conn.peer_max_streams
+
+    async def close(self) -> None:
+        """Cancel all calls, and close the connection."""
+        self._closed = True
+        if self._connect_task is not None:
+            self._connect_task.cancel()
+        self._deadlines.stop()
+        for protocol in list(self.protocols):
+            protocol.conn.on_connection_lost()
+            protocol.transport.abort()
+        self.on_state_change()
+
+    def _report_error(self, message: str, error: BaseException) -> None:
+        self._loop.call_exception_handler({"message": message, "exception": error})
+
+    # --- the connection -------------------------------------------------------------------------
+
+    def _get_ready_connection(self) -> ClientConnection | None:
+        """Return the connection if a call can start on it immediately. Return None while other
+        calls wait for a free stream, because they came first."""
+        protocol = self._protocol
+        if protocol is None or self._waiters:
+            return None
+        conn = protocol.conn
+        return conn if conn.usable and conn.settings_received and not conn.at_stream_limit else None
+
+    async def _wait_for_connection(
+        self, deadline: float | None, *, even_if_full: bool = False
+    ) -> ClientConnection:
+        """Wait for a connection that can accept a call. Raises RpcError if there is none before
+        ``deadline``, or as soon as an attempt to connect fails."""
+        while True:
+            if self._closed:
+                raise RpcError(Code.CANCELLED, "the channel is closed", unprocessed=True)
+            conn = self._protocol.conn if self._protocol is not None else None
+            if conn is not None and conn.usable:
+                if conn.settings_received and (even_if_full or not conn.at_stream_limit):
+                    return conn
+            elif self._connect_task is None:
+                self._start_connecting()
+            await self._wait_for_state_change(deadline)
+            if self._connect_task is None and not (self._protocol and self._protocol.conn.usable):
+                raise RpcError(Code.UNAVAILABLE, self._failure_message, unprocessed=True)
+
+    async def _wait_for_state_change(self, deadline: float | None) -> None:
+        """Wait until a call may be able to start, or an attempt to connect has failed."""
+        if len(self._waiters) >= _MAX_WAITING_CALLS:
+            text = "too many calls are waiting for a connection"
+            raise RpcError(Code.RESOURCE_EXHAUSTED, text, unprocessed=True)
+        waiter: asyncio.Future[None] = self._loop.create_future()
+        self._waiters.append(waiter)
+        try:
+            async with asyncio.timeout_at(deadline):
+                await waiter
+        except (TimeoutError, asyncio.CancelledError) as error:
+            if waiter.done() and not waiter.cancelled():
+                # Pass the free stream that this call was woken for to the next in line.
+                self.on_stream_available()
+            if isinstance(error, asyncio.CancelledError):
+                raise
+            text = format_connect_error(self._url, NO_RESPONSE_MESSAGE)
+            conn = self._protocol and self._protocol.conn
+            if conn and conn.usable and conn.settings_received and conn.at_stream_limit:
+                text = "the server accepts no more concurrent calls, and none ended in time"
+            raise RpcError(Code.DEADLINE_EXCEEDED, text, unprocessed=True) from None
+        finally:
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+
+    def on_ready(self) -> None:
+        """Called when the server's SETTINGS have arrived, which shows that this is a working HTTP/2
+        connection. Only now is the backoff reset, because a port may accept connections although
+        nothing behind it responds."""
+        self._backoff = _INITIAL_BACKOFF_SECONDS
+        self._retry_at = 0.0
+        self.on_state_change()
+
+    def on_connection_lost(self, conn: ClientConnection) -> None:
+        """Called when a connection has ended. If it never worked, wait before the next attempt."""
+        if not conn.settings_received:
+            self._record_connect_failure(
+                explain_handshake_failure(self._url, conn.protocol_error, self.transport_error)
+            )
+        self.on_state_change()
+
+    def _record_connect_failure(self, reason: str) -> None:
+        """Record a failed attempt, and schedule the next. The backoff varies by 20%, so that clients
+        that lost the same server do not all reconnect at once."""
+        self._failure_message = format_connect_error(self._url, reason)
+        self._retry_at = self._loop.time() + self._backoff * random.uniform(0.8, 1.2)
+        self._backoff = min(self._backoff * _BACKOFF_MULTIPLIER, self.max_backoff)
+
+    def on_stream_available(self) -> None:
+        """Called when one more call can start. Wake the first waiting one."""
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+
+    def on_state_change(self) -> None:
+        """Called when the connection has changed. Wake all waiting calls, so that each checks
+        whether it can start."""
+        waiters, self._waiters = self._waiters, deque()
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def _start_connecting(self) -> None:
+        if self._loop.time() < self._retry_at:
+            raise RpcError(Code.UNAVAILABLE, self._failure_message, unprocessed=True)
+        self._connect_task = self._loop.create_task(self._dial())
+
+    async def _dial(self) -> None:
+        try:
+            async with asyncio.timeout(self._connect_timeout):
+                self._protocol = await self._open_connection()
+        except (OSError, TimeoutError) as error:
+            self._record_connect_failure(str(error) or "timed out")
+        finally:
+            self._connect_task = None
+            self.on_state_change()
+
+    async def _open_connection(self) -> _ChannelProtocol:
+        # Set before each connection, because the context is replaced when certificate files change.
+        if self._credentials is not None:
+            self._credentials.context.set_alpn_protocols(["h2"])
+        return await Dialer(self._credentials).connect(self._url, lambda: _ChannelProtocol(self))

@@ -1,0 +1,409 @@
+"""One limit for the memory of all requests and responses in progress, on all ports of a process.
+
+Each connection has an `MemoryAccount`. Memory is of three kinds, which differ in who can free it:
+
+- *Requests* that are being executed. The server frees them by itself, so new ones wait in their
+  sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
+- *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
+  wait for a lock. More of it is refused, unless another client has far more.
+- *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
+  available (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are closed.
+
+Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever others do. If
+the total still exceeds the limit, connections are closed at once, as with Redis's
+``maxmemory-clients``.
+
+The first two kinds are mostly small objects. Python cannot return a megabyte in which one of them
+has survived, nor use it for a large buffer. So buffers get less until the process has shrunk again
+(`MemoryBudget.unreturned_heap_bytes`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from kvorum.http2.server.canceled_request_tracker import CanceledRequestTracker
+
+UNLIMITED_BYTES: Final = 1 << 50
+GUARANTEED_BYTES: Final = 64 << 10
+"""Bytes that a connection may retain, and also buffer, even if the budget is used up."""
+STALL_SECONDS: Final = 3.0
+MIN_PROGRESS_BYTES: Final = 256 << 10
+"""A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not transferred
+this many bytes in `STALL_SECONDS`."""
+CONGESTION_CALLS: Final = 2048
+"""With more running calls than this, the budget is congested however small they are, because a new
+call may have to wait for all of them."""
+CONGESTION_CHARGED_BYTES: Final = 32 << 20
+"""The same for the extra work of running calls, in the bytes of `Call.charge`: about 100 ms."""
+MAX_PAUSE_SECONDS: Final = 2.0
+"""Large requests stop waiting if the budget has been congested for this long without a break."""
+_WAKE_BYTES: Final = 16 << 10
+"""Waiters are checked again when this many bytes have been freed, and every second."""
+_MAX_WAKEUPS_PER_ITERATION: Final = 256
+"""Maximum number of callbacks per event loop iteration."""
+
+Callback = Callable[[], None]
+
+
+def _noop() -> None:
+    pass
+
+
+class MemoryBudget:
+    """Divides ``limit`` bytes among connections. Call `run_periodic_checks` every second.
+
+    ``refused`` counts the requests that were refused, and ``evicted`` the connections that were
+    closed. ``peak`` is the highest use since the owner has last reset it.
+    """
+
+    def __init__(
+        self, limit: int = UNLIMITED_BYTES, clock: Callable[[], float] = monotonic
+    ) -> None:
+        self.limit = limit
+        self.requests = 0
+        self.calls = 0
+        """The number of calls that have a part of ``requests``."""
+        self.charged = 0
+        self.retained = 0
+        self.buffered = 0
+        self.peak = 0
+        self.object_heap = 0
+        """The highest sum of ``requests`` and ``retained`` that the process may not have returned
+        to the system yet. The owner lowers it."""
+        self.refused = 0
+        self.evicted = 0
+        self.logged_evictions = 0
+        self.clock = clock
+        # The last eighth is for the small amounts that are never refused.
+        self.soft_limit = limit - limit // 8
+        self.accounts: set[MemoryAccount] = set()
+        self.waiting: OrderedDict[MemoryAccount, None] = OrderedDict()
+        self._paused: OrderedDict[Callback, None] = OrderedDict()
+        self._canceled = CanceledRequestTracker()
+        self._freed = self._canceled.freed
+        self._is_wakeup_scheduled = False
+        self._peak_since_wake = 0
+        self._uncongested_at = clock()
+        self._is_stuck = False
+        # An upper bound for what one connection retains, so that most refusals need no search.
+        self.max_retained = 0
+
+    @property
+    def used(self) -> int:
+        return self.requests + self.retained + self.buffered
+
+    def unreturned_heap_bytes(self, own_bytes: int) -> int:
+        """Return the freed bytes that are not available to a connection that has buffered ``own_bytes``.
+        If others have buffered little, that is 0, so that the largest response always fits."""
+        if self.buffered - own_bytes <= self.limit // 8:
+            return 0
+        # Any busy process keeps some, which is no reason to close connections.
+        heap = min(self.object_heap - self.limit // 8, self.limit // 2)
+        return max(0, heap - self.requests - self.retained)
+
+    # Requests
+
+    def _request_limit(self) -> int:
+        return max(self.limit // 8, min(self.limit // 2, self.soft_limit - self.retained))
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether clients with many running requests should wait."""
+        return self.charged > CONGESTION_CHARGED_BYTES or self._has_many_requests()
+
+    def _has_many_requests(self) -> bool:
+        return self.calls > CONGESTION_CALLS or self.requests > self._request_limit() // 2
+
+    @property
+    def delays_large_requests(self) -> bool:
+        return not self._is_stuck and self.requests > self._request_limit() // 2
+
+    def reserve(self, size: int) -> bool:
+        """Add to ``requests``, or return False if the size does not fit. The caller subtracts the size
+        when the request ends, or passes it to `track_canceled_request`."""
+        total = self.requests + size
+        # The first condition lets a typical request skip the other checks.
+        if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
+            headroom = self.limit // 8 if size <= GUARANTEED_BYTES else 0
+            if total > self._request_limit() + headroom:
+                self.refused += 1
+                return False
+        self.requests = total
+        return True
+
+    def track_canceled_request(self, size: int) -> object:
+        """Keep counting a request whose client has given up, because it may still be in a queue.
+        Return an object to store with the request. The size is subtracted when that is freed."""
+        return self._canceled.add(size, self.clock())
+
+    def wait_until_uncongested(self, resume: Callback) -> None:
+        """Call ``resume`` once, when large requests no longer have to wait."""
+        self._paused[resume] = None
+
+    def cancel_congestion_wait(self, resume: Callback) -> None:
+        self._paused.pop(resume, None)
+
+    # Enforcement
+
+    def on_usage_changed(self) -> None:
+        """React to a change: close connections, or wake waiters."""
+        if self._freed:
+            self.requests -= self._canceled.pop_freed_bytes()
+        used = self.used
+        self.peak = max(self.peak, used)
+        self.object_heap = max(self.object_heap, used - self.buffered)
+        if used > self.limit:
+            self._evict_connections(list(self.accounts), self.soft_limit)
+        elif self.waiting or self._paused:
+            if used < self._peak_since_wake - _WAKE_BYTES:
+                self._schedule_wakeup()
+            self._peak_since_wake = max(self._peak_since_wake, used)
+
+    def enforce_buffer_limit(self) -> None:
+        """Close connections if their buffers do not fit beside the `unreturned` memory."""
+        if self.used + self.unreturned_heap_bytes(0) > self.limit:
+            large = [account for account in self.accounts if account.buffered > GUARANTEED_BYTES]
+            if large and (
+                unreturned := self.unreturned_heap_bytes(max(account.buffered for account in large))
+            ):
+                self._evict_connections(large, self.soft_limit - unreturned)
+
+    def run_periodic_checks(self) -> None:
+        """Close stalled connections if others are waiting for their memory."""
+        now = self.clock()
+        self.requests -= self._canceled.pop_expired_bytes(now)
+        if not self._has_many_requests():
+            self._uncongested_at = now
+        self._is_stuck = now - self._uncongested_at >= MAX_PAUSE_SECONDS
+        if self.waiting:
+            stalled = [
+                account
+                for account in self.accounts
+                if account.stalled_seconds(now) >= STALL_SECONDS
+            ]
+            self._evict_connections(stalled, (self.limit - self.unreturned_heap_bytes(0)) // 2)
+        self.on_usage_changed()
+        if self.waiting or self._paused:
+            self._schedule_wakeup()
+
+    def _evict_connections(self, accounts: list[MemoryAccount], target: int) -> None:
+        """Close connections until at most ``target`` bytes are in use, starting with those that
+        have buffered the most for the longest time. Connections of other members come last, unless
+        they use more than a quarter of the budget."""
+        now = self.clock()
+        protect_peers = (
+            sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
+        )
+
+        def eviction_priority(account: MemoryAccount) -> tuple[bool, float, int]:
+            byte_seconds = account.buffered * account.stalled_seconds(now)
+            return (
+                not (account.is_peer and protect_peers),
+                byte_seconds,
+                account.buffered + account.retained,
+            )
+
+        for account in sorted(accounts, key=eviction_priority, reverse=True):
+            if self.used <= target:
+                break
+            if account.buffered or account.retained:
+                self._disconnect(account)
+
+    def evict_largest_retainer(self, retained: int) -> bool:
+        """Close the connection that retains the most, if that is more than twice ``retained``.
+        Return whether there was one. Otherwise, a few connections could keep all others out."""
+        if self.max_retained <= 2 * retained or not self.accounts:
+            return False
+        largest = max(self.accounts, key=lambda account: account.retained)
+        self.max_retained = largest.retained
+        if largest.retained <= 2 * retained:
+            return False
+        self._disconnect(largest)
+        return True
+
+    def _disconnect(self, account: MemoryAccount) -> None:
+        self.evicted += 1
+        account.close()
+        account.disconnect()
+        if self.waiting or self._paused:
+            self._schedule_wakeup()
+
+    def _schedule_wakeup(self) -> None:
+        if not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
+            asyncio.get_running_loop().call_soon(self._wake_waiters)
+
+    def _wake_waiters(self) -> None:
+        """Wake the waiters whose data now fits, round robin by connection."""
+        self._is_wakeup_scheduled = False
+        self._peak_since_wake = self.used
+        ready: list[Callback] = []
+        if not self._has_many_requests():
+            self._uncongested_at, self._is_stuck = self.clock(), False
+        while (
+            self._paused
+            and len(ready) < _MAX_WAKEUPS_PER_ITERATION
+            and not self.delays_large_requests
+        ):
+            ready.append(self._paused.popitem(last=False)[0])
+        pending_bytes = 0
+        for account in list(self.waiting):
+            if len(ready) >= _MAX_WAKEUPS_PER_ITERATION:
+                break
+            pending_bytes += account.pop_ready_waiters(ready, pending_bytes)
+        loop = asyncio.get_running_loop()
+        for callback in ready:
+            loop.call_soon(callback)
+        if ready:
+            self._schedule_wakeup()  # they might not use the memory
+
+
+class MemoryAccount:
+    """The memory of one connection. ``disconnect`` is called if the budget closes it, and must not
+    run any handlers before it returns. ``is_peer`` means that it is on the port for members."""
+
+    def __init__(
+        self, budget: MemoryBudget, disconnect: Callback = _noop, *, is_peer: bool = False
+    ) -> None:
+        self.budget = budget
+        self.disconnect = disconnect
+        self.is_peer = is_peer
+        self.retained = 0
+        self.buffered = 0
+        self._is_closed = False
+        # The parts of ``buffered`` and ``retained`` that the connection has last reported.
+        self._in_buffers = 0
+        self._in_streams = 0
+        # When the connection has last made progress, and the bytes transferred since.
+        self._progress_at = 0.0
+        self._transferred = 0
+        self._waiting: OrderedDict[Callback, int] = OrderedDict()
+        budget.accounts.add(self)
+
+    def close(self) -> None:
+        """Return all memory to the budget. Later changes are ignored."""
+        budget = self.budget
+        self._is_closed = True
+        budget.buffered -= self.buffered
+        budget.retained -= self.retained
+        self.buffered = self.retained = self._in_buffers = 0
+        self._waiting.clear()
+        budget.waiting.pop(self, None)
+        budget.accounts.discard(self)
+
+    def report_usage(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
+        """Record the bytes that the connection now has in its buffers and for its open streams, and
+        those that it has sent or received since the last call."""
+        if self._is_closed:
+            return
+        if in_buffers > GUARANTEED_BYTES:
+            self._transferred += transferred
+            if self._in_buffers <= GUARANTEED_BYTES or self._transferred >= MIN_PROGRESS_BYTES:
+                self._progress_at, self._transferred = self.budget.clock(), 0
+        self.add_retained(in_streams - self._in_streams)
+        change = in_buffers - self._in_buffers
+        self._in_buffers, self._in_streams = in_buffers, in_streams
+        self.add_buffered(change)
+
+    def stalled_seconds(self, now: float) -> float:
+        """Return for how many seconds the connection's buffers have been full without progress."""
+        return now - self._progress_at if self._in_buffers > GUARANTEED_BYTES else 0.0
+
+    # Retained memory
+
+    def can_retain(self, size: int) -> bool:
+        """Whether the client may keep ``size`` more bytes. It must leave an eighth of what it could
+        get to others."""
+        budget, own_bytes = self.budget, self.retained + size
+        free = budget.limit * 3 // 4 - budget.retained - size
+        return not self._is_closed and (own_bytes <= GUARANTEED_BYTES or own_bytes <= 7 * free)
+
+    def retain(self, size: int) -> bool:
+        """Add to ``retained``, or return False if this client has reached its limit."""
+        while not self.can_retain(size):
+            if self._is_closed or not self.budget.evict_largest_retainer(self.retained + size):
+                self.budget.refused += 1
+                return False
+        self.add_retained(size)
+        return True
+
+    def release(self, size: int) -> None:
+        self.add_retained(-size)
+
+    def add_retained(self, size: int) -> None:
+        """Like `retain`, for memory that cannot be refused any more."""
+        if size and not self._is_closed:
+            budget = self.budget
+            self.retained += size
+            budget.retained += size
+            budget.max_retained = max(budget.max_retained, self.retained)
+
+    # Buffered bytes
+
+    def add_buffered(self, size: int) -> None:
+        """Count bytes of requests or responses that are kept outside of the connection's buffers.
+        A negative size means that they were freed."""
+        if not self._is_closed:
+            self.buffered += size
+            self.budget.buffered += size
+            self.budget.on_usage_changed()
+            if size > 0 and self.buffered > GUARANTEED_BYTES:
+                self.budget.enforce_buffer_limit()
+
+    def can_buffer(self, size: int, pending_bytes: int = 0) -> bool:
+        """Whether a response of this size may be buffered now. A connection may buffer as much as
+        it leaves free. ``pending_bytes`` bytes are about to be used by others."""
+        own_bytes, budget = self.buffered, self.budget
+        if own_bytes + size <= GUARANTEED_BYTES:
+            return not self._is_closed
+        # Without this, a response could wait forever for memory that clients retain.
+        is_next = (
+            own_bytes <= budget.limit // 64
+            and budget.buffered + pending_bytes <= budget.limit // 16
+        )
+        fits = (
+            own_bytes + size
+            <= budget.soft_limit
+            - budget.used
+            - budget.unreturned_heap_bytes(own_bytes)
+            - pending_bytes
+        )
+        return (fits or is_next) and not self._is_closed
+
+    def can_buffer_optional(self, size: int) -> bool:
+        """Whether bytes may be buffered that could also be read again when they are needed."""
+        own_bytes, budget = self.buffered + size, self.budget
+        return (
+            own_bytes <= GUARANTEED_BYTES
+            or own_bytes <= (budget.limit - budget.unreturned_heap_bytes(0)) // 2 - budget.used
+        )
+
+    def wait_for_memory(self, size: int, callback: Callback) -> None:
+        """Call ``callback`` once, in a later event loop iteration, when ``size`` bytes are likely
+        to fit."""
+        if not self._is_closed:
+            self._waiting[callback] = size
+            self.budget.waiting[self] = None
+
+    def cancel_wait(self, callback: Callback) -> None:
+        self._waiting.pop(callback, None)
+        if not self._waiting:
+            self.budget.waiting.pop(self, None)
+
+    def pop_ready_waiters(self, ready: list[Callback], pending_bytes: int) -> int:
+        """Move the callbacks whose data now fits to ``ready``, and return their total size."""
+        total = 0
+        while self._waiting and len(ready) < _MAX_WAKEUPS_PER_ITERATION:
+            callback, size = next(iter(self._waiting.items()))
+            if not self.can_buffer(total + size, pending_bytes):
+                break
+            self.budget.waiting.move_to_end(self)
+            self.cancel_wait(callback)
+            ready.append(callback)
+            total += size
+        return total

@@ -1,0 +1,158 @@
+"""Checks an LMDB file that no process writes to, without the risk of crashing.
+
+LMDB kills the process when it finds an invalid page. So the pages of a small file are first checked
+in Python. That is too slow for a large file, which is read by another process instead:
+``python -m kvorum.member.backend.integrity_check FILE KIND``. If that process crashes, the file is corrupt.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from operator import lt
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from kvorum.common.current_process import can_spawn_python
+from kvorum.common.worker_processes import run_worker_process
+from kvorum.member.backend import bucket_checksums, lmdb_pages
+from kvorum.member.backend.bucket import Bucket
+from kvorum.member.backend.database import ENV_OPEN_LOCK
+from kvorum.member.backend.errors import CorruptDatabaseError, CorruptRecordError
+from kvorum.member.backend.read_view import take_size_limited_chunk
+from kvorum.member.backend.row_checksums import all_checksums_match, checksum_matches
+
+SMALL_FILE_ROWS: Final = 10_000
+"""A file with at most this many rows is checked in this process, in up to 50 ms."""
+EXIT_CORRUPT: Final = 3
+"""The exit code of a checking process that has found corruption."""
+EXIT_WRONG_CHECKSUM: Final = 4
+"""The exit code if the only corruption is in rows whose checksums show it."""
+CRASH_EXIT_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
+"""The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
+_CHUNK_ROWS: Final = 64
+_MAX_TABLES: Final = 64
+
+
+class RecordChecksumError(CorruptDatabaseError):
+    """Raised when some records have wrong checksums, and everything else is intact."""
+
+
+def is_small_file(path: Path) -> bool:
+    """Whether a file can be checked in no noticeable time. Raises CorruptError, OSError."""
+    return lmdb_pages.LAYOUT_SUPPORTED and lmdb_pages.count_rows(path) <= SMALL_FILE_ROWS
+
+
+def check_file_integrity(path: Path, *, check_records: bool) -> None:
+    """Raise CorruptError unless all pages of a file are valid, and all rows are in order.
+
+    With ``check_records``, the file must also be a database with all tables and valid checksums. Raises
+    OSError if the check cannot run.
+    """
+    if is_small_file(path) or not can_spawn_python():
+        _check_pages(path)
+        if check_records:
+            _check_rows(path, check_records=True)
+        return
+    result = run_worker_process(__name__, str(path), "records" if check_records else "pages")
+    if result.code == EXIT_CORRUPT:
+        raise CorruptDatabaseError(result.reason)
+    if result.code == EXIT_WRONG_CHECKSUM:
+        raise RecordChecksumError(result.reason)
+    if result.code in CRASH_EXIT_CODES:
+        raise CorruptDatabaseError("it has a page that cannot be read")
+    if result.code:
+        raise OSError(f"cannot check {path}: {result.reason or f'exit code {result.code}'}")
+
+
+def _check_pages(path: Path) -> None:
+    from lmdb.verify import VerifyError, verify
+
+    try:
+        problems = verify(os.fspath(path), subdir=False)  # type: ignore[no-untyped-call]
+    except VerifyError as error:
+        problems = [str(error)]
+    if problems:
+        # The library's messages can contain keys, which do not belong in a log.
+        raise CorruptDatabaseError("it has invalid or outdated pages")
+
+
+def _check_rows(path: Path, *, check_records: bool) -> None:
+    try:
+        with ENV_OPEN_LOCK:
+            env = lmdb.open(
+                os.fsencode(path), subdir=False, readonly=True, lock=False, max_dbs=_MAX_TABLES
+            )
+        try:
+            _check_tables(env, check_records=check_records)
+        finally:
+            with ENV_OPEN_LOCK:
+                env.close()
+    except lmdb.Error as error:
+        raise CorruptDatabaseError(str(error)) from error
+
+
+def _check_tables(env: lmdb.Environment, *, check_records: bool) -> None:
+    corrupt_keys: list[bytes] = []
+    with env.begin() as txn:
+        for name, _ in txn.cursor():
+            for keys, values in _iter_checked_chunks(txn, env.open_db(name, txn, create=False)):
+                if (
+                    check_records
+                    and name == Bucket.KEY.encode()
+                    and not all_checksums_match(keys, values)
+                ):
+                    corrupt_keys += [
+                        k for k, v in zip(keys, values, strict=True) if not checksum_matches(k, v)
+                    ]
+        if check_records:
+            dbs = {bucket: env.open_db(bucket.encode(), txn, create=False) for bucket in Bucket}
+            table = env.open_db(bucket_checksums.TABLE_NAME.encode(), txn, create=False)
+            if txn.stat(table)["entries"]:
+                bucket_checksums.verify_bucket_checksums(txn, table, dbs)
+    if corrupt_keys:
+        raise RecordChecksumError(str(CorruptRecordError(corrupt_keys)))
+
+
+def _iter_checked_chunks(
+    txn: lmdb.Transaction[bytes], db: lmdb._Database
+) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
+    """Yield the keys and values of a table. Raises CorruptError unless they are in order, and as
+    many as LMDB has counted."""
+    rows, last_key, count = iter(txn.cursor(db)), b"", 0
+    while chunk := take_size_limited_chunk(rows, _CHUNK_ROWS):
+        keys, values = zip(*chunk, strict=True)
+        if not all(map(lt, (last_key, *keys), keys)):
+            raise CorruptDatabaseError("its rows are out of order")
+        yield keys, values
+        last_key, count = keys[-1], count + len(keys)
+    if count != txn.stat(db)["entries"]:
+        raise CorruptDatabaseError("it has missing or outdated rows")
+
+
+def check_free_list(env: lmdb.Environment) -> None:
+    """Raise CorruptError unless the free pages and those in use add up. The list has no name, but
+    LMDB counts it when it creates a compact copy. This reads the whole file."""
+    try:
+        with open(os.devnull, "wb") as devnull:
+            env.copyfd(devnull.fileno(), compact=True)
+    except (lmdb.IncompatibleError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
+        raise CorruptDatabaseError("its list of free pages is outdated") from error
+
+
+def main(path: str, kind: str) -> None:
+    try:
+        _check_rows(Path(path), check_records=kind == "records")
+        with lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env:
+            check_free_list(env)
+    except (CorruptDatabaseError, lmdb.Error) as error:
+        print(error, file=sys.stderr)
+        sys.exit(EXIT_WRONG_CHECKSUM if isinstance(error, RecordChecksumError) else EXIT_CORRUPT)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

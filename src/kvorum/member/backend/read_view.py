@@ -1,0 +1,314 @@
+"""A consistent view of everything that is committed, for readers in other threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import chain, islice
+from pathlib import Path
+from threading import Lock
+from typing import Final, Protocol, Self
+
+import lmdb
+
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.bucket import (
+    LONG_KEY_PREFIX_BYTES,
+    Bucket,
+    decode_lmdb_item,
+    decode_lmdb_items,
+    encode_lmdb_key,
+)
+from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS
+from kvorum.member.backend.errors import (
+    BackendError,
+    CorruptDatabaseError,
+    CorruptRecordError,
+    ViewClosedError,
+)
+from kvorum.member.backend.row_checksums import (
+    OnCorruptRow,
+    checksum_matches,
+    make_corrupt_row_error,
+    verify_and_strip_checksums,
+)
+
+CHUNK_PAIRS: Final = 128
+"""How many pairs `ReadView.items` reads at a time while it holds the lock."""
+CHUNK_BYTES: Final = 1 << 20
+"""A chunk ends when its values reach this size, in bytes."""
+
+
+def make_corrupt_row_reporter(source: ViewSource, bucket: str) -> OnCorruptRow:
+    """Return the function that reports a corrupt row of a bucket to ``source``."""
+    if bucket == Bucket.KEY:
+        return lambda rev: source.report_corruption(CorruptRecordError([rev]))
+    return lambda key: source.report_corruption(make_corrupt_row_error(key))
+
+
+def iter_committed_range(
+    txn: lmdb.Transaction[bytes], source: ViewSource, bucket: Bucket, *, lo: bytes, hi: bytes | None
+) -> Iterator[KeyValuePair]:
+    """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key order.
+    Raises CorruptError, CorruptRecord."""
+    # Revisions are short and therefore stored unchanged, which makes reading them twice as fast.
+    if bucket is Bucket.KEY:
+        return iter_verified_rows(txn, source, bucket, lo=lo, hi=hi)
+    # Long keys with the same prefix are sorted by their hashes, so the first one may be anywhere.
+    return _filter_key_range(
+        decode_lmdb_items(
+            iter_verified_rows(txn, source, bucket, lo=lo[:LONG_KEY_PREFIX_BYTES], hi=None)
+        ),
+        lo,
+        hi,
+    )
+
+
+def _filter_key_range(
+    items: Iterator[KeyValuePair], lo: bytes, hi: bytes | None
+) -> Iterator[KeyValuePair]:
+    for item in items:
+        if hi is not None and item[0] >= hi:
+            return
+        if item[0] >= lo:
+            yield item
+
+
+def iter_verified_rows(
+    txn: lmdb.Transaction[bytes],
+    source: ViewSource,
+    bucket: Bucket,
+    *,
+    lo: bytes,
+    hi: bytes | None,
+    row_filter: Callable[[Iterator[KeyValuePair]], Iterator[KeyValuePair]] = iter,
+) -> Iterator[KeyValuePair]:
+    """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter`` omits are
+    not checked, because they may be corrupt records whose repair is not committed yet."""
+
+    def on_corrupt(key: bytes) -> BackendError:
+        # A repair looks a record up by its key. If that finds no corruption, the key itself has
+        # changed, and the reader would wait for a repair and then fail again, forever.
+        stored = txn.get(key, None, source.dbs[bucket]) if key else None
+        if stored is None or checksum_matches(key, stored):
+            return source.report_corruption(
+                CorruptDatabaseError(f"the table {bucket} has a damaged key")
+            )
+        return make_corrupt_row_reporter(source, bucket)(key)
+
+    try:
+        cursor = txn.cursor(source.dbs[bucket])
+        if not cursor.set_range(lo):
+            return
+        last_key = b""
+        for item in verify_and_strip_checksums(row_filter(iter(cursor)), on_corrupt):
+            key = item[0]
+            # The page has valid rows, but belongs elsewhere in the file.
+            if key <= last_key:
+                raise source.report_corruption(
+                    CorruptDatabaseError(f"the table {bucket} has rows out of order")
+                )
+            if hi is not None and key >= hi:
+                return
+            last_key = key
+            yield item
+    except lmdb.Error as error:
+        error_type = (
+            CorruptDatabaseError if isinstance(error, LMDB_CORRUPTION_ERRORS) else BackendError
+        )
+        raise source.report_corruption(error_type(f"cannot read the database: {error}")) from error
+
+
+def _take_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
+    return list(islice(items, size))
+
+
+def take_size_limited_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
+    """Return up to `size` items, or fewer if their values are long."""
+    chunk: list[KeyValuePair] = []
+    remaining_bytes = CHUNK_BYTES
+    for item in islice(items, size):
+        chunk.append(item)
+        remaining_bytes -= len(item[1])
+        if remaining_bytes <= 0:
+            break
+    return chunk
+
+
+class DatabaseView(Protocol):
+    """The interface for reading any database: a `ReadView`, or an etcd file."""
+
+    def get(self, bucket: str, key: bytes) -> bytes | None: ...
+
+    def chunks(
+        self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
+    ) -> Iterator[list[KeyValuePair]]: ...
+
+
+class ViewSource(Protocol):
+    """The source of a view: a `Database`, or the database of another process."""
+
+    path: Path
+    env: lmdb.Environment
+    dbs: dict[Bucket, lmdb._Database]
+    totals_db: lmdb._Database
+
+    def register_view(self, view: ReadView) -> None: ...
+
+    def unregister_view(self, view: ReadView) -> None: ...
+
+    def release_memory(self) -> None: ...
+
+    def report_corruption(self, error: BackendError) -> BackendError:
+        """Notify the owner of the file of an error, and return it. Any thread may call this."""
+
+
+class ReadView:
+    """The database as it was when the view was created: one LMDB read transaction.
+
+    Only one thread can read at a time. Any thread can close the view at any time. It must be
+    closed, because until then LMDB does not reuse any page that belongs to it, and the file grows.
+
+    LMDB's cursors crash the process if their transaction ends in the middle of a read. Therefore a
+    lock is held while each chunk is read. `close` does not wait for the lock. If a reader holds it,
+    that reader ends the transaction after its chunk.
+    """
+
+    def __init__(self, database: ViewSource) -> None:
+        self._database = database
+        self._lock = Lock()
+        self._closing = False  # the holder of the lock must end the transaction
+        self._txn: lmdb.Transaction[bytes] | None = None  # None after it has ended
+        # Register the view before its transaction starts, so that nobody can close the database in
+        # between.
+        database.register_view(self)
+        try:
+            self._txn = database.env.begin()
+        except BaseException:
+            database.unregister_view(self)
+            raise
+
+    @contextmanager
+    def _lock_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
+        """Provide the transaction for reading one chunk.
+
+        Raises ViewLostError if the view is closed.
+        """
+        try:
+            with self._lock:
+                if self._txn is None:
+                    path = self._database.path
+                    raise ViewClosedError(
+                        f"a view of {path} was closed before its reader had finished"
+                    )
+                yield self._txn
+        finally:
+            # `close` was called during this chunk, and has left the work to the reader.
+            if self._closing:
+                self.close()
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it does not exist.
+
+        Raises ViewLostError if the view is closed.
+        """
+        # LMDB refuses to search for an empty key.
+        if not key:
+            return None
+        lmdb_key = encode_lmdb_key(key)
+        with self._lock_transaction() as txn:
+            value = txn.get(lmdb_key, None, self._database.dbs[Bucket(bucket)])
+        if value is None:
+            return None
+        on_corrupt = make_corrupt_row_reporter(self._database, bucket)
+        return decode_lmdb_item(*next(verify_and_strip_checksums([(lmdb_key, value)], on_corrupt)))[
+            1
+        ]
+
+    def chunks(
+        self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
+    ) -> Iterator[list[KeyValuePair]]:
+        """Iterate over the pairs with lo <= key < hi (None: no upper limit), in lists of `size`
+        pairs.
+
+        The pairs are in key order. A list is shorter if its values are long. Each list is read when
+        it is requested. Raises ViewLostError if the view was closed, and CorruptError at the end of
+        a whole bucket if pairs were missing.
+        """
+        assert size > 0, "the bucket would seem to be empty"
+        bucket = Bucket(bucket)
+        items: Iterator[KeyValuePair] | None = None
+        count = 0
+        while True:
+            with self._lock_transaction() as txn:
+                # The scan must start while the lock is held, like the reading of each chunk.
+                if items is None:
+                    db = self._database.dbs[bucket]
+                    items = iter_committed_range(txn, self._database, bucket, lo=lo, hi=hi)
+                    # LMDB stores values larger than about half a page on separate pages. If there
+                    # are no such pages, all values are short, and there is no need to measure them.
+                    take = (
+                        take_size_limited_chunk if txn.stat(db)["overflow_pages"] else _take_chunk
+                    )
+                chunk = take(items, size)
+            if not chunk:
+                break
+            count += len(chunk)
+            yield chunk
+        # A corrupt page header hides rows without failing a checksum, and a backup would omit them.
+        if not lo and hi is None and count != self.count(bucket):
+            message = f"the table {bucket} has missing or outdated rows"
+            raise self._database.report_corruption(CorruptDatabaseError(message))
+
+    def items(
+        self, bucket: str, lo: bytes = b"", hi: bytes | None = None
+    ) -> Iterator[KeyValuePair]:
+        """Like `chunks`, but one pair at a time."""
+        return chain.from_iterable(self.chunks(bucket, CHUNK_PAIRS, lo, hi))
+
+    def count(self, bucket: str) -> int:
+        """Return the number of pairs in a bucket. Raises ViewLostError if the view is closed."""
+        with self._lock_transaction() as txn:
+            return txn.stat(self._database.dbs[Bucket(bucket)])["entries"]
+
+    def txn_id(self) -> int:
+        """Return the ID of the last commit in the view.
+
+        Raises ViewLostError if the view is closed.
+        """
+        with self._lock_transaction() as txn:
+            return txn.id()
+
+    def release_memory(self) -> None:
+        """Release the memory into which the database is mapped, after reading a lot of data."""
+        with self._lock_transaction():
+            self._database.release_memory()
+
+    def close(self) -> None:
+        """Close the view, or let the active reader close it. Further reads fail."""
+        # Set this before trying the lock, because a reader checks it after releasing the lock. In
+        # the opposite order, a reader that finishes in between would leave the view open forever.
+        self._closing = True
+        if self._lock.acquire(blocking=False):
+            self._abort_and_unlock()
+
+    def force_close(self) -> None:
+        """Wait for the active reader, then close the view."""
+        self._closing = True
+        self._lock.acquire()
+        self._abort_and_unlock()
+
+    def _abort_and_unlock(self) -> None:
+        """End the transaction if that has not been done yet. The caller holds the lock."""
+        txn, self._txn = self._txn, None
+        self._lock.release()
+        if txn is not None:
+            txn.abort()
+            del txn  # only this frees its slot in LMDB's table of readers
+            self._database.unregister_view(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,222 @@
+"""The reading half of the backend, which can run in any process.
+
+The process that owns the database adds what only it can have: uncommitted writes in memory
+(``backend.py``). Another process sees what is committed, through its own memory map of the same
+file (``readonly_database.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from kvorum.common.types import KeyValuePair
+from kvorum.member.backend import bucket_checksums
+from kvorum.member.backend.bucket import Bucket
+from kvorum.member.backend.errors import BackendError, CorruptDatabaseError, CorruptRecordError
+from kvorum.member.backend.read_view import ViewSource
+from kvorum.member.backend.record_cache import RecordCache
+from kvorum.member.backend.row_checksums import (
+    CHECKSUM_BYTES,
+    all_checksums_match,
+    checksum_matches,
+)
+from kvorum.member.backend.write_buffer import MISSING, BucketWriteBuffer
+
+MIN_RECORDS_TO_CACHE: Final = 8
+"""Reads of fewer records than this are not cached, because caching would cost more than it
+saves."""
+
+
+class BackendReader:
+    """Reads the buckets of a database. Call its methods only from the thread that created it.
+
+    Buckets are specified by `Bucket` or as strings. All reads can raise CorruptRecord and
+    CorruptError, after reporting them to the owner of the file.
+    """
+
+    def __init__(self, path: Path, database: ViewSource) -> None:
+        self.path = path
+        self._buffers: dict[str, BucketWriteBuffer] = {
+            b: BucketWriteBuffer(b, database) for b in Bucket
+        }
+        self._key_buffer = self._buffers[Bucket.KEY]
+        self._record_cache = RecordCache()
+        self.begin_read(database)
+
+    def begin_read(self, database: ViewSource) -> None:
+        """Open the LMDB transaction for all reads until the next call."""
+        self._txn = database.env.begin(db=database.dbs[Bucket.KEY])
+        # Look up the method only once for all reads with this transaction.
+        self._get = self._txn.get
+
+    def end_read(self) -> None:
+        """Close the transaction. Nothing can be read until `begin_read`."""
+        self._txn.abort()
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it does not exist."""
+        return self._buffers[bucket].get(self._txn, key)
+
+    def get_revision(self, rev_key: bytes) -> bytes | None:
+        """Return the record of a revision, or None if it does not exist. Used to read single
+        keys."""
+        # This does the same as `get`, in fewer steps.
+        buffer = self._key_buffer
+        value = buffer.overlay.get(rev_key, MISSING)
+        if value is MISSING:
+            value = buffer.frozen.get(rev_key, MISSING)
+            if value is MISSING:
+                return self._read_committed_record(rev_key)
+        return value
+
+    def _read_committed_record(self, rev: bytes) -> bytes | None:
+        """Return the committed record of a revision."""
+        try:
+            stored = self._get(rev)
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+        if stored is None:
+            return None
+        if not checksum_matches(rev, stored):
+            raise self._key_buffer.source.report_corruption(CorruptRecordError([rev]))
+        return stored[:-CHECKSUM_BYTES]
+
+    def require_revision(self, rev_key: bytes) -> bytes:
+        """Like `get_revision`, for a revision in the index. Raises CorruptError if its record does
+        not exist."""
+        record = self._record_cache.get(rev_key)
+        if record is None:
+            record = self.get_revision(rev_key)
+            if record is None:
+                raise self._report_missing_record(rev_key)
+            self._record_cache.put(rev_key, record)
+        return record
+
+    def get_revisions(self, rev_keys: Sequence[bytes]) -> list[bytes]:
+        """Return the records of many revisions, in the given order.
+
+        Raises CorruptError if a revision does not exist.
+        """
+        if len(rev_keys) < MIN_RECORDS_TO_CACHE:
+            return self.get_revisions_uncached(rev_keys)
+        return self._record_cache.get_many(rev_keys, self.get_revisions_uncached)
+
+    def get_revisions_uncached(self, rev_keys: Sequence[bytes]) -> list[bytes]:
+        """Like `get_revisions`, but without caching.
+
+        Otherwise, a read that goes through a large store in parts would evict the records that are
+        needed again.
+        """
+        overlay, frozen = self._key_buffer.overlay, self._key_buffer.frozen
+        # If everything is committed, there is only one place to look.
+        if not overlay and not frozen:
+            return self._read_committed_records(rev_keys)
+        uncommitted = [overlay.get(rev) or frozen.get(rev) for rev in rev_keys]
+        stored = iter(
+            self._read_committed_records(
+                [k for k, record in zip(rev_keys, uncommitted, strict=True) if not record]
+            )
+        )
+        return [record or next(stored) for record in uncommitted]
+
+    def _read_committed_records(self, revs: Sequence[bytes]) -> list[bytes]:
+        """Return the records of committed revisions."""
+        try:
+            values = list(map(self._get, revs))
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+        if None in values:
+            raise self._report_missing_record(revs[values.index(None)])
+        if not all_checksums_match(revs, values):  # type: ignore[arg-type] # None was excluded
+            # Report all of them, so that they are repaired together.
+            rows = zip(revs, values, strict=True)
+            corrupt_revs = [rev for rev, stored in rows if not checksum_matches(rev, stored or b"")]
+            raise self._key_buffer.source.report_corruption(CorruptRecordError(corrupt_revs))
+        return [stored[:-CHECKSUM_BYTES] for stored in values]  # type: ignore[index]
+
+    def get_revision_if_intact(self, rev_key: bytes) -> bytes | None:
+        """Like `get_revision`, but also return None if the record is corrupt."""
+        try:
+            return self.get_revision(rev_key)
+        except CorruptRecordError:
+            return None
+
+    def is_record_corrupt(self, rev_key: bytes) -> bool:
+        """Whether a revision has a record with a wrong checksum. This does not report it."""
+        if rev_key in self._key_buffer.overlay or rev_key in self._key_buffer.frozen:
+            return False
+        try:
+            stored = self._get(rev_key)
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+        return stored is not None and not checksum_matches(rev_key, stored)
+
+    def count_revisions(self) -> int:
+        """Return the number of committed records according to LMDB, without reading them."""
+        return self._txn.stat(self._key_buffer.source.dbs[Bucket.KEY])["entries"]
+
+    def _report_missing_record(self, rev: bytes) -> BackendError:
+        return self.report_corruption(f"revision {rev.hex()} is in the index, but has no record")
+
+    def report_corruption(self, reason: object) -> BackendError:
+        """Report corruption that goes beyond individual records, and return the error to raise."""
+        return self._key_buffer.source.report_corruption(
+            CorruptDatabaseError(f"the database {self.path} is damaged: {reason}")
+        )
+
+    def verify_bucket_checksums(self) -> None:
+        """Read the committed rows of all small buckets, and verify the bucket checksums."""
+        source = self._key_buffer.source
+        try:
+            bucket_checksums.verify_bucket_checksums(self._txn, source.totals_db, source.dbs)
+        except (CorruptDatabaseError, lmdb.Error) as error:
+            raise self.report_corruption(error) from error
+
+    def list_committed_revisions(self, start: bytes, count: int) -> list[bytes]:
+        """Return the first ``count`` committed revisions from ``start`` on, in the order in which
+        they are stored. This does not read the records."""
+        try:
+            cursor = self._open_key_cursor()
+            if not cursor.set_range(start):
+                return []
+            return list(islice(cursor.iternext(keys=True, values=False), count))
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+
+    def _open_key_cursor(self) -> lmdb.Cursor[bytes]:
+        return self._txn.cursor(self._key_buffer.source.dbs[Bucket.KEY])
+
+    def get_nth_revision(self, start: bytes, count: int) -> bytes | None:
+        """Return the last of ``count`` committed revisions, starting at ``start``, or None if there
+        are fewer.
+
+        This does not read the records.
+        """
+        revs = self.list_committed_revisions(start, count)
+        return revs[-1] if len(revs) == count else None
+
+    def range(self, bucket: str, lo: bytes, hi: bytes | None, limit: int = 0) -> list[KeyValuePair]:
+        """Return the pairs with lo <= key < hi (None: no upper limit), at most `limit` (0: all)."""
+        return list(islice(self.scan(bucket, lo, hi), limit or None))
+
+    def get_last_revision(self) -> bytes | None:
+        """Return the highest revision that has a record, or None if there is none."""
+        buffer, cursor = self._key_buffer, self._open_key_cursor()
+        # A layer can consist of repaired records, which are older than the committed ones.
+        newest = [*buffer.revs[-1:], *buffer.frozen_revs[-1:]]
+        if cursor.last():
+            newest.append(cursor.key())
+        return max(newest) if newest else None
+
+    def scan(self, bucket: str, lo: bytes = b"", hi: bytes | None = None) -> Iterator[KeyValuePair]:
+        """Like `range`, but iterate over the pairs.
+
+        Finish the iteration before anything is written, and before the event loop continues: a
+        commit ends the LMDB transaction that this reads from.
+        """
+        return self._buffers[bucket].scan(self._txn, lo, hi)

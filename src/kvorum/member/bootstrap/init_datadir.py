@@ -1,0 +1,135 @@
+"""Creates the files of a new member: an empty database, and a log with its first entries."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from kvorum.common.log import get_logger
+from kvorum.common.types import Index, Term
+from kvorum.config import ServerConfig
+from kvorum.member.backend import Bucket, CorruptDatabaseError
+from kvorum.member.backend.integrity_check import check_file_integrity
+from kvorum.member.backend.raw_file_copy import read_value_from_file
+from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
+from kvorum.member.raft.codec import encode_conf_change
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import NONE, Entry, HardState
+from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
+from kvorum.member.server.boot_state import (
+    BootState,
+    BootstrappedCluster,
+    MemberDirectories,
+    open_backend,
+)
+from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.force_new_cluster import record_force_new_cluster_flag
+from kvorum.member.snap.snapshotter import SnapshotFiles
+from kvorum.member.wal.log import WAL
+from kvorum.pb import etcdserverpb as pb
+
+lg = get_logger()
+
+
+def has_applied_entries(database: Path) -> bool:
+    """Whether any entry has been applied to a database. An interrupted first start leaves an empty
+    database. An unreadable one is assumed to have had content."""
+    if not database.exists() or not database.stat().st_size:
+        return False
+    try:
+        check_file_integrity(database, check_records=False)
+        return bool(read_value_from_file(database, Bucket.META, CONSISTENT_INDEX_KEY))
+    except CorruptDatabaseError:
+        return True
+
+
+def init_data_dir(
+    config: ServerConfig,
+    loop: asyncio.AbstractEventLoop,
+    directories: MemberDirectories,
+    identity: BootstrappedCluster,
+    *,
+    manifest: DataDirManifest,
+) -> BootState:
+    """Create the files of a new member.
+
+    Raises WALError or BackendError if a file cannot be created, or is in use.
+    """
+    assert not (identity.initial_members and identity.remotes), (
+        identity.initial_members,
+        identity.remotes,
+    )
+    # The first record of the log, which identifies the member from now on.
+    metadata = pb.Metadata(NodeID=identity.member, ClusterID=identity.cluster)
+    with ExitStack() as stack:
+        # The database comes first, because the next start considers a directory with a log
+        # complete.
+        backend = open_backend(config, loop, directories.snap, manifest)
+        stack.callback(backend.close)
+        AppliedIndexFile(config.member_dir).path.unlink(
+            missing_ok=True
+        )  # it describes an earlier log
+        record_force_new_cluster_flag(
+            config
+        )  # before the log, or the next start would obey the flag
+        wal = WAL.create(
+            directories.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
+        )
+        stack.callback(wal.close)
+        manifest.update(
+            member_id=identity.member,
+            cluster_id=identity.cluster,
+            joined=not identity.initial_members,
+            log_is_complete=True,
+            max_learners=[config.max_learners],
+            last_scrub=time.time(),  # there is nothing to scrub yet
+        )
+        storage = write_initial_entries(wal, identity.initial_members)
+        # From here on, the caller owns the files.
+        stack.pop_all()
+    lg.info(
+        "starting local member",
+        local_member_id=f"{identity.member:x}",
+        cluster_id=f"{identity.cluster:x}",
+        initial_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in identity.initial_members],
+        running_members=[f"{m.id:x}={','.join(m.peer_urls)}" for m in identity.remotes],
+    )
+    return BootState(
+        cluster=RaftCluster(
+            identity.cluster, identity.member, backend, max_learners=config.max_learners
+        ),
+        backend=backend,
+        wal=wal,
+        snapshots=SnapshotFiles(directories.snap),
+        storage=storage,
+        manifest=manifest,
+        remotes=identity.remotes,
+    )
+
+
+def write_initial_entries(wal: WAL, initial_members: Sequence[ClusterMember]) -> MemoryStorage:
+    """Write one entry for each member in ``initial_members`` to the log, already committed.
+
+    Every member of a new cluster writes the same entries in the same order, so they agree on them
+    without a vote. If ``initial_members`` is empty, the log is empty as well, and the leader of the running
+    cluster will fill it.
+    """
+    storage = MemoryStorage()
+    if not initial_members:
+        return storage
+    ids = [member.id for member in initial_members]
+    assert ids == sorted(set(ids)), ids  # in any other order, the members' logs would differ
+    entries = [
+        Entry(Term(1), Index(index), *encode_conf_change(conf_changes.make_add_change(member)))
+        for index, member in enumerate(initial_members, 1)
+    ]
+    # Term 1 without a vote, as after etcd's bootstrap. The first election is for term 2.
+    state = HardState(Term(1), NONE, Index(len(entries)))
+    wal.write(wal.encode(state, entries))
+    storage.set_hard_state(state)
+    storage.append(entries)
+    return storage

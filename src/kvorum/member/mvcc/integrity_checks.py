@@ -1,0 +1,145 @@
+"""Checks that a store's records are complete, and that its index describes exactly these records.
+
+An outdated page has valid checksums, but leaves a gap in the revisions, or makes the index and the
+records contradict each other. The checks are generators that yield after each step. In between, the
+store may be written to, compacted or refreshed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+from zlib import crc32
+
+from kvorum.common.types import RevKey
+from kvorum.member.backend.reader import BackendReader
+from kvorum.member.mvcc.index.layered_index import OPEN_RANGE_END, IndexMismatchError
+from kvorum.member.mvcc.kv_codec import decode_key, decode_lease_id
+from kvorum.member.mvcc.revision import is_valid_next_revision, main_revision
+from kvorum.member.mvcc.store_reader import StoreReader
+
+ROWS_PER_STEP: Final = 1000
+
+
+def iter_corrupt_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
+    """Yield the revisions whose records have wrong checksums. This needs no index. Raises
+    CorruptError."""
+    for revs in _iter_committed_revisions(reader):
+        yield [rev for rev in revs if reader.is_record_corrupt(rev)]
+
+
+def list_corrupt_revisions(reader: BackendReader) -> list[bytes]:
+    """Return all results of `iter_corrupt_revisions` at once."""
+    return [rev for revisions in iter_corrupt_revisions(reader) for rev in revisions]
+
+
+def compute_content_checksum(store: StoreReader) -> int:
+    """Return a checksum of all records that a client can read, at any revision. It does not depend
+    on how far a compaction has progressed. This blocks. Raises CorruptError, CorruptRecord."""
+    oldest, checksum = max(store.compact_rev, 1), 0
+    for revs in store.iter_revision_batches(b"\0", OPEN_RANGE_END, oldest, ROWS_PER_STEP):
+        for rev in revs:
+            checksum = crc32(store.reader.get_revisions_uncached([rev])[0], checksum)
+    for _, _, record, _ in store.history(oldest + 1, store.rev):
+        checksum = crc32(record, checksum)
+    return checksum
+
+
+def _iter_committed_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
+    """Yield the revisions in steps, up to the newest one at the start."""
+    start, last = b"", reader.get_last_revision() or b""
+    while start <= last and (revs := reader.list_committed_revisions(start, ROWS_PER_STEP)):
+        if revs[-1] < start:
+            raise reader.report_corruption("its records are out of order")
+        yield revs
+        start = revs[-1] + b"\0"
+
+
+def check_store_integrity(store: StoreReader) -> Iterator[None]:
+    """Check everything except the checksums of records. Corrupt records are reported and skipped.
+
+    Raises:
+        CorruptError: the database is corrupt.
+        Mismatch, DamagedFile: the index is wrong, or the database has lost a compacted record.
+    """
+    store.reader.verify_bucket_checksums()
+    yield
+    try:
+        yield from _check_records_complete(store)
+        yield from _check_live_keys(store)
+        yield from _check_lease_attachments(store)
+    except AssertionError as error:
+        raise IndexMismatchError("the history of a key is out of order in the index") from error
+
+
+def _check_records_complete(store: StoreReader) -> Iterator[None]:
+    """Check that no record is missing, and that the index has each of them."""
+    previous = b""
+    for revs in _iter_committed_revisions(store.reader):
+        for rev in revs:
+            if not is_valid_next_revision(previous, rev, store.compact_rev):
+                raise store.reader.report_corruption(
+                    f"records are missing before revision {main_revision(rev)}"
+                )
+            previous = rev
+            if store.index.disk is not None:
+                _check_record_indexed(store, RevKey(rev))
+        yield
+
+
+def _check_record_indexed(store: StoreReader, rev: RevKey) -> None:
+    record = store.reader.get_revision_if_intact(rev)
+    if record is None:  # it is corrupt, or a compaction has just deleted it
+        return
+    key, index = decode_key(record), store.index
+    if not index.accounts_for_revision(key, rev, store.compact_rev):
+        raise IndexMismatchError(f"the index lacks revision {main_revision(rev)}")
+    if (
+        main_revision(rev) > store.compact_rev
+        and (previous := index.previous_revision(rev)) is not None
+    ):
+        _read_indexed_record(store, key, previous)
+
+
+def _check_live_keys(store: StoreReader) -> Iterator[None]:
+    """Check that each live key has its record and its lease, and is counted."""
+    start = b""
+    while store.index.disk is not None and (
+        pairs := store.index.next_live_keys(start, ROWS_PER_STEP)
+    ):
+        for key, rev in pairs:
+            record = _read_indexed_record(store, key, rev)
+            if record is not None and decode_lease_id(record) != store.index.get_lease_id(key):
+                raise IndexMismatchError(
+                    f"the index has the wrong lease for revision {main_revision(rev)}"
+                )
+        end = pairs[-1][0] + b"\0"
+        # An end of one zero byte would mean no end at all.
+        if len(end) > 1 and store.index.count(start, end) != len(pairs):
+            raise IndexMismatchError("the index has the wrong number of keys in a range")
+        start = end
+        yield
+
+
+def _check_lease_attachments(store: StoreReader) -> Iterator[None]:
+    """Check that no lease would delete a key that is not attached to it."""
+    start: bytes | None = b""
+    while start is not None and (disk := store.index.disk) is not None:
+        pairs, start = disk.read_lease_attachments(start, ROWS_PER_STEP)
+        for lease, key in pairs:
+            is_current = store.index.get_lease_id(key) == lease
+            if disk.get_lease_id(key) != lease or (
+                is_current and store.index.current_revision(key) is None
+            ):
+                raise IndexMismatchError("the index attaches a key to the wrong lease")
+        yield
+
+
+def _read_indexed_record(store: StoreReader, key: bytes, rev: RevKey) -> bytes | None:
+    """Return the record that the index lists for a key, or None if it is corrupt."""
+    record = store.reader.get_revision_if_intact(rev)
+    if not (store.reader.is_record_corrupt(rev) if record is None else decode_key(record) == key):
+        raise IndexMismatchError(
+            f"revision {main_revision(rev)} is in the index, but its record is not"
+        )
+    return record

@@ -1,0 +1,222 @@
+"""Encodes and decodes the records of keys, which are ``mvccpb.KeyValue`` messages.
+
+Records have a canonical form: fields in ascending order, the shortest possible varints, and no
+fields that are zero. HashKV covers these bytes, and members compare their hashes. Therefore this
+form must never change.
+
+This is the layout, with tags in hex::
+
+    0a len key | 10 create | 18 mod | 20 version | 2a len value | 30 lease
+    |------ returned to keys-only readers ------|
+
+The record of a delete, called a tombstone, contains only the key.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from kvorum.pb.varint import SHORT_VARINTS, VARINT_PREFIXES
+from kvorum.pb.wire_encoding import encode_int64_varint, encode_varint
+
+# Compiled code finds names in its own module faster than imported ones.
+_SHORT_VARINTS: Final = SHORT_VARINTS
+_LOW14_VARINTS: Final = VARINT_PREFIXES
+# Encoded numbers with their tags: the length of a key, the version, and the length of a value.
+# These lists are created at every start, so they cover only common values.
+_KEY_PREFIXES: Final = [b"\x0a" + v for v in SHORT_VARINTS[:1024]]
+_VERSION_FIELDS: Final = [b"\x20" + v for v in SHORT_VARINTS[:4096]]
+_VALUE_PREFIXES: Final = [b"\x2a" + v for v in SHORT_VARINTS[:4096]]
+_VALUE_PREFIXES[0] = b""  # an empty value is omitted, including its tag
+
+
+_METADATA_PATTERN: Final = re.compile(
+    rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
+)
+"""Matches the create revision, mod revision and version of a put. A regular expression finds their
+end faster than Python code."""
+_SHORT_RECORD_BYTES: Final = 1024
+"""`truncate_record` does not parse records up to this size, in bytes."""
+_MAX_KEY_PREFIX_BYTES: Final = 11
+"""The maximum size of a key's tag and length, in bytes."""
+_MAX_METADATA_BYTES: Final = 44
+"""The maximum number of bytes between a key and its value: three numbers and a length, with
+tags."""
+
+
+def encode_key_value(
+    key: bytes, create: int, mod: int, version: int, value: bytes, lease: int
+) -> bytes:
+    """Encode the record of a put. All numbers except the lease must be at least 1."""
+    # Most revisions take three or four bytes, which two lookups provide without a function call.
+    use_tables = 1 << 14 <= mod < 1 << 28
+    mod_bytes = (
+        _LOW14_VARINTS[mod & 0x3FFF] + _SHORT_VARINTS[mod >> 14]
+        if use_tables
+        else encode_varint(mod)
+    )
+    create_bytes = mod_bytes if create == mod else encode_varint(create)
+    try:
+        key_prefix, version_field, value_prefix = (
+            _KEY_PREFIXES[len(key)],
+            _VERSION_FIELDS[version],
+            _VALUE_PREFIXES[len(value)],
+        )
+    except IndexError:  # one of the numbers is beyond the end of its list
+        key_prefix = b"\x0a" + encode_varint(len(key))
+        version_field = b"\x20" + encode_varint(version)
+        value_prefix = b"\x2a" + encode_varint(len(value)) if value else b""
+    parts = (
+        key_prefix,
+        key,
+        b"\x10",
+        create_bytes,
+        b"\x18",
+        mod_bytes,
+        version_field,
+        value_prefix,
+        value,
+    )
+    if lease:
+        return b"".join((*parts, b"\x30", encode_int64_varint(lease)))
+    return b"".join(parts)
+
+
+def encode_tombstone_prefix(size: int) -> bytes:
+    """Return the bytes that precede a key of ``size`` bytes in a tombstone."""
+    return b"\x0a" + encode_varint(size)
+
+
+def encode_tombstone(key: bytes) -> bytes:
+    """Encode the record for deleting ``key``."""
+    return encode_tombstone_prefix(len(key)) + key
+
+
+def read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the number at ``offset``, and the offset after it.
+
+    Raises IndexError if the data ends inside the number.
+    """
+    byte = data[offset]
+    if byte < 0x80:
+        return byte, offset + 1
+    # Each further byte contains the next seven bits.
+    number, shift = byte & 0x7F, 7
+    while True:
+        offset += 1
+        byte = data[offset]
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number, offset + 1
+        shift += 7
+
+
+def decode_key(record: bytes) -> bytes:
+    """Return the user's key in a record.
+
+    ``snapshot restore --bump-revision`` creates a record of 0 bytes, whose key is empty.
+    """
+    if not record:
+        return b""
+    length = record[1]
+    if length < 0x80:
+        return record[2 : 2 + length]
+    length, offset = read_varint(record, 1)
+    return record[offset : offset + length]
+
+
+def _find_value_offset(record: bytes) -> int:
+    """Return the offset after the numbers of a record, where its value starts.
+
+    For a tombstone, which has neither, this is the end.
+    """
+    if not record:
+        return 0
+    length, offset = read_varint(record, 1)
+    offset += length
+    # The tags are in ascending order, and those of the numbers are lower than that of the value.
+    while offset < len(record) and record[offset] < 0x2A:
+        offset = read_varint(record, offset + 1)[1]
+    return offset
+
+
+def decode_create_rev_and_version(record: bytes) -> tuple[int, int]:
+    """Return the create revision and the version in the record of a put.
+
+    Raises IndexError if the record is too short, for example because it is a tombstone.
+    """
+    length = record[1]
+    offset = 2 + length
+    if length > 0x7F:
+        length, offset = read_varint(record, 1)
+        offset += length
+    assert record[offset] == 0x10, f"no create revision in {record[:64]!r}"
+    create = 0
+    shift = 0
+    while (byte := record[offset := offset + 1]) > 0x7F:
+        create |= (byte & 0x7F) << shift
+        shift += 7
+    create |= byte << shift
+    offset += 1
+    # Skip the mod revision.
+    while record[offset := offset + 1] > 0x7F:
+        pass
+    version = record[offset + 2]
+    if version > 0x7F:
+        version, _ = read_varint(record, offset + 2)
+    return create, version
+
+
+def strip_value(record: bytes) -> bytes:
+    """Return the record without its value, as in a keys-only range.
+
+    As in etcd 3.7, this also omits the lease.
+    """
+    length = record[1] if record else 0
+    match = _METADATA_PATTERN.match(record, 2 + length) if length < 0x80 else None
+    return record[: match.end() if match else _find_value_offset(record)]
+
+
+def truncate_record(record: Any, max_value_bytes: int) -> bytes:
+    """Return a put's record without its key, and with at most `max_value_bytes` bytes of its value.
+
+    `record` can be a memoryview. If the record is long, this reads only the returned bytes, however
+    long the key and value are. A short record is returned unchanged, because copying it is faster
+    than parsing it.
+    """
+    if len(record) <= _SHORT_RECORD_BYTES:
+        return bytes(record)
+    length, start = read_varint(bytes(record[:_MAX_KEY_PREFIX_BYTES]), 1)
+    start += length
+    metadata = bytes(record[start : start + _MAX_METADATA_BYTES])
+    match = _METADATA_PATTERN.match(metadata)
+    assert match is not None, f"no numbers in {metadata!r}"
+    offset = match.end()
+    size, value_start = (
+        read_varint(metadata, offset + 1) if metadata[offset : offset + 1] == b"*" else (0, offset)
+    )
+    value_start += start
+    truncated_size = min(size, max_value_bytes)
+    lease = bytes(record[value_start + size :])
+    return b"%b*%b%b%b" % (
+        metadata[:offset],
+        encode_varint(truncated_size),
+        bytes(record[value_start : value_start + truncated_size]),
+        lease,
+    )
+
+
+def decode_lease_id(record: bytes) -> int:
+    """Return the ID of the lease in a record, as a signed number, or 0 if there is none."""
+    # The lease is the last field and has at most 11 bytes, so most records need no further parsing.
+    if 0x30 not in record[-11:-1]:
+        return 0
+    offset = _find_value_offset(record)
+    if offset < len(record) and record[offset] == 0x2A:
+        length, offset = read_varint(record, offset + 1)
+        offset += length
+    if offset >= len(record) or record[offset] != 0x30:
+        return 0
+    lease, _ = read_varint(record, offset + 1)
+    return lease - (1 << 64) if lease >> 63 else lease

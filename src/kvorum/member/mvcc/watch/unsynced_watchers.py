@@ -1,0 +1,118 @@
+"""Watchers that are not up to date, and the slices of history with which they catch up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from BTrees.LOBTree import LOBTree
+
+from kvorum.common.types import Revision
+from kvorum.member.mvcc.store_reader import KeyChange
+from kvorum.member.mvcc.watch.types import Watcher, WatchLimits
+from kvorum.member.mvcc.watch.watcher_group import WatcherGroup
+
+
+class WatchersByRevision:
+    """Watchers sorted by ``next_rev``, which must not change while they are here."""
+
+    def __init__(self) -> None:
+        self._by_revision = LOBTree()  # by next_rev: a dict of the watchers, never empty
+        self.size = 0
+
+    def add(self, watcher: Watcher) -> None:
+        watchers = self._by_revision.get(watcher.next_rev)
+        if watchers is None:
+            watchers = self._by_revision[watcher.next_rev] = {}
+        watchers[watcher] = None
+        self.size += 1
+
+    def remove(self, watcher: Watcher) -> None:
+        watchers = self._by_revision[watcher.next_rev]
+        del watchers[watcher]
+        if not watchers:
+            del self._by_revision[watcher.next_rev]
+        self.size -= 1
+
+    def min_revision(self) -> int:
+        return int(self._by_revision.minKey())
+
+    def max_revision(self) -> int:
+        return int(self._by_revision.maxKey())
+
+    def find_in_range(self, first: int, last: int, *, limit: int) -> list[Watcher]:
+        """Return the watchers whose ``next_rev`` is in first..last, lowest first, at most
+        ``limit``."""
+        result: list[Watcher] = []
+        for watchers in self._by_revision.values(first, last):
+            if len(result) + len(watchers) >= limit:
+                result.extend(list(watchers)[: limit - len(result)])
+                break
+            result.extend(watchers)
+        return result
+
+
+class UnsyncedWatchers(WatchersByRevision):
+    """Watchers that read history, each starting at its ``next_rev``.
+
+    They advance together: each step reads one slice of history for all watchers within it. Watchers
+    that are further behind catch up with the others, so many clients that reconnect at the same
+    time cost only a single pass. Every other step serves the watchers that are furthest ahead, if
+    they are within one slice of the current revision. A client that missed one second therefore
+    does not wait for another that missed an hour.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.group = WatcherGroup()
+        self._newest_first = False
+
+    def add(self, watcher: Watcher) -> None:
+        super().add(watcher)
+        self.group.add(watcher)
+
+    def remove(self, watcher: Watcher) -> None:
+        super().remove(watcher)
+        self.group.remove(watcher)
+
+    def advance(self, watcher: Watcher, next_rev: int) -> None:
+        """Make a watcher continue from ``next_rev``."""
+        assert next_rev > watcher.next_rev, f"from {watcher.next_rev} back to {next_rev}"
+        # The watcher is found by its revision, so it must be removed before that changes.
+        super().remove(watcher)
+        watcher.next_rev = next_rev
+        super().add(watcher)
+
+    def choose_start_revision(self, current_rev: int, slice_size: int) -> int:
+        """Return the revision at which the next step must start.
+
+        ``current_rev`` is the hub's revision. ``slice_size`` is the number of changes in a slice, and
+        therefore roughly the number of its revisions.
+        """
+        # Alternate between the two ends. Otherwise, a constant stream of new watchers could prevent
+        # those far behind from catching up.
+        self._newest_first = not self._newest_first
+        if self._newest_first:
+            highest = self.max_revision()
+            if highest > current_rev - slice_size:
+                return highest
+        return self.min_revision()
+
+
+def read_history_slice(
+    history: Iterator[KeyChange], last: Revision, limits: WatchLimits
+) -> tuple[list[KeyChange], Revision]:
+    """Read the first changes of ``history``, up to the limits, but only complete revisions.
+
+    Returns them with the last revision that they cover, which is ``last`` if everything was read.
+    """
+    changes: list[KeyChange] = []
+    budget, final_rev = limits.slice_bytes, b""
+    for change in history:
+        # Clients receive all events of a revision in one response, so revisions must not be split.
+        if final_rev and change[0][:8] != final_rev:
+            return changes, Revision(int.from_bytes(final_rev, "big"))
+        changes.append(change)
+        budget -= len(change[2])
+        if budget <= 0 or len(changes) >= limits.slice_changes:
+            final_rev = change[0][:8]
+    return changes, last

@@ -1,0 +1,136 @@
+"""Gives the transport between members access to this member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvorum.common.log import get_logger
+from kvorum.common.types import Index, MemberID
+from kvorum.member.backend import BackendError
+from kvorum.member.membership import RaftCluster
+from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.transport_interface import (
+    OutgoingSnapshot,
+    RemovedMemberError,
+    WrongRecipientError,
+)
+from kvorum.member.raft.types import Message, MsgType
+from kvorum.member.server.consensus.raftnode import RaftNode
+from kvorum.member.server.snapshots.install import SnapshotInstaller
+from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
+
+lg = get_logger(__name__)
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class ServerTransportHost:
+    """Implements `peer.interface.TransportHost`, which describes the methods."""
+
+    cluster: RaftCluster
+    raft: RaftNode
+    installer: SnapshotInstaller
+    source: OutgoingSnapshotSource
+    on_removed: Callable[[], None]
+    get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
+    is_data_suspect: Callable[[], bool] = lambda: False
+    on_snapshot_failed: Callable[[], None] = lambda: None
+    on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
+
+    def receive(self, message: Message) -> None:
+        """Accept a Raft message. It is handled in this event loop iteration or the next one.
+        Raises RemovedMember, WrongMember."""
+        self._check_sender_and_recipient(message)
+        if message.type is MsgType.SNAP:
+            # Snapshots must arrive through `receive_snapshot`, because they are useless without
+            # their database.
+            lg.warn("ignored a snapshot without a database", from_member=f"{message.from_:x}")
+            return
+        self.raft.receive(message)
+
+    async def receive_snapshot(self, message: Message, database: Path) -> None:
+        """Accept a MsgSnap with its database. Raises RemovedMember, WrongMember, SnapError."""
+        self._check_sender_and_recipient(message)
+        assert message.snapshot is not None
+        # The database comes first. Once Raft has the message, the snapshot is recorded in the log,
+        # and a member with such a log cannot start without the database.
+        await self.installer.save_received_database(database, message.snapshot.metadata.index)
+        self.raft.receive(message)
+
+    async def receive_key_index(self, message: Message, index: Path) -> None:
+        """Accept the key index of a database that is sent next. Raises RemovedMember, WrongMember,
+        OSError."""
+        self._check_sender_and_recipient(message)
+        await self.installer.save_received_index(index)
+
+    def _check_sender_and_recipient(self, message: Message) -> None:
+        """Raise RemovedMember or WrongMember if the message comes from a removed member, or is not
+        for this one."""
+        # A removed member that is still running would disturb the others with its elections (Raft
+        # paper, section 6). The transport notifies it that it was removed.
+        if message.from_ in self.cluster.removed:
+            lg.warn(
+                "rejected Raft message from removed member",
+                local_member_id=f"{self.cluster.local:x}",
+                removed_member_id=f"{message.from_:x}",
+            )
+            raise RemovedMemberError(f"{message.from_:x}")
+        if message.to != self.cluster.local:
+            lg.warn(
+                "rejected Raft message to mismatch member",
+                local_member_id=f"{self.cluster.local:x}",
+                mismatch_member_id=f"{message.to:x}",
+            )
+            raise WrongRecipientError(f"{message.to:x}")
+
+    def snapshot_directory(self) -> Path:
+        return self.installer.files.directory
+
+    def open_snapshot(
+        self, message: Message, *, raw: bool = False
+    ) -> AbstractAsyncContextManager[OutgoingSnapshot]:
+        """Return the database for a MsgSnap. Raises BackendError, also while its data may be wrong,
+        or while this member is still replacing it. That can happen if it received a snapshot and
+        became the leader shortly afterwards."""
+        self._check_database_sendable()
+        return self.source.open_snapshot(message, image=raw)
+
+    def open_key_index(
+        self, message: Message
+    ) -> AbstractAsyncContextManager[OutgoingSnapshot | None]:
+        """Return the key index for the receiver of a MsgSnap. Raises the same errors as
+        `open_snapshot`."""
+        from kvorum.member.server.snapshots.db_stream import (
+            open_index_stream,  # few members need this
+        )
+
+        self._check_database_sendable()
+        return open_index_stream(self.source.backend, message)
+
+    def _check_database_sendable(self) -> None:
+        if self.installer.is_installing:
+            raise BackendError("the database is being replaced")
+        if self.is_data_suspect():
+            raise BackendError("this member's own data is in doubt")
+
+    def history_id(self) -> HistoryID:
+        return self.get_history_id()
+
+    def is_removed(self, member: MemberID) -> bool:
+        return member in self.cluster.removed
+
+    def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
+        self.on_sender(member, urls)
+
+    def report_unreachable(self, member: MemberID) -> None:
+        self.raft.report_unreachable(member)
+
+    def report_snapshot(self, member: MemberID, ok: bool) -> None:
+        # First release the log, then notify Raft, which starts sending the entries that were
+        # protected.
+        self.source.on_send_finished(member, ok)
+        self.raft.report_snapshot(member, ok, self.source.in_flight.pop(member, Index(0)))
+        if not ok:
+            self.on_snapshot_failed()

@@ -1,0 +1,132 @@
+"""The components of a server, grouped by purpose. They are created in `assembly`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from kvorum.member.alarm import AlarmStore
+from kvorum.member.auth import AuthStore
+from kvorum.member.backend import Backend
+from kvorum.member.lease.lessor import Lessor
+from kvorum.member.membership import RaftCluster
+from kvorum.member.mvcc.store import Store
+from kvorum.member.mvcc.watch.hub import WatchHub
+from kvorum.member.server.apply.applier import Applier
+from kvorum.member.server.authn.authenticator import Authenticator
+from kvorum.member.server.authn.login_handler import LoginHandler
+from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
+from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
+from kvorum.member.server.cluster.timeout_cause import TimeoutClassifier
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.consensus.proposer import Caller, Proposer
+from kvorum.member.server.consensus.raftnode import RaftNode
+from kvorum.member.server.disk.wal_writer import WALWriter
+from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.quota import BackendQuota
+from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
+from kvorum.member.server.maintenance.autocompact import AutoCompactor
+from kvorum.member.server.maintenance.compaction import CompactionRunner
+from kvorum.member.server.maintenance.index_flush import IndexFlushScheduler
+from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
+from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
+from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorder
+from kvorum.member.server.observability.slow_requests import SlowRequestLogger
+from kvorum.member.server.observability.slow_steps import SlowStepTracker
+from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
+from kvorum.member.server.repair.record_repair import RecordRepairer
+from kvorum.member.server.repair.service import RepairService
+from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.snapshots.install import SnapshotInstaller
+from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+
+
+class StateComponents(NamedTuple):
+    """The replicated state, which committed entries change, and the components that present it to
+    clients: response headers, watches, and chunked reads."""
+
+    backend: Backend
+    cluster: RaftCluster
+    lessor: Lessor
+    store: Store
+    auth: AuthStore
+    token_config: TokenProviderConfig
+    permissions: PermissionChecker
+    alarms: AlarmStore
+    quota: BackendQuota
+    header: ResponseHeaderEncoder
+    hub: WatchHub
+    chunked_reads: ChunkedReadScheduler
+    record_repairer: RecordRepairer
+    digest: TableDigest
+
+    def reply(self, caller: Caller, response: Message | bytes) -> None:
+        """Reply to a caller, with the current revision in the response header."""
+        data = response if isinstance(response, bytes) else response.SerializeToString()
+        caller.reply(self.header.encode(self.store.rev) + data)
+
+
+class ConsensusComponents(NamedTuple):
+    """The components that propose, commit and apply writes, and serve linearizable reads."""
+
+    writer: WALWriter
+    proposer: Proposer
+    reads: LinearizableReadQueue
+    applier: Applier
+    raft: RaftNode
+
+
+class PeerComponents(NamedTuple):
+    """The components that exchange Raft messages and snapshots with other members.
+    `ClusterCoordinator` handles all other requests between members."""
+
+    list: TransportPeerUpdater
+    heartbeats: LateHeartbeatDetector
+    timeout_classifier: TimeoutClassifier
+    snapshot_source: OutgoingSnapshotSource
+    installer: SnapshotInstaller
+    host: ServerTransportHost
+    exit_reports: PeerExitReportStore
+
+
+class MaintenanceComponents(NamedTuple):
+    """The components for periodic maintenance, request metrics and request logging."""
+
+    metrics: ApplyMetricsRecorder
+    watches: InstrumentedWatchHub
+    slow_requests: SlowRequestLogger
+    slow_steps: SlowStepTracker
+    no_space: NoSpaceAlarm
+    compactions: CompactionRunner
+    index_flush: IndexFlushScheduler
+    lease_expiry: ExpiredLeaseRevoker
+    snapshots: RaftSnapshotManager
+    publisher: MemberAttributePublisher
+    autocompactor: AutoCompactor | None
+
+
+class AuthComponents(NamedTuple):
+    """The components that authenticate requests and handle logins."""
+
+    authenticator: Authenticator
+    logins: LoginHandler
+
+
+class ServerComponents(NamedTuple):
+    """All groups of components, in the order in which they are created."""
+
+    state: StateComponents
+    consensus: ConsensusComponents
+    peers: PeerComponents
+    maintenance: MaintenanceComponents
+    coordinator: ClusterCoordinator
+    authn: AuthComponents
+    repair: RepairService

@@ -1,0 +1,328 @@
+"""The encoding of requests in the Raft log.
+
+A log entry contains an InternalRaftRequest: a header with the request's id and the user who made
+it, and one request of one kind. Every member must be able to read it, including members that run
+etcd, and Go's protobuf parser rejects some bytes that the parser used here accepts. So clients'
+requests are encoded again before they are proposed (`encode_without_unknown_fields`).
+
+The most frequent forms of entries have fast functions that need no protobuf objects. These
+functions recognize exactly the bytes that a protobuf encoder writes. For anything else they return
+None or false, and the general function is used.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum.common.types import ANONYMOUS, MemberID, Principal
+from kvorum.member.auth import check_authenticated
+from kvorum.member.server.kv.put_parser import SimplePutRequest, parse_put
+from kvorum.member.server.kv.txn_flatten import TXN, TxnSteps, flatten_txn
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import lenient_decoder
+from kvorum.pb.wire_encoding import (
+    CONTINUATION_BYTES,
+    encode_delimited,
+    encode_int64_field,
+    encode_tag,
+    encode_varint,
+)
+
+_REQUEST_FIELDS: Final = {
+    field.name: field
+    for field in pb.InternalRaftRequest.DESCRIPTOR.fields
+    if field.name not in ("ID", "header")
+}
+REQUEST_TAGS: Final = {name: encode_tag(field.number, 2) for name, field in _REQUEST_FIELDS.items()}
+"""The protobuf key that precedes each kind of request, such as ``put`` or ``lease_grant``."""
+
+_HEADER_TAG: Final = encode_tag(100, 2)
+_ANONYMOUS_HEADER_PREFIXES: Final = tuple(
+    _HEADER_TAG + encode_varint(1 + size) + b"\x08" for size in range(11)
+)
+"""The bytes that precede the id in a header that contains only an id, by the length of the id's
+varint."""
+# Shorter entries cannot contain a request and a header.
+_MIN_ENTRY_BYTES: Final = 7
+
+MAX_CACHED_PRINCIPALS: Final = 10_000
+"""Number of principals that are cached in each direction: from the principal to the bytes that
+follow the id in a header, and back."""
+_suffix_by_principal: dict[Principal, bytes] = {}
+_principal_by_suffix: dict[bytes, Principal] = {}
+
+
+class RequestIdGenerator:
+    """Creates ids that are unique in the cluster.
+
+    They have the same layout as in etcd's idutil: the low 16 bits of the member's id, then a
+    counter that starts at the current time (40 bits of milliseconds and 8 bits for a count). So a
+    member does not repeat ids after a restart, unless it has created more than 256 of them per
+    millisecond.
+    """
+
+    def __init__(self, member: MemberID, unix_ms: int) -> None:
+        self._member_prefix = (member & 0xFFFF) << 48
+        self._count = (unix_ms & ((1 << 40) - 1)) << 8
+        self._upper = -1
+        self._upper_bytes = b""
+
+    def next(self) -> int:
+        self._count = (self._count + 1) & ((1 << 48) - 1)
+        return self._member_prefix | self._count
+
+    def next_with_varint(self) -> tuple[int, bytes]:
+        """Return the next id and its varint. The first two bytes of the varint contain the low 14
+        bits of the id. The others stay the same for 16,384 consecutive ids, and are encoded only
+        once for all of them."""
+        self._count = count = (self._count + 1) & ((1 << 48) - 1)
+        request_id = self._member_prefix | count
+        # The count fits into a machine word, unlike most ids, so it is faster to calculate with.
+        if count >> 14 != self._upper:
+            self._upper = count >> 14
+            self._upper_bytes = encode_varint(request_id >> 14)
+        return request_id, CONTINUATION_BYTES[count & 16383] + self._upper_bytes
+
+
+def encode_without_unknown_fields(request: Message | TxnSteps) -> bytes:
+    """Encode a request again, with only the fields that are known here, each in its shortest form.
+
+    Anything else could crash every member that runs etcd, each time it starts, because Go's parser
+    also checks unknown fields. For example, it rejects a varint whose tenth byte is above 1, which
+    the parser used here accepts.
+    """
+    if not isinstance(request, list):
+        message = request
+    else:
+        message = request[0][1]
+        if _may_be_deeply_nested(request):
+            # Handle each nested transaction separately, because the library descends only 64 levels
+            # per call.
+            for kind, nested, _ in request:
+                if kind == TXN:
+                    nested.DiscardUnknownFields()
+    message.DiscardUnknownFields()
+    return message.SerializeToString()
+
+
+_USER_AND_ROLE_ADD_TYPES: Final = (pb.AuthUserAddRequest, pb.AuthRoleAddRequest)
+_MAX_NAME_BYTES: Final = 32768
+"""Maximum size of a key in etcd's database, in bytes. Users and roles are stored under their
+names."""
+
+
+def is_auth_name_within_limit(request: Message | TxnSteps) -> bool:
+    """Whether every member can store what the request creates. A longer name crashes each etcd
+    member that applies it, again at every start."""
+    return (
+        not isinstance(request, _USER_AND_ROLE_ADD_TYPES)
+        or len(request.name.encode()) <= _MAX_NAME_BYTES
+    )
+
+
+def _may_be_deeply_nested(steps: TxnSteps) -> bool:
+    """Whether a transaction may have unknown fields below 64 levels, where the protobuf library
+    does not look for them. Each nested transaction takes two levels."""
+    return (
+        len(steps) > _MAX_SHALLOW_TXNS
+        and sum(kind == TXN for kind, _, _ in steps) > _MAX_SHALLOW_TXNS
+    )
+
+
+_MAX_SHALLOW_TXNS: Final = 30
+
+
+def canonicalize_forwarded_entry(data: bytes, request: Any) -> bytes:
+    """Return the bytes of an entry that another member has proposed, in the form that
+    `encode_without_unknown_fields` produces. ``request`` is the decoded request of the entry."""
+    # Only `decode_request_fast` returns these, and only if the header has the usual form, too.
+    if isinstance(request, SimplePutRequest):
+        return data
+    if isinstance(request, list) and _may_be_deeply_nested(request):
+        return lenient_decoder.decode_leniently(pb.InternalRaftRequest, data).SerializeToString()
+    return encode_without_unknown_fields(parse_internal_raft_request(data))
+
+
+def encode_request(
+    kind: str, message: bytes, request_id: bytes, principal: Principal = ANONYMOUS
+) -> bytes:
+    """Create an InternalRaftRequest around a request that is already encoded.
+
+    ``request_id`` is the varint that `RequestIdGenerator.next_with_varint` returns.
+
+    Raises:
+        errors.UserEmpty, errors.InvalidAuthToken: authentication is enabled, and the caller was not
+            recognized.
+    """
+    if principal is not ANONYMOUS:
+        suffix = _suffix_by_principal.get(principal) or _encode_principal(principal)
+        # The header's length covers the key of the id (one byte), the id, and the bytes after it.
+        prefix = _HEADER_TAG + encode_varint(1 + len(request_id) + len(suffix)) + b"\x08"
+    else:
+        suffix = b""
+        prefix = _ANONYMOUS_HEADER_PREFIXES[len(request_id)]
+    return b"".join(
+        (REQUEST_TAGS[kind], encode_varint(len(message)), message, prefix, request_id, suffix)
+    )
+
+
+def _encode_principal(principal: Principal) -> bytes:
+    """Return the bytes that follow the id in the header of a principal's requests."""
+    check_authenticated(principal)
+    suffix = encode_delimited(2, principal.user.encode()) + encode_int64_field(
+        3, principal.auth_revision
+    )
+    # Every change to the users creates new principals with the new auth revision, and the old ones
+    # are never used again.
+    if len(_suffix_by_principal) >= MAX_CACHED_PRINCIPALS:
+        _suffix_by_principal.clear()
+    _suffix_by_principal[principal] = suffix
+    return suffix
+
+
+def _parse_and_flatten_txn(message: bytes) -> TxnSteps:
+    return flatten_txn(pb.TxnRequest.FromString(message))
+
+
+_CUSTOM_PARSERS: Final[dict[str, Callable[[bytes], Any]]] = {
+    "put": parse_put,
+    "txn": _parse_and_flatten_txn,
+}
+_PARSERS_BY_TAG: Final = {
+    REQUEST_TAGS[name][0]: (
+        name,
+        _CUSTOM_PARSERS.get(name) or getattr(pb, field.message_type.name).FromString,
+    )
+    for name, field in _REQUEST_FIELDS.items()
+    if len(REQUEST_TAGS[name]) == 1 and field.message_type is not None
+}
+"""Name and parser of each kind whose protobuf key is a single byte, by this byte."""
+
+_CONTINUATION_MASKS: Final = tuple(int.from_bytes(b"\x80" * n, "little") for n in range(11))
+"""For each length of a varint: the highest bit of every byte, as a number. The bit is set if
+another byte follows."""
+
+
+_USER_HEADER_PATTERN: Final = re.compile(
+    re.escape(_HEADER_TAG) + rb"(.)\x08([\x80-\xff]{9}\x01|[\x80-\xff]{0,8}[\x00-\x7f])(\x12.*)",
+    re.DOTALL,
+)
+"""A header with a 64-bit id and a user. The groups are its length, the id, and the bytes after the
+id."""
+
+
+def decode_request_fast(data: bytes) -> tuple[str, Any, int, Principal] | None:
+    """Decode an entry of the usual form: a request with a low field number, then a header. Return
+    the kind, the message, the position of the id in the data, and the principal. Return None for
+    any other entry.
+
+    This takes half the time of `decode_request`, which saves a follower a tenth of all its work.
+
+    Raises:
+        google.protobuf.message.DecodeError: the request cannot be decoded.
+    """
+    if len(data) < _MIN_ENTRY_BYTES:
+        return None
+    # The first byte is the key of the first field, which identifies the kind of the request.
+    parser = _PARSERS_BY_TAG.get(data[0])
+    if parser is None:
+        return None
+    size, start = _read_length_varint(data, 1)
+    end = start + size
+    if _is_id_only_header(data, end):
+        return parser[0], parser[1](data[start:end]), end + 4, ANONYMOUS
+    principal = _decode_principal(data, end)  # the header may also name a user
+    if principal is None:
+        return None
+    return parser[0], parser[1](data[start:end]), end + 4, principal
+
+
+def _decode_principal(data: bytes, offset: int) -> Principal | None:
+    """Return the principal in the header that starts at a position, or None if the header has an
+    unusual form."""
+    header = _USER_HEADER_PATTERN.fullmatch(data, offset)
+    if header is None or header[1][0] != len(data) - offset - 3:
+        return None
+    suffix: bytes = header[3]
+    principal = _principal_by_suffix.get(suffix)
+    if principal is None:
+        parsed = pb.RequestHeader.FromString(suffix)
+        parsed.DiscardUnknownFields()
+        # Only what an encoder would write in the same way may be cached by its bytes.
+        if not parsed.username or parsed.ID or parsed.SerializeToString() != suffix:
+            return None
+        if len(_principal_by_suffix) >= MAX_CACHED_PRINCIPALS:
+            _principal_by_suffix.clear()
+        principal = _principal_by_suffix[suffix] = Principal(parsed.username, parsed.auth_revision)
+    return principal
+
+
+def _is_id_only_header(data: bytes, offset: int) -> bool:
+    """Whether the data ends with a header that starts at this position and contains only a 64-bit
+    id."""
+    id_size = len(data) - offset - 4
+    if not 0 < id_size <= 10 or data[offset : offset + 4] != _ANONYMOUS_HEADER_PREFIXES[id_size]:
+        return False
+    mask = _CONTINUATION_MASKS[id_size]
+    # The highest bit must be set in all bytes except the last one.
+    if int.from_bytes(data[offset + 4 :], "little") & mask != mask >> 8:
+        return False  # the id ends earlier, and something else follows it
+    # The tenth byte of a varint contains only one bit of a 64-bit number.
+    return id_size < 10 or data[-1] == 1
+
+
+def _read_length_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the length that starts at a position, in up to five bytes, and the position after it.
+    If there is no valid length, the returned length exceeds the size of the data, which no caller
+    accepts."""
+    size = data[offset]
+    if size < 128:
+        # Most lengths have one byte.
+        return size, offset + 1
+    size &= 127
+    for i in range(1, 5):
+        byte = data[offset + i] if offset + i < len(data) else 0
+        size |= (byte & 127) << 7 * i
+        if byte < 128:
+            return size, offset + i + 1
+    return len(data), offset
+
+
+def parse_internal_raft_request(data: bytes) -> pb.InternalRaftRequest:
+    """Parse an entry that any member may have logged. Raises DecodeError."""
+    try:
+        return pb.InternalRaftRequest.FromString(data)
+    except DecodeError:
+        # etcd's members log requests as their clients have sent them. Go's parser can read some of
+        # these that this library's cannot, such as very deeply nested transactions.
+        return lenient_decoder.decode_leniently(pb.InternalRaftRequest, data)
+
+
+def decode_request(data: bytes) -> tuple[int, str, Any, Principal]:
+    """Decode any entry. Return the id, the kind, the message, and the principal. A transaction is
+    returned as its steps.
+
+    Raises:
+        ValueError: the entry contains no request, or more than one.
+        google.protobuf.message.DecodeError: the bytes cannot be decoded.
+    """
+    request = parse_internal_raft_request(data)
+    kinds = [(f.name, value) for f, value in request.ListFields() if f.name in REQUEST_TAGS]
+    # InternalRaftRequest has no oneof, so the schema does not prevent this.
+    if len(kinds) != 1:
+        raise ValueError(
+            f"expected one request in a log entry, not {len(kinds)}: {[name for name, _ in kinds]}"
+        )
+    ((kind, message),) = kinds
+    header = request.header
+    user = header.username
+    revision = header.auth_revision
+    principal = Principal(user, revision) if user or revision else ANONYMOUS
+    if kind == "txn":
+        message = flatten_txn(message)
+    # Old entries have the id outside the header.
+    return header.ID or request.ID, kind, message, principal

@@ -1,0 +1,244 @@
+"""Handles the sidecar's requests for information that only the server has."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from math import isfinite
+from typing import Any, Final
+
+from kvorum.common import errors, log
+from kvorum.common.current_process import read_resident_bytes
+from kvorum.common.metrics.definitions import BackupMetrics, MemberMetrics
+from kvorum.common.types import LeaseID, MemberID
+from kvorum.config import ServerConfig
+from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
+from kvorum.member.ipc.peer_requests import describe_request_error
+from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.cluster.peer_hashes import PeerHashClient
+from kvorum.member.server.components import ServerComponents
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    wait_for_read_index,
+)
+from kvorum.member.server.repair.datadir_manifest import StorageFault
+
+WATCHES_PER_STEP: Final = 1000
+"""Number of watches to count before yielding to the event loop."""
+MAX_COUNTED_WATCHES: Final = 100_000
+"""Maximum number of watches to count. If there are more, the result is extrapolated."""
+MAX_WATCH_ROWS: Final = 5000
+"""Maximum number of different watches to report. Further ones are reported without their keys."""
+MAX_RESPONSE_BYTES: Final = 4 << 20
+"""Maximum size of another member's response in bytes."""
+
+
+@dataclass(eq=False, repr=False)
+class SidecarIpcHandlers:
+    """The functions that the sidecar can call. ``clock`` returns the event loop's time, and
+    ``unix_time`` seconds since 1970. ``open_in_sidecar`` makes the sidecar open the member's
+    database."""
+
+    components: ServerComponents
+    config: ServerConfig
+    http: HttpClient
+    telemetry: MemberMetrics
+    clock: Callable[[], float]
+    unix_time: Callable[[], float]
+    open_in_sidecar: Callable[[], Awaitable[Any]]
+
+    def __post_init__(self) -> None:
+        self._metrics: BackupMetrics | None = None
+
+    def get_handlers(self) -> Mapping[str, MessageHandler]:
+        """Return the functions that the sidecar may call, by name."""
+        return {
+            "status": self.get_status,
+            "commit": self.components.state.backend.wait_until_committed,
+            "compacted": lambda: int(self.components.maintenance.compactions.deleted_revision),
+            "process": lambda: (os.getpid(), os.getppid(), sys.argv),
+            "fresh": self.wait_until_up_to_date,
+            "open files": self.open_database_in_sidecar,
+            "http": self.send_peer_request,
+            "hashes": self.get_member_hashes,
+            "silences": self.components.authn.authenticator.get_user_idle_times,
+            "lease times": self.get_remaining_lease_times,
+            "watches": self.count_watches,
+            "log": _forward_log_line,
+            "backup metrics": self.set_backup_metrics,
+        }
+
+    def clear_stale_readers(self) -> None:
+        """Free the pages that the sidecar was reading when it ended."""
+        self.components.state.backend.clear_stale_readers()
+        self.components.state.backend.index_file.clear_stale_readers()
+
+    def get_status(self) -> tuple[Any, ...]:
+        """Return a `kvorum.member.ipc.sidecar_messages.ServerStatus`."""
+        state, consensus = self.components.state, self.components.consensus
+        raft = consensus.raft
+        return (
+            int(raft.leader),
+            raft.is_leader,
+            int(raft.term),
+            int(raft.committed),
+            int(consensus.applier.index),
+            int(state.store.rev),
+            {
+                int(id): int(progress.match)
+                for id, progress in raft.progress().items()
+                if progress.match
+            },
+            [(alarm.memberID, int(alarm.alarm)) for alarm in state.alarms.get()],
+            state.backend.size(),
+            state.backend.size_in_use(),
+            state.quota.limit,
+            int(state.store.compact_rev),
+            read_resident_bytes(),
+            # The first tick may have come right after the write began, so it does not count.
+            max(0, raft.wal_wait_ticks - 1) * self.config.tick_seconds,
+            self.components.peers.exit_reports.encode_reports(),
+            raft.inbox.last_term_and_index,
+            {int(id): self._get_peer_connectivity(id) for id in state.cluster.members},
+            self._encode_integrity_status(),
+        )
+
+    def _encode_integrity_status(self) -> bytes:
+        from kvorum.pb import insightpb  # not needed at startup
+
+        repair = self.components.repair
+        manifest_data = repair.manifest.data
+        faults: dict[str, insightpb.Integrity.Fault.ValueType] = {
+            StorageFault.CORRUPT: insightpb.Integrity.DAMAGED_DATABASE,
+            StorageFault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
+            StorageFault.DIVERGED: insightpb.Integrity.DIVERGED,
+            StorageFault.LOG_LOST: insightpb.Integrity.LOST_LOG,
+        }
+        return insightpb.Integrity(
+            agreed=round(repair.last_agreed_at * 1000) or None,
+            scrubbed=round(manifest_data.last_scrub * 1000) or None,
+            outliers=sorted(repair.get_diverged_members()),
+            disputed=repair.rejection_error is errors.Corrupt,
+            damaged=len(repair.record_repairer.corrupt_revisions),
+            blocked=repair.rejection_error is errors.RepairInProgress,
+            last_fault=faults.get(manifest_data.last_fault, insightpb.Integrity.NONE),
+            last_repair=round(manifest_data.last_repair * 1000) or None,
+        ).SerializeToString()
+
+    def _get_peer_connectivity(self, member: MemberID) -> tuple[bool, float]:
+        raft = self.components.consensus.raft
+        connected = raft.transport.active_since(member) is not None
+        return connected, raft.inbox.ticks_since_contact(member) * self.config.tick_seconds
+
+    async def wait_until_up_to_date(self) -> str:
+        """Wait until this member is up to date. Return an error message, or "" on success."""
+        try:
+            await wait_for_read_index(self.components.consensus.reads)
+        except RequestFailedError as error:
+            return str(error)
+        return ""
+
+    async def open_database_in_sidecar(self) -> None:
+        """Let the sidecar open the database. If the file were replaced at the same time, LMDB would
+        not know of its reader."""
+        async with self.components.state.backend.prevent_file_replacement():
+            await self.open_in_sidecar()
+
+    async def send_peer_request(
+        self, url: str, path: str, body: bytes, timeout_seconds: float
+    ) -> tuple[int, bytes, str]:
+        """Send an HTTP request to another member: a POST if it has a body. Return the status and
+        the body of the response, or the reason if there is no response within ``timeout_seconds``.
+        """
+        method, headers = (
+            "POST" if body else "GET",
+            {CLUSTER_ID_HEADER: f"{self.components.state.cluster.id:x}"},
+        )
+        try:
+            response = await self.http.request(
+                method,
+                url,
+                path,
+                headers=headers,
+                body=body,
+                timeout=timeout_seconds,
+                max_body=MAX_RESPONSE_BYTES,
+            )
+        except (OSError, ValueError) as error:
+            return 0, b"", describe_request_error(error, timeout_seconds)
+        return response.status, response.body, ""
+
+    async def get_member_hashes(self, revision: int) -> list[tuple[int, int, int]]:
+        """Return the hashes that the members have at a revision, this one's first: the hash, the
+        compacted revision and the revision."""
+        local_hash, _ = await self.components.state.store.hash_kv(revision)
+        cluster, timeout = self.components.state.cluster, self.config.request_timeout
+        others = await PeerHashClient(cluster, self.http, timeout).fetch_all(revision)
+        hashes = [local_hash, *(other.hash for other in others if other.hash is not None)]
+        return [(kv_hash.hash, int(kv_hash.compact_rev), int(kv_hash.rev)) for kv_hash in hashes]
+
+    def get_remaining_lease_times(self, ids: list[int]) -> list[tuple[float, bool] | None]:
+        """Return for each lease how many seconds are left, and whether a client has renewed it.
+        None means that this is unknown, because only the leader knows it."""
+        lessor, now = self.components.state.lessor, self.clock()
+        leases = (lessor.get_without_keys(LeaseID(id)) for id in ids)
+        return [
+            (lease.expiry - now, lease.renewed)
+            if lessor.primary and lease is not None and isfinite(lease.expiry)
+            else None
+            for lease in leases
+        ]
+
+    async def count_watches(self) -> tuple[int, int, list[tuple[tuple[str, str, bytes], int]]]:
+        """Return the number of open watches, how many of them were counted, and their numbers by
+        user, address and key."""
+        hub = self.components.state.hub
+        counts: Counter[tuple[str, str, bytes]] = Counter()
+        total, counted, yield_at = hub.watcher_total, 0, WATCHES_PER_STEP
+        # Iterate over copies, here and below, because watches can start and end while this yields.
+        for stream in list(hub.streams):
+            # Locks and elections watch keys within the member, and not through a client's call.
+            call = getattr(stream.sink, "call", None)
+            if call is None or counted >= MAX_COUNTED_WATCHES:
+                continue
+            user = call.principal.user[:MAX_LABEL_CHARS]
+            address = call.peer.rpartition(":")[0].strip("[]")[:MAX_LABEL_CHARS]
+            for watcher in list(islice(stream.watchers.values(), MAX_COUNTED_WATCHES - counted)):
+                key = watcher.key[: MAX_PREFIX_BYTES + 1] if len(counts) < MAX_WATCH_ROWS else b""
+                counts[user, address, key] += 1
+                counted += 1
+                if counted >= yield_at:
+                    yield_at = counted + WATCHES_PER_STEP
+                    await asyncio.sleep(0)
+        return total, counted, list(counts.items())
+
+    def set_backup_metrics(self, pending: dict[str, float], times: dict[str, float]) -> None:
+        """Set the metrics of this member's backups. ``times`` are Unix times, so that the ages grow
+        even if the sidecar has failed."""
+        if self._metrics is None:
+            self._metrics = BackupMetrics(self.telemetry.registry)
+        self._metrics.pending_bytes.set_function(
+            lambda: {(kind,): size for kind, size in pending.items()}
+        )
+        self._metrics.ages.set_function(
+            lambda: {(label,): max(0.0, self.unix_time() - time) for label, time in times.items()}
+        )
+
+
+def _forward_log_line(line: bytes) -> None:
+    """Write one of the sidecar's log lines to the member's log."""
+    fields = json.loads(line)
+    level, _, caller, msg = (fields.pop(name) for name in ("level", "ts", "caller", "msg"))
+    shared = log.get_log_core()
+    if shared.level <= log.LEVELS[level]:
+        # The names have been converted already: see `kvorum.common.log.to_log_field_name`.
+        escaped = {name.replace("_", "__"): value for name, value in fields.items()}
+        shared.write(log.LEVELS[level], caller, msg, escaped)

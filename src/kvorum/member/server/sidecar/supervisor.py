@@ -1,0 +1,253 @@
+"""Runs the sidecar process (`kvorum.sidecar`), and exchanges messages with it.
+
+Nothing here ever waits for the sidecar, except for clients that have sent it a request. If it does
+not keep up, reports are dropped. If it does not respond, it is killed and started again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import marshal
+import socket
+import subprocess
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, Protocol
+
+from kvorum.common import worker_processes
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.errors import EtcdError
+from kvorum.common.log import get_logger
+from kvorum.common.request_error_log import format_truncated_error
+from kvorum.member.ipc.connection import DisconnectedError, MessageHandler, ProcessConnection
+from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
+
+SIDECAR_MODULE: Final = "kvorum.sidecar"
+REPORT_INTERVAL_SECONDS: Final = 1.0
+"""Seconds between two reports."""
+MAX_UNACKED_REPORTS: Final = 30
+"""Number of reports that the sidecar may leave unacknowledged before it is killed. Time during which
+this process did not run does not count, because a suspended virtual machine stops both."""
+COMPACTION_WAIT_SECONDS: Final = 5.0
+"""Maximum number of seconds for which a compaction waits for backups."""
+MAX_RETAINED_BYTES: Final = 4 << 20
+"""Bytes of reports to keep for a sidecar that is started later."""
+MAX_UNSENT_BYTES: Final = 4 << 20
+"""If more bytes than this are waiting for the sidecar, reports are dropped."""
+MAX_BACKOFF_SECONDS: Final = 60.0
+"""Maximum number of seconds before a sidecar that keeps failing is started again."""
+STABLE_UPTIME_SECONDS: Final = 60.0
+"""A sidecar that has run for this many seconds is restarted without backoff."""
+
+lg = get_logger()
+
+
+class SidecarProcessHandle(Protocol):
+    """A running sidecar."""
+
+    def kill(self) -> None: ...
+
+    async def wait_for_exit(self) -> str:
+        """Wait for the sidecar to exit, and return the reason."""
+
+
+SidecarLauncher = Callable[[ProcessConnection], Awaitable[SidecarProcessHandle]]
+"""Starts a sidecar, and connects it."""
+
+
+class _SubprocessHandle:
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self._process = process
+
+    def kill(self) -> None:
+        self._process.kill()
+
+    async def wait_for_exit(self) -> str:
+        await asyncio.to_thread(worker_processes.reap_process, self._process)
+        return f"exit code {self._process.returncode}"
+
+
+async def start_sidecar_process(connection: ProcessConnection) -> SidecarProcessHandle:
+    """Start the sidecar in another process. It exits as soon as the connection is closed."""
+    with FORK_LOCK:
+        parent_sock, child_sock = socket.socketpair()
+        CLOSE_ON_FORK.add(parent_sock)
+        with child_sock:
+            process = worker_processes.start_worker_process(
+                SIDECAR_MODULE,
+                str(child_sock.fileno()),
+                stdout=subprocess.DEVNULL,
+                pass_fds=(child_sock.fileno(),),
+            )
+    loop = asyncio.get_running_loop()
+    await loop.create_connection(lambda: connection, sock=parent_sock)
+    return _SubprocessHandle(process)
+
+
+class SidecarSupervisor:
+    """Starts a member's sidecar on demand, and restarts it if it fails.
+
+    ``init_args`` are sent to the sidecar in the first message. ``handlers`` has the functions that
+    it can call, by name. ``on_exit`` is called after it has exited.
+    """
+
+    def __init__(
+        self,
+        reporter: ActivityReporter,
+        *,
+        init_args: tuple[Any, ...],
+        handlers: Mapping[str, MessageHandler],
+        on_exit: Callable[[], None],
+    ) -> None:
+        self.launch: SidecarLauncher = start_sidecar_process
+        """Starts the sidecar. Simulations and tests replace this."""
+        self._reporter = reporter
+        self._init_args = init_args
+        self._handlers: dict[str, MessageHandler] = {
+            **handlers,
+            "heard": self._on_report_acked,
+            "report": self.send_report,
+        }
+        self._on_exit = on_exit
+        self._loop = asyncio.get_running_loop()
+        self._reports: deque[bytes] = deque()
+        self._retained_bytes = 0
+        self._connection: ProcessConnection | None = None
+        self._supervisor_task: asyncio.Task[None] | None = None
+        self._ready = asyncio.Event()
+        self._keep_running = self._stopped = False
+        self._waiting = 0  # callers that wait for the start
+        self._unacked = self._dropped = self._last_acked = 0
+
+    def keep_running(self) -> None:
+        """Start the sidecar, and keep it running even when there are no requests for it."""
+        self._keep_running = True
+        self._ensure_started()
+
+    async def call(self, name: str, *arguments: Any) -> Any:
+        """Call a function of the sidecar, which may have to be started first.
+
+        Raises:
+            EtcdError: the function has failed, or the sidecar has ended.
+        """
+        while self._connection is None:
+            if self._stopped:
+                raise DisconnectedError
+            self._ensure_started()
+            self._waiting += 1
+            try:
+                await self._ready.wait()
+            finally:
+                self._waiting -= 1
+        connection = self._connection
+        self.send_report()
+        return await connection.request(name, *arguments)
+
+    async def wait_for_backups_before_compaction(self, revision: int) -> None:
+        """Let the backups save everything that a compaction is about to delete, if that is
+        quick."""
+        if self._connection is not None:
+            try:
+                async with asyncio.timeout(COMPACTION_WAIT_SECONDS):
+                    await self._connection.request("compacting", revision)
+            except (TimeoutError, EtcdError):
+                lg.warn(
+                    "a compaction deletes revisions that are not in the backups", revision=revision
+                )
+
+    def tick(self) -> None:
+        """Send a report, and check whether the sidecar responds. Call this every `REPORT_INTERVAL_SECONDS`
+        seconds."""
+        self._reporter.calls.tick()
+        self.send_report()
+        if self._connection is not None:
+            self._unacked += 1
+            if self._unacked == MAX_UNACKED_REPORTS:
+                lg.warn("killing the sidecar process, because it does not respond")
+                self._process.kill()
+
+    def send_report(self) -> None:
+        """Send the sidecar everything that has happened since the last report."""
+        report = marshal.dumps(self._reporter.take_report())
+        self._reports.append(report)
+        self._retained_bytes += len(report)
+        while self._retained_bytes > MAX_RETAINED_BYTES and len(self._reports) > 1:
+            self._retained_bytes -= len(self._reports.popleft())
+        if self._connection is None:
+            return
+        if self._connection.unsent_bytes <= MAX_UNSENT_BYTES:
+            self._connection.notify("observed", report)
+        else:
+            self._dropped += 1
+
+    def _on_report_acked(self, number: int) -> None:
+        """Handle the sidecar's acknowledgement of a report."""
+        self._unacked, self._last_acked = 0, number
+        if self._dropped:
+            lg.warn("the sidecar process did not keep up", dropped_reports=self._dropped)
+            self._dropped = 0
+
+    # Process lifecycle
+
+    def _ensure_started(self) -> None:
+        if self._supervisor_task is None and not self._stopped:
+            self._supervisor_task = self._loop.create_task(self._supervise())
+
+    async def _supervise(self) -> None:
+        """Run the sidecar, and start it again when it has ended, as long as it is needed."""
+        backoff = 0.0
+        while True:
+            started_at = self._loop.time()
+            try:
+                exit_reason = await self._run_until_exit()
+            except Exception as error:
+                exit_reason = format_truncated_error(error)
+            if self._stopped:
+                return
+            backoff = (
+                0.0
+                if self._loop.time() - started_at >= STABLE_UPTIME_SECONDS
+                else min(2 * backoff + 1, MAX_BACKOFF_SECONDS)
+            )
+            lg.warn("the sidecar process has ended", reason=exit_reason, restart_after=backoff)
+            await asyncio.sleep(backoff)
+            if not (self._keep_running or self._waiting):
+                self._supervisor_task = None
+                return
+
+    async def _run_until_exit(self) -> str:
+        disconnected = asyncio.Event()
+        connection = ProcessConnection(
+            self._loop, self._handlers, lambda: self._on_disconnected(disconnected)
+        )
+        self._process = await self.launch(connection)
+        self._unacked = self._dropped = 0
+        connection.notify("begin", *self._init_args, self._last_acked)
+        for report in self._reports:
+            connection.notify("observed", report)
+        self._connection = connection
+        self._ready.set()
+        try:
+            await disconnected.wait()
+        finally:
+            connection.close()
+            self._process.kill()
+        exit_reason = await self._process.wait_for_exit()
+        self._on_exit()
+        return exit_reason
+
+    def _on_disconnected(self, disconnected: asyncio.Event) -> None:
+        self._connection = None
+        self._ready.clear()
+        disconnected.set()
+
+    async def stop(self) -> None:
+        """Stop the sidecar. Pending calls fail."""
+        self._stopped = True
+        self._ready.set()
+        if self._connection is not None:
+            self._connection.close()
+        elif self._supervisor_task is not None:
+            self._supervisor_task.cancel()
+        if self._supervisor_task is not None:
+            await asyncio.wait((self._supervisor_task,))

@@ -1,0 +1,691 @@
+"""Creates the server's components in dependency order.
+
+Each function creates one group of components and receives the groups created before it, so no
+component can be used before it exists. Components that must call later ones receive methods of
+`EventDispatcher`. That object is created first, and connected to the components last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from random import Random
+from typing import Final, NamedTuple
+
+from kvorum.common.log import get_logger
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.config import ServerConfig, parse_compaction_retention
+from kvorum.member.alarm import AlarmStore
+from kvorum.member.auth import AuthStore
+from kvorum.member.lease.lessor import Lessor, LessorLimits
+from kvorum.member.membership import RaftCluster
+from kvorum.member.mvcc.store import Store
+from kvorum.member.mvcc.watch.hub import WatchHub, WatchLimits
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.peer.null_transport import NullTransport
+from kvorum.member.peer.transport_interface import TransportFactory
+from kvorum.member.raft.config import Config as RaftConfig
+from kvorum.member.raft.rawnode import RawNode
+from kvorum.member.server.apply.applier import Applier
+from kvorum.member.server.apply.auth_applier import AuthApplier
+from kvorum.member.server.apply.responder import Responder
+from kvorum.member.server.apply.state_machine import StateMachine
+from kvorum.member.server.authn.authenticator import Authenticator
+from kvorum.member.server.authn.login_handler import LoginHandler
+from kvorum.member.server.authn.password_hashing import PasswordHasher, hash_password
+from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
+from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
+from kvorum.member.server.cluster.downgrade import DowngradeManager
+from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
+from kvorum.member.server.cluster.leader_forward import LeaderForwarder
+from kvorum.member.server.cluster.leader_tracker import LeaderTracker
+from kvorum.member.server.cluster.leader_transfer import LeaderTransfer
+from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster.membership_changes import MembershipManager
+from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
+from kvorum.member.server.cluster.peer_hashes import PeerHashClient
+from kvorum.member.server.cluster.timeout_cause import TimeoutClassifier
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
+from kvorum.member.server.components import (
+    AuthComponents,
+    ConsensusComponents,
+    MaintenanceComponents,
+    PeerComponents,
+    ServerComponents,
+    StateComponents,
+)
+from kvorum.member.server.consensus.apply_wait import ApplyWaiter
+from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.consensus.proposer import Proposer
+from kvorum.member.server.consensus.raftnode import RaftNode
+from kvorum.member.server.consensus.request_codec import RequestIdGenerator
+from kvorum.member.server.disk.aio_fsync import AioFileSyncer
+from kvorum.member.server.disk.disk_thread import DiskThread
+from kvorum.member.server.disk.wal_writer import WALWriter
+from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.kv.latency_metrics import WriteLatencyRecorder
+from kvorum.member.server.kv.permissions import PermissionChecker
+from kvorum.member.server.kv.quota import BackendQuota
+from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
+from kvorum.member.server.maintenance.autocompact import AutoCompactor, make_compaction_policy
+from kvorum.member.server.maintenance.compaction import CompactionRunner
+from kvorum.member.server.maintenance.index_flush import IndexFlushScheduler
+from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker, LeaseClockStarter
+from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
+from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorder
+from kvorum.member.server.observability.slow_requests import SlowRequestLogger
+from kvorum.member.server.observability.slow_steps import SlowStepTracker
+from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
+from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.peer_client import PeerClient
+from kvorum.member.server.repair.record_repair import RecordRepairer
+from kvorum.member.server.repair.service import RepairService
+from kvorum.member.server.repair.startup_check import (
+    check_index_if_store_is_small,
+    remove_unclean_shutdown_marker,
+    wrap_corruption_errors,
+)
+from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
+from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
+from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
+from kvorum.member.server.snapshots.install import SnapshotInstaller
+from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+
+MAX_APPEND_BYTES: Final = 64 * 1024
+"""Maximum size of the log entries in one append message to a follower, in bytes. A single larger
+entry is still sent. Encoding a message blocks the event loop, so this limits how long it is
+blocked."""
+MAX_APPLY_BATCH_BYTES: Final = 128 * 1024
+"""Maximum size of the committed entries that Raft hands over to be applied at once, in bytes. This
+is about 4,000 small entries, which take 20 ms."""
+MAX_INFLIGHT_BYTES: Final = 4 * 1024 * 1024
+"""Maximum size of the log entries sent to one follower but not yet acknowledged, in bytes. Sending
+more would not make a slow follower faster: the entries would only wait in its queues."""
+
+
+lg = get_logger()
+
+
+class ServerDependencies(NamedTuple):
+    """The inputs for every group of components: the server's external dependencies, and its
+    `EventDispatcher`. Simulations and tests substitute their own clocks and networks.
+
+    ``on_ready`` is called once the cluster knows this member's name and client URLs.
+    ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
+    them, ``rng`` randomizes election timeouts, and ``unix_time`` returns the seconds since 1970.
+    """
+
+    config: ServerConfig
+    telemetry: MemberMetrics
+    loop: asyncio.AbstractEventLoop
+    boot_state: BootState
+    events: EventDispatcher
+    on_ready: Callable[[], None]
+    make_transport: TransportFactory
+    http: HttpClient
+    rng: Random
+    unix_time: Callable[[], float]
+
+
+def open_wal_writer(deps: ServerDependencies) -> WALWriter:
+    """Create the writer of the write-ahead log."""
+    return WALWriter(
+        deps.boot_state.wal,
+        DiskThread("kvorum-wal", deps.loop),
+        # The kernel syncs files while the event loop runs. Without fsync, there is nothing to sync.
+        aio=None if deps.config.unsafe_no_fsync else AioFileSyncer.open_if_supported(deps.loop),
+        loop=deps.loop,
+    )
+
+
+def make_file_cleanup_stack(boot_state: BootState, writer: WALWriter) -> ExitStack:
+    """Return a stack that closes the log's writer, the log and the database. Each of them is closed
+    even if closing another one fails."""
+    stack = ExitStack()
+    # A stack closes in reverse order. First the writer finishes its writes, then the log is closed.
+    # The database is closed last, because its lock keeps other processes out of the whole
+    # directory.
+    stack.callback(boot_state.backend.close)
+    stack.callback(remove_unclean_shutdown_marker, boot_state.backend.path)
+    stack.callback(boot_state.wal.close)
+    stack.callback(writer.close)
+    return stack
+
+
+@contextmanager
+def close_files_on_error(boot_state: BootState, writer: WALWriter) -> Iterator[None]:
+    """Close all files if the ``with`` block raises an exception, so that a failed start leaves
+    nothing open."""
+    with make_file_cleanup_stack(boot_state, writer) as stack:
+        yield
+        stack.pop_all()
+
+
+def make_member_state(
+    deps: ServerDependencies, wake_watches: Callable[[], None]
+) -> StateComponents:
+    """Read the replicated state from the backend into memory. Raises `UnusableDatabaseError`."""
+    config, backend, cluster = deps.config, deps.boot_state.backend, deps.boot_state.cluster
+    lessor = Lessor(
+        lambda key, value: backend.put("lease", key, value),
+        lambda key: backend.delete("lease", key),
+        limits=LessorLimits(min_ttl=_compute_min_lease_ttl(config)),
+        checkpoints=config.feature_gates.is_enabled("LeaseCheckpoint"),
+        persist=lambda: _should_persist_lease_checkpoints(config, cluster),
+        metrics=deps.telemetry.lease,
+    )
+    store, alarms = Store(backend, lessor), AlarmStore(backend)
+    with wrap_corruption_errors(backend):
+        digest = TableDigest(backend)
+        # Leases before keys: the store attaches each key to its lease as it reads it.
+        lessor.restore(value for _, value in backend.range("lease", b"", None))
+        store.restore()
+        check_index_if_store_is_small(store)
+        auth = AuthStore(backend, lambda password: hash_password(password, config.bcrypt_cost))
+        auth.restore()
+        alarms.restore()
+    # The gauge reads the value when it is scraped, so changes to users do not have to update it.
+    deps.telemetry.auth.revision.set_function(lambda: auth.revision)
+    # Requests, watches and large responses share this object, so the term in their headers changes
+    # at the same time.
+    header = ResponseHeaderEncoder(cluster.id, cluster.local)
+    limits = WatchLimits(
+        fragment_bytes=config.max_message_bytes,
+        revision_bytes=config.memory_budget // 4,
+        progress_interval=config.watch_progress_notify_interval,
+    )
+    repairer = RecordRepairer(store, cluster, PeerClient(deps.http, cluster.id))
+    chunked_reads = ChunkedReadScheduler(store, header, deps.loop)
+    chunked_reads.call_when_repaired = repairer.call_when_repaired
+    return StateComponents(
+        backend=backend,
+        cluster=cluster,
+        lessor=lessor,
+        store=store,
+        auth=auth,
+        token_config=TokenProviderConfig(config, deps.loop.time),
+        permissions=PermissionChecker(auth, lessor),
+        alarms=alarms,
+        quota=BackendQuota(backend, config.quota_backend_bytes),
+        header=header,
+        # The hub sends history to watchers that start at an old revision, and reads it from the
+        # store.
+        hub=WatchHub(
+            store,
+            header.encode,
+            limits=limits,
+            metrics=deps.telemetry.mvcc,
+            wake=wake_watches,
+            now=deps.loop.time(),
+        ),
+        chunked_reads=chunked_reads,
+        record_repairer=repairer,
+        digest=digest,
+    )
+
+
+def make_consensus_components(
+    deps: ServerDependencies, state: StateComponents, writer: WALWriter
+) -> ConsensusComponents:
+    """Create the components that propose, replicate and apply writes, and those that serve
+    linearizable reads. `RaftNode`, which drives the Raft state machine, needs both, so it is
+    created last."""
+    boot_state, loop = deps.boot_state, deps.loop
+    proposer = Proposer(
+        # The clock makes the ids of this run differ from those that the member used before its
+        # restart.
+        RequestIdGenerator(state.cluster.local, int(deps.unix_time() * 1000)),
+        max_request_bytes=deps.config.max_request_bytes,
+        clock=loop.time,
+    )
+    # The leader uses these ids to tell the reads of different members apart.
+    reads = LinearizableReadQueue(next_id=proposer.ids.next, clock=loop.time)
+    state_machine = StateMachine(
+        store=state.store,
+        lessor=state.lessor,
+        alarms=state.alarms,
+        cluster=state.cluster,
+        quota=state.quota,
+        users=AuthApplier(
+            state.auth,
+            state.token_config.tokens,
+            # The applier is created a few lines below, because it needs the state machine. Auth
+            # entries need the applied index.
+            get_applied_index=lambda: applier.index,
+            clock=state.token_config.clock,
+            on_auth_toggled=lambda: applier.refresh_auth_state(),
+        ),
+        permissions=state.permissions,
+    )
+    applier = Applier(state_machine, state.cluster, store=state.store, proposer=proposer)
+    # The log is replayed from here: the backend already contains everything up to this entry.
+    applier.index, applier.term = boot_state.applied, boot_state.term
+    applier.conf_state = boot_state.storage.initial_state()[1]
+    raft = RaftNode(
+        node=RawNode(_make_raft_config(deps)),
+        storage=boot_state.storage,
+        wal=boot_state.wal,
+        writer=writer,
+        applier=applier,
+        proposer=proposer,
+        reads=reads,
+        observer=deps.events,
+        # `make_peer_components` replaces this with the real transport. That transport calls a `ServerTransportHost`,
+        # which needs this object.
+        transport=NullTransport(),
+        loop=loop,
+    )
+    return ConsensusComponents(writer, proposer, reads, applier, raft)
+
+
+def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
+    return RaftConfig(
+        id=deps.boot_state.cluster.local,
+        storage=deps.boot_state.storage,
+        applied=deps.boot_state.applied,
+        election_tick=deps.config.election_ticks,
+        max_size_per_msg=MAX_APPEND_BYTES,
+        max_apply_size=MAX_APPLY_BATCH_BYTES,
+        max_inflight_bytes=MAX_INFLIGHT_BYTES,
+        # A leader that cannot reach a majority for an election timeout steps down, so that its
+        # clients look for another member (thesis, section 6.2).
+        check_quorum=True,
+        pre_vote=deps.config.pre_vote,
+        logger=lg.bind(logger="raft"),
+        rng=deps.rng,
+    )
+
+
+def make_peer_components(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> PeerComponents:
+    """Create the components that exchange messages and snapshots with the other members, and give
+    Raft its transport."""
+    config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
+    events = deps.events
+    source = OutgoingSnapshotSource(cluster, state.backend, loop)
+    # A received snapshot passes through the transport, `ServerTransportHost`, this installer, and
+    # finally `EventDispatcher`, which makes all components reload their state.
+    installer = SnapshotInstaller(
+        files=deps.boot_state.snapshots,
+        backend=state.backend,
+        loop=loop,
+        restore_state=events.restore_from_snapshot,
+        on_installed=raft.on_snapshot_installed,
+        on_fatal_error=events.on_fatal_error,
+        in_progress=deps.telemetry.server.snapshot_applying,
+    )
+    host = ServerTransportHost(
+        cluster=cluster,
+        raft=raft,
+        installer=installer,
+        source=source,
+        on_removed=events.on_self_removed,
+    )
+    raft.transport = deps.make_transport(host)
+    late_heartbeats = deps.telemetry.server.late_heartbeats
+    return PeerComponents(
+        list=TransportPeerUpdater(cluster, raft.transport),
+        heartbeats=LateHeartbeatDetector(config.tick_seconds, loop.time, late_heartbeats),
+        timeout_classifier=TimeoutClassifier(raft, cluster, config.election_timeout / 1000),
+        snapshot_source=source,
+        installer=installer,
+        host=host,
+        exit_reports=PeerExitReportStore(cluster, raft.transport.active_since, loop.time),
+    )
+
+
+def make_maintenance_components(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    peers: PeerComponents,
+) -> MaintenanceComponents:
+    """Create the periodic tasks, the metrics, and the slow request log."""
+    boot_state, events, spawn = deps.boot_state, deps.events, deps.events.tasks.spawn
+    config, loop, telemetry = deps.config, deps.loop, deps.telemetry
+    proposer, raft = consensus.proposer, consensus.raft
+    slow_steps = SlowStepTracker(loop.time)
+    metrics = ApplyMetricsRecorder(telemetry, config.warning_apply_duration, slow_steps)
+    checkpoints_enabled = config.feature_gates.is_enabled("LeaseCheckpoint")
+    expiry = ExpiredLeaseRevoker(
+        state.lessor,
+        proposer,
+        checkpoints_enabled=checkpoints_enabled,
+        get_principal=state.auth.get_internal_principal,
+    )
+    # Followers do not expire leases, so this counts only those revoked while this member was
+    # leader.
+    telemetry.lease.expired.set_function(lambda: expiry.expired_count)
+    return MaintenanceComponents(
+        metrics=metrics,
+        watches=InstrumentedWatchHub(state.hub, telemetry.client),
+        slow_steps=slow_steps,
+        # The proposer already knows which requests are waiting, so nothing is recorded per request.
+        slow_requests=SlowRequestLogger(
+            proposer,
+            config.warning_unary_request_duration,
+            config.tick_seconds,
+            steps=slow_steps,
+            clock=loop.time,
+        ),
+        no_space=NoSpaceAlarm(state.cluster.local, state.alarms, state.quota, proposer),
+        compactions=CompactionRunner(
+            state.store,
+            batch_limit=config.compaction_batch_limit,
+            sleep_interval=config.compaction_sleep_interval,
+            loop=loop,
+            spawn=spawn,
+            on_fatal_error=events.on_fatal_error,
+            metrics=telemetry.mvcc,
+        ),
+        index_flush=IndexFlushScheduler(
+            state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
+        ),
+        lease_expiry=expiry,
+        snapshots=RaftSnapshotManager(
+            files=boot_state.snapshots,
+            wal=boot_state.wal,
+            disk=consensus.writer,
+            raft=raft,
+            storage=boot_state.storage,
+            cluster=state.cluster,
+            snapshot_count=config.snapshot_count,
+            catchup_entries=config.snapshot_catchup_entries,
+            last_snapshot_index=boot_state.snapshot_index,
+            on_fatal_error=events.on_fatal_error,
+            # A member that is receiving the database will need the entries that follow it.
+            must_retain_log=lambda: peers.snapshot_source.is_retaining_log,
+            get_db_size=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
+            on_saved=metrics.record_snapshot_save,
+            commit_soon=state.backend.commit_soon,
+        ),
+        publisher=MemberAttributePublisher(
+            name=config.name,
+            client_urls=tuple(str(url) for url in config.advertise_client_urls),
+            cluster=state.cluster,
+            proposer=proposer,
+            on_ready=deps.on_ready,
+        ),
+        autocompactor=_make_auto_compactor(config, state, consensus, loop.time),
+    )
+
+
+def _make_auto_compactor(
+    config: ServerConfig,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    clock: Callable[[], float],
+) -> AutoCompactor | None:
+    mode, store = config.auto_compaction_mode, state.store
+    # The policy starts at the current revision, because the age of older revisions is unknown.
+    policy = make_compaction_policy(mode, parse_compaction_retention(config), clock(), store.rev)
+    if policy is None:
+        return None
+    raft, proposer = consensus.raft, consensus.proposer
+    return AutoCompactor(policy, mode, store=store, raft=raft, proposer=proposer, clock=clock)
+
+
+def make_cluster_coordinator(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    maintenance: MaintenanceComponents,
+) -> ClusterCoordinator:
+    """Create the components that handle HTTP requests between members: membership changes, lease
+    renewals and versions."""
+    config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
+    proposer, reads, spawn = consensus.proposer, consensus.reads, deps.events.tasks.spawn
+    # Raft itself aborts a leadership transfer after one election timeout (thesis, section 3.10).
+    transfer_timeout = 2 * config.election_timeout / 1000
+    leadership = LeaderTracker(
+        raft=raft, cluster=cluster, reads=reads, tick=config.tick_seconds, loop=loop
+    )
+    apply_waiter = ApplyWaiter(raft, consensus.applier, deps.events.feed)
+    forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
+    versions = MemberVersionFetcher(cluster, deps.http, config.request_timeout)
+    return ClusterCoordinator(
+        config,
+        cluster,
+        raft,
+        applier=consensus.applier,
+        expiry=maintenance.lease_expiry,
+        publisher=maintenance.publisher,
+        backend=state.backend,
+        leadership=leadership,
+        leader_transfer=LeaderTransfer(
+            raft, cluster, loop, tick=config.tick_seconds, timeout=transfer_timeout, spawn=spawn
+        ),
+        members=MembershipManager(
+            cluster=cluster,
+            raft=raft,
+            apply_waiter=apply_waiter,
+            forwarder=forwarder,
+            metrics=deps.telemetry.server,
+            strict=config.strict_reconfig_check,
+            tick=config.tick_seconds,
+            wall_clock=deps.unix_time,
+            loop=loop,
+        ),
+        leases=LeaseForwarder(
+            lessor=state.lessor,
+            proposer=proposer,
+            leadership=leadership,
+            apply_waiter=apply_waiter,
+            forwarder=forwarder,
+            fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
+            clock=loop.time,
+        ),
+        cluster_version=ClusterVersionMonitor(
+            cluster=cluster, proposer=proposer, member_versions=versions, spawn=spawn
+        ),
+        downgrades=DowngradeManager(
+            cluster=cluster, proposer=proposer, reads=reads, member_versions=versions
+        ),
+        spawn=spawn,
+        snapshots=maintenance.snapshots,
+        clock=loop.time,
+    )
+
+
+def subscribe_to_applied_batches(
+    deps: ServerDependencies, components: ServerComponents, reporter: ActivityReporter
+) -> None:
+    """Subscribe every component that reacts to applied batches.
+
+    The order matters. `Responder` comes first, so that a client receives the response to its write
+    before watchers see the change. `Responder` also pins the revisions that large responses have yet
+    to read, and `CompactionRunner`, which comes later, must not delete these.
+    """
+    state, consensus, maintenance = components.state, components.consensus, components.maintenance
+    raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed
+    latency = WriteLatencyRecorder(deps.telemetry.server, clock)
+    # `Responder` counts a request when it responds to it. It never responds to a request that has
+    # timed out, even if that request is applied later.
+    consensus.proposer.on_request_failed = latency.record_failure
+    feed.subscribe(
+        Responder(
+            consensus.proposer,
+            state.header,
+            latency=latency,
+            long_reads=state.chunked_reads,
+            reject_no_space=maintenance.no_space.raise_alarm_and_reject,
+            report_error=deps.events.report_error,
+        ),
+        maintenance.watches,
+        maintenance.metrics,
+        maintenance.snapshots,
+        # These come last, because nothing waits for them.
+        components.repair.checkpoints,
+        components.repair.lineage,
+        reporter.writes,
+        reporter,
+    )
+    feed.subscribe_to_non_kv_changes(
+        LeaseClockStarter(
+            state.lessor,
+            lambda: raft.term if raft.is_leader else None,
+            clock=clock,
+            extend_seconds=deps.config.election_timeout / 1000,
+        ),
+        maintenance.compactions,
+        components.peers.list,
+        components.coordinator,
+        components.repair,
+    )
+    deps.events.sync_listeners.append(reporter.record_wal_sync)
+    deps.events.leader_listeners.append(reporter.on_leader_changed)
+
+
+def make_auth_components(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> AuthComponents:
+    """Create the components that authenticate clients."""
+    config, auth, token_config = deps.config, state.auth, state.token_config
+    return AuthComponents(
+        authenticator=Authenticator(
+            auth,
+            token_config.tokens,
+            state.permissions,
+            # Without this flag, anyone could present a certificate with any name.
+            client_cert_auth=config.client_cert_auth,
+            clock=token_config.clock,
+        ),
+        logins=LoginHandler(
+            auth,
+            state.permissions,
+            # While password hashing saturates all CPUs, the kernel's asynchronous WAL syncs would
+            # have to wait for a CPU. So the writer is notified, and syncs in its own thread
+            # meanwhile.
+            PasswordHasher(
+                config.bcrypt_cost, deps.loop, on_busy_change=consensus.writer.set_cpu_saturated
+            ),
+            token_config=token_config,
+            proposer=consensus.proposer,
+            reads=consensus.reads,
+        ),
+    )
+
+
+def make_sidecar(
+    deps: ServerDependencies, components: ServerComponents
+) -> tuple[ActivityReporter, SidecarSupervisor]:
+    """Create the sidecar's event reporter and its process supervisor."""
+    reporter = ActivityReporter(components, deps.telemetry, deps.unix_time)
+    handlers = SidecarIpcHandlers(
+        components,
+        deps.config,
+        deps.http,
+        deps.telemetry,
+        clock=deps.loop.time,
+        unix_time=deps.unix_time,
+        # The sidecar is created a few lines below.
+        open_in_sidecar=lambda: sidecar.call("open files"),
+    )
+    cluster = components.state.cluster
+    components.state.record_repairer.on_repaired = reporter.on_record_repaired
+    sidecar = SidecarSupervisor(
+        reporter,
+        init_args=(pickle.dumps(deps.config), (cluster.local, cluster.id, deps.unix_time())),
+        handlers=handlers.get_handlers(),
+        on_exit=handlers.clear_stale_readers,
+    )
+    if deps.config.backup_to:
+        components.maintenance.compactions.before_delete = (
+            sidecar.wait_for_backups_before_compaction
+        )
+    return reporter, sidecar
+
+
+def make_corruption_checker(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> CorruptionChecker:
+    """Create the checker that verifies that all members have the same keys."""
+    config, cluster = deps.config, state.cluster
+    compact_check_enabled = config.feature_gates.is_enabled("CompactHashCheck")
+    return CorruptionChecker(
+        CorruptionCheckDependencies(
+            cluster=cluster,
+            store=state.store,
+            raft=consensus.raft,
+            proposer=consensus.proposer,
+            reads=consensus.reads,
+            peers=PeerHashClient(cluster, deps.http, config.request_timeout),
+        ),
+        interval=config.corrupt_check_time,
+        compact_interval=config.compact_hash_check_time if compact_check_enabled else 0.0,
+    )
+
+
+def make_repair_service(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    *,
+    host: ServerTransportHost,
+    members: MembershipManager,
+    corruption: CorruptionChecker,
+) -> RepairService:
+    """Create the components that detect and repair corruption."""
+    applier, metrics = consensus.applier, deps.telemetry.server
+    checkpoints = ChecksumCheckpointTracker(
+        state.digest,
+        applier,
+        state.backend,
+        get_revision=lambda: state.store.rev,
+        new_epoch=lambda: deps.rng.getrandbits(53),
+    )
+    repair = RepairService(
+        config=deps.config,
+        removed_by_log=deps.boot_state.removed_by_log,
+        manifest=deps.boot_state.manifest,
+        store=state.store,
+        cluster=state.cluster,
+        alarms=state.alarms,
+        raft=consensus.raft,
+        reads=consensus.reads,
+        members=members,
+        host=host,
+        checkpoints=checkpoints,
+        lineage=ClusterLineageTracker(
+            consensus.raft.core.log, applier, state.backend, lambda: state.store.rev
+        ),
+        record_repairer=state.record_repairer,
+        peers=PeerClient(deps.http, state.cluster.id),
+        tasks=deps.events.tasks,
+        unix_time=deps.unix_time,
+        raise_alarm=corruption.raise_alarm,
+        on_fatal_error=deps.events.on_fatal_error,
+    )
+    if deps.boot_state.was_converted:
+        repair.record_etcd_baseline()
+    metrics.repaired_records.set_function(lambda: state.record_repairer.repaired_count)
+    metrics.last_agreement_time.set_function(lambda: repair.last_agreed_at)
+    metrics.last_scrub_time.set_function(lambda: repair.manifest.data.last_scrub)
+    return repair
+
+
+def _should_persist_lease_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:
+    """Whether lease checkpoints are stored in the backend. Members before 3.6 do not store them,
+    and the databases of all members must be equal, so this depends on the cluster version."""
+    version = tuple(int(part) for part in (cluster.version or "0").split("."))
+    return config.feature_gates.is_enabled("LeaseCheckpointPersist") or version >= (3, 6)
+
+
+def _compute_min_lease_ttl(config: ServerConfig) -> int:
+    """Return the shortest TTL that a lease can have, in seconds. It is one and a half election
+    timeouts, as in etcd, so that a lease survives a change of leader."""
+    # Like etcd, round down to whole ticks first, and then up to whole seconds.
+    return math.ceil(3 * config.election_ticks // 2 * config.heartbeat_interval / 1000)

@@ -1,0 +1,70 @@
+"""Forwards TCP connections to the members, without inspecting their contents."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import closing, suppress
+from time import monotonic
+
+from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
+from kvorum.common.log import get_logger
+from kvorum.member.bootstrap.dns_resolver import SrvRecord
+from kvorum.net.keepalive import enable_tcp_keepalive
+
+lg = get_logger()
+
+
+class TcpGateway:
+    """Sends each connection to one of the ``members``. A member that does not accept a connection
+    is tried last for the next ``retry_delay`` seconds."""
+
+    def __init__(self, members: list[SrvRecord], retry_delay: float) -> None:
+        self._members, self._retry_delay = members, retry_delay
+        self._inactive_until = dict.fromkeys(members, 0.0)
+
+    async def forward_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Forward one connection until it ends. Close it if no member accepts it."""
+        with closing(writer):
+            for member in self._rank_members():
+                try:
+                    async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                        upstream = await asyncio.open_connection(member.host, member.port)
+                except OSError as error:
+                    self._inactive_until[member] = monotonic() + self._retry_delay
+                    lg.warn("deactivated endpoint", address=member.address, error=repr(error))
+                    continue
+                self._inactive_until[member] = 0.0
+                enable_tcp_keepalive(upstream[1].get_extra_info("socket"))
+                # A client that has finished sending may still wait for its response, so only the
+                # member's side ends the connection.
+                with closing(upstream[1]):
+                    send_task = asyncio.create_task(_copy_stream(reader, upstream[1]))
+                    await _copy_stream(upstream[0], writer)
+                    send_task.cancel()
+                return
+
+    def _rank_members(self) -> list[SrvRecord]:
+        """Return the members by priority, and in weighted random order within each (RFC 2782).
+        Members without a weight are used round-robin."""
+        self._members.append(self._members.pop(0))
+        now = monotonic()
+
+        def sort_key(member: SrvRecord) -> tuple[bool, int, float]:
+            score = random.random() ** (1 / member.weight) if member.weight else 0.0
+            return self._inactive_until[member] > now, member.priority, -score
+
+        return sorted(self._members, key=sort_key)
+
+
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    # uvloop raises RuntimeError for writes to a closed connection.
+    with suppress(OSError, RuntimeError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
+        return
+    writer.transport.abort()

@@ -1,0 +1,241 @@
+"""How recipes wait for other processes, and for servers during an outage.
+
+This is the only module of the recipes that uses more than the client's public interface.
+"""
+
+from __future__ import annotations
+
+import random
+from asyncio import sleep
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from time import monotonic
+from typing import Any, Final, TypeVar
+
+from kvorum.client import (
+    AsyncClient,
+    AsyncWatch,
+    CommitResult,
+    Compacted,
+    Entry,
+    Error,
+    Key,
+    Lease,
+    LeaseLost,
+    OutcomeUnknown,
+    Put,
+    TxnGuard,
+    TxnOp,
+    Unavailable,
+    WaitTimeout,
+    WatchEvent,
+)
+from kvorum.client.backoff import OutageBackoff, convert_error
+from kvorum.client.validation import check_callback, check_seconds
+
+T = TypeVar("T")
+
+_LEASE_CHECK_SECONDS: Final = 3.0
+"""Seconds between checks of the lease."""
+_MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
+"""Seconds during which conflicts are retried even with a shorter timeout, such as 0."""
+_MAX_BACKOFF_SECONDS: Final = 0.2
+"""The maximum wait after a conflict."""
+
+
+def check_client_type(db: AsyncClient[T]) -> AsyncClient[T]:
+    """Return a recipe's client. Raises TypeError for anything else, for example if blocking and
+    async classes are mixed."""
+    if not isinstance(db, AsyncClient):
+        raise TypeError(f"this recipe requires a kvorum.AsyncClient, not {type(db).__name__}")
+    return db
+
+
+class RecipeCallContext:
+    """One call of a recipe, which waits for up to ``timeout`` seconds, and only while its lease, if
+    it has one, is held. ``description`` names the recipe in errors and logs."""
+
+    def __init__(
+        self,
+        db: AsyncClient[Any],
+        description: str,
+        timeout: float | None,
+        lease: Lease | None = None,
+    ) -> None:
+        self.lease = lease
+        self._description = description
+        self._started_at = monotonic()
+        self._deadline = (
+            None if timeout is None else self._started_at + check_seconds("timeout", timeout)
+        )
+        self._outage_backoff = OutageBackoff(description, self._deadline)
+        self._conflict_backoff = 0.001
+        self._view = db._view
+        self.db: AsyncClient = db._derive(model=bytes, serializable=False, deadline=self._deadline)
+        """The client for this call. It is untyped, and its reads are never out of date."""
+
+    def encode_value(self, value: object) -> bytes:
+        """Return a value as the caller's client, which may be typed, would store it."""
+        return self._view.encode_value(value)
+
+    def to_typed_entry(self, entry: Entry) -> Entry[Any]:
+        """Return an entry as the caller's client would have read it."""
+        return replace(entry, model=self._view.model)
+
+    # --- waiting for other processes ------------------------------------------------------------
+
+    async def wait_for_event(self, changes: AsyncWatch[WatchEvent]) -> WatchEvent:
+        """Return the next change. Raises WaitTimeout or LeaseLost."""
+        while True:
+            remaining = self._clamp_to_deadline(_LEASE_CHECK_SECONDS)
+            try:
+                return await changes.wait(remaining)
+            except TimeoutError:
+                continue
+
+    async def sleep_within_deadline(self, duration: float) -> None:
+        """Wait for this many seconds, or for the time that is left. Raises WaitTimeout if none is left."""
+        await sleep(self._clamp_to_deadline(duration))
+
+    async def back_off(self) -> None:
+        """Wait after a conflict with another process. Raises WaitTimeout if the time is up."""
+        if monotonic() > self._started_at + _MIN_CONFLICT_RETRY_SECONDS:
+            self._clamp_to_deadline(0)
+        # The delay is random, because processes that conflicted would otherwise conflict again.
+        await sleep(random.uniform(0, self._conflict_backoff))
+        self._conflict_backoff = min(self._conflict_backoff * 2, _MAX_BACKOFF_SECONDS)
+
+    def _clamp_to_deadline(self, duration: float) -> float:
+        self._check_lease()
+        if self._deadline is None:
+            return duration
+        remaining = self._deadline - monotonic()
+        if remaining <= 0:
+            raise WaitTimeout(f"gave up waiting for {self._description}")
+        return min(remaining, duration)
+
+    def _check_lease(self) -> None:
+        if self.lease is not None and not self.lease.held:
+            raise LeaseLost(f"the lease for {self._description} was lost")
+
+    # --- waiting for a server -------------------------------------------------------------------
+
+    async def wait_before_retry(self, error: Error) -> None:
+        """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the time
+        is up or the client has never reached a server, in which case its address may be wrong."""
+        if not self._view.session.revision:
+            raise convert_error(error, Unavailable) from None
+        self._check_lease()
+        await sleep(self._outage_backoff.next_delay(error))
+
+    async def retry_while_unavailable(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an attempt until a server responds. Repeating it must do no harm."""
+        while True:
+            try:
+                result = await attempt()
+            except (Unavailable, OutcomeUnknown) as error:
+                await self.wait_before_retry(error)
+            else:
+                self._outage_backoff.reset()
+                return result
+
+    async def commit(
+        self,
+        *ops: TxnOp,
+        when: TxnGuard | Sequence[TxnGuard] = (),
+        otherwise: TxnOp | tuple[TxnOp, ...] = (),
+    ) -> CommitResult:
+        """Repeat a transaction until a server responds. Its conditions must prevent it from taking
+        effect twice, because an earlier attempt may have succeeded, or may still do so."""
+        return await self.retry_while_unavailable(
+            partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
+        )
+
+    async def create_leased_key(self, key: str, lease: Lease, value: str = "") -> None:
+        """Create a key that belongs to the lease, and is written only once."""
+        await self.commit(Put(key, value, lease=lease), when=Key(key).missing)
+
+    async def write_at_most_once(
+        self, puts: list[Put], *, state: CommitResult, fence: str, prefix: str, when: list[TxnGuard]
+    ) -> bool:
+        """Write ``puts`` at most once, and return whether they were written. That requires ``when``
+        to be true, and the key ``fence`` to be unchanged since ``state`` was read.
+
+        If the response is lost, this overwrites the fence so that the request cannot succeed later,
+        and searches the history of ``prefix`` for the first put. No other process may write that
+        key with that value. Raises OutcomeUnknown if the time is up before that, or the history has
+        been compacted.
+        """
+        unchanged = state.found.get(fence) or Key(fence).missing
+        try:
+            return bool(await self.db.commit(*puts, when=[unchanged, *when]))
+        except Unavailable as error:
+            await self.wait_before_retry(error)
+            return False
+        except OutcomeUnknown as error:
+            unknown = error
+        try:
+            written = await self.fence_and_read_history(
+                puts[0].key, Put(fence, ""), prefix, state.revision
+            )
+        except (Unavailable, Compacted):
+            raise unknown from None
+        return puts[0].value in written
+
+    async def fence_and_read_history(
+        self, key: str | bytes, fence_put: Put, prefix: str, after: int
+    ) -> list[bytes]:
+        """Write ``fence_put``, and return the values that ``key`` was given between the revision
+        ``after`` and that write. Both keys must start with ``prefix``. Raises Compacted."""
+        end_revision = (await self.commit(fence_put)).revision
+
+        async def read_history() -> list[bytes]:
+            values = []
+            async with self.db.watch(prefix=prefix, after=after) as changes:
+                try:
+                    while (
+                        change := await changes.wait(_LEASE_CHECK_SECONDS)
+                    ).revision < end_revision:
+                        if change.key == key and change.entry is not None:
+                            values.append(change.entry.value)
+                except TimeoutError:
+                    raise Unavailable("the server did not send the history in time") from None
+            return values
+
+        return await self.retry_while_unavailable(read_history)
+
+    @asynccontextmanager
+    async def hold_lease(
+        self,
+        acquire: Callable[[Lease], Awaitable[T]],
+        ttl: int,
+        on_lost: Callable[[], object] | None = None,
+    ) -> AsyncIterator[T]:
+        """Hold a lease, and what ``acquire`` gets with it, while the block runs. If the lease is
+        lost before the block starts, start again with a new one, without notifying the caller."""
+        check_callback("on_lost", on_lost)
+        entered: list[Lease] = []
+
+        def notify_lost() -> None:
+            if on_lost is not None and entered and not entered[0].held:
+                on_lost()
+
+        while True:
+            try:
+                async with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
+                    self.lease = lease
+                    acquired = await acquire(lease)
+                    # Before the check, so that no loss goes unnoticed by both the check and `notify_lost`.
+                    entered.append(lease)
+                    if lease.held:
+                        yield acquired
+                        return
+                    entered.clear()
+            except (LeaseLost, Unavailable) as error:
+                if entered:
+                    raise
+                self.lease = None
+                if isinstance(error, Unavailable):
+                    await self.wait_before_retry(error)

@@ -1,0 +1,153 @@
+"""Compress and encrypt files, in the formats of the ``zstd`` and ``age`` tools."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+
+from kvorum.common.worker_processes import WorkerStalledError, run_worker_process
+from kvorum.sidecar.backup.errors import BackupError
+
+MISSING_LIBRARIES_MESSAGE: Final = (
+    "backups need libraries that are not installed: pip install 'kvorum[backup]'"
+)
+MIN_FREE_BYTES: Final = 512 << 20
+"""Bytes to leave free on a disk, because a member stops if it has no space for its log."""
+MAX_INLINE_ENCRYPT_BYTES: Final = 128 << 10
+"""Maximum bytes to encrypt in this process. This takes a few milliseconds, during which the GIL is
+held."""
+_ZSTD_LEVEL: Final = 3
+DECOMPRESS_CHUNK_BYTES: Final = 1 << 20
+"""Bytes to decompress at a time, whatever their compressed size."""
+_MAX_WINDOW_BYTES: Final = 8 << 20
+"""Maximum window size for decompression, in bytes. ``zstd`` needs no more up to level 19."""
+
+
+def create_private_file(path: Path) -> IO[bytes]:
+    """Create a file that only its owner can read, because backups contain everything in the
+    store."""
+    return open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+class CompressedWriter(NamedTuple):
+    """A new file that is compressed as it is written. Raises BackupError when the disk is nearly
+    full."""
+
+    file: IO[bytes]
+    stream: IO[bytes]
+
+    def write(self, data: bytes) -> None:
+        check_free_space(self.file)
+        self.stream.write(data)
+
+
+@contextmanager
+def open_compressed_writer(path: Path) -> Iterator[CompressedWriter]:
+    """Write a compressed file. If an error occurs, the file is deleted."""
+    import zstandard
+
+    # With this checksum, the ``zstd`` tool can also detect corruption, without Kvorum.
+    compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_checksum=True)
+    try:
+        with (
+            create_private_file(path) as file,
+            compressor.stream_writer(file, closefd=False) as stream,
+        ):
+            yield CompressedWriter(file, stream)
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+
+
+def check_free_space(file: IO[bytes]) -> None:
+    """Raises BackupError if there is too little disk space to continue writing a file."""
+    disk = os.fstatvfs(file.fileno())
+    if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
+        raise BackupError(
+            f"not enough disk space for {file.name}: at least {MIN_FREE_BYTES >> 20} MiB must stay free"
+        )
+
+
+def iter_decompressed_chunks(path: Path) -> Iterator[bytes]:
+    """Yield the content of a compressed file, in chunks of at most `DECOMPRESS_CHUNK_BYTES` bytes.
+
+    Raises ValueError if it is corrupt. A truncated file is not detected here, but by the checksum
+    in the object's name.
+    """
+    import zstandard
+
+    decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
+    try:
+        with path.open("rb") as file, decompressor.stream_reader(file) as reader:
+            while chunk := reader.read(DECOMPRESS_CHUNK_BYTES):
+                yield chunk
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from None
+
+
+def validate_age_recipient(key: str) -> None:
+    """Raises BackupError if ``key`` is not a valid age public key."""
+    age = _import_pyrage()
+    try:
+        age.x25519.Recipient.from_str(key)
+    except age.RecipientError:
+        raise BackupError(
+            f'"{key}" is not a valid age public key. These keys start with age1'
+        ) from None
+
+
+def encrypt_file(source: Path, target: Path, recipient: str) -> None:
+    """Encrypt a file. Large files are encrypted in another process, because the library does not
+    release the GIL."""
+    if source.stat().st_size <= MAX_INLINE_ENCRYPT_BYTES:
+        _encrypt_in_process(source, target, recipient)
+        return
+    try:
+        result = run_worker_process(__name__, str(source), str(target), recipient)
+    except WorkerStalledError as error:
+        raise BackupError(f"cannot encrypt {source.name}: {error}") from None
+    if result.code:
+        raise BackupError(f"cannot encrypt {source.name}: {result.reason}")
+
+
+def _encrypt_in_process(source: Path, target: Path, recipient: str) -> None:
+    age = _import_pyrage()
+    with source.open("rb") as plaintext, create_private_file(target) as ciphertext:
+        age.encrypt_io(plaintext, ciphertext, [age.x25519.Recipient.from_str(recipient)])
+
+
+def decrypt_file(source: Path, target: Path, identity: str) -> None:
+    """Decrypt a file with the private key in the file ``identity``. Raises BackupError if there is
+    no key, and ValueError if it is the wrong one."""
+    if not identity:
+        raise BackupError(
+            "the backups are encrypted: pass the file with the private key as --identity"
+        )
+    age = _import_pyrage()
+    try:
+        words = Path(identity).read_text().split()
+        keys = [age.x25519.Identity.from_str(word) for word in words if word.startswith("AGE-")]
+    except (OSError, ValueError, age.IdentityError) as error:
+        raise BackupError(f"cannot read an age private key from {identity}: {error}") from None
+    try:
+        with source.open("rb") as ciphertext, create_private_file(target) as plaintext:
+            age.decrypt_io(ciphertext, plaintext, keys)
+    except age.DecryptError as error:
+        raise ValueError(f"it cannot be decrypted: {error}") from None
+
+
+def _import_pyrage() -> Any:
+    try:
+        import pyrage
+    except ImportError:
+        raise BackupError(MISSING_LIBRARIES_MESSAGE) from None
+    return pyrage
+
+
+if __name__ == "__main__":
+    os.nice(5)
+    _encrypt_in_process(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])

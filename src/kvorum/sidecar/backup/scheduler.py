@@ -1,0 +1,621 @@
+"""Take periodic full backups, and back up changes every few seconds.
+
+Changes are first written to files on this machine. So the cluster never waits for the archive, and
+changes are not lost if they are compacted before the upload. These files have a size limit, and
+survive a restart. If changes are lost nevertheless, a new timeline starts with a full backup, and
+the gap is reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import ceil, inf
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from kvorum.common.fsync import durable_rename
+from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.log import get_logger
+from kvorum.common.request_error_log import log_request_error
+from kvorum.member.mvcc.hash import KeyValueHash
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.errors import (
+    ArchiveError,
+    BackupError,
+    NoMatchingBackupError,
+    VerificationError,
+)
+from kvorum.sidecar.backup.increment_codec import ChangeBatch, write_increment
+from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
+from kvorum.sidecar.backup.object_names import (
+    BackupKind,
+    BackupObject,
+    generate_timeline_name,
+    parse_object_name,
+)
+from kvorum.sidecar.backup.point_in_time import IDLE_BACKUP_INTERVAL_SECONDS
+from kvorum.sidecar.backup.retention import RetentionPolicy, find_expired_backups
+from kvorum.sidecar.backup.signing import SigningKey
+from kvorum.sidecar.backup.timelines import (
+    Timeline,
+    detect_cluster_id_conflict,
+    group_into_timelines,
+)
+from kvorum.sidecar.backup.verify import (
+    verify_in_subprocess,
+    write_corruption_markers,
+    write_verification_marker,
+)
+
+POLL_INTERVAL_SECONDS: Final = 5.0
+"""Seconds between two checks for changes. Including the upload, backups are less than 10 s old."""
+MAX_BACKOFF_SECONDS: Final = 640.0
+"""Maximum seconds between retries."""
+RESTART_DELAY_SECONDS: Final = 30.0
+"""Seconds to wait before restarting after an unexpected error."""
+MAX_PENDING_UPLOAD_BYTES: Final = 1 << 30
+"""Maximum bytes of changes that wait on this machine for the upload. Later changes are read from
+the database, unless they are compacted by then."""
+SLOW_ARCHIVE_QUEUE_LENGTH: Final = 3
+"""With this many files waiting, the archive is slow, and fewer but larger files are more
+efficient."""
+SLOW_ARCHIVE_INTERVAL_SECONDS: Final = 60.0
+"""Seconds between two files while the archive is slow."""
+TIMESTAMP_SLACK_SECONDS: Final = 2.0
+"""Maximum seconds between the moment up to which changes are complete and the time in their
+name."""
+DAY_SECONDS: Final = 86400.0
+MAX_UNSIGNED_LISTED: Final = 100_000
+"""Maximum number of unsigned backups to list when deleting old ones. If there are more, all
+unsigned backups are kept."""
+KEY_DIRECTORY: Final = "key"
+"""A directory, because earlier versions delete unknown files here."""
+
+lg = get_logger()
+
+
+class HistoryGapError(Exception):
+    """Raised when changes are no longer available, or when the archive and the cluster have
+    different histories."""
+
+
+class TimelineEnd(NamedTuple):
+    """The last revision of the changes in an archive, with its checksum."""
+
+    revision: int
+    revision_crc: int
+
+
+class PendingUpload(NamedTuple):
+    """Changes waiting to be uploaded. Together with the files before it, this one contains
+    everything that was written before ``complete_until``, which is 0 if more changes were already
+    waiting."""
+
+    backup: BackupObject
+    complete_until: float
+
+
+class BackupSource(Protocol):
+    """Access to the cluster, as a member or through a client. All methods raise BackupError if the
+    cluster does not respond."""
+
+    flush_needed: asyncio.Event
+    """Set when so many changes are pending that they should be taken soon."""
+
+    @property
+    def cluster(self) -> int: ...
+
+    async def start_collecting(self, end: TimelineEnd | None) -> None:
+        """Start collecting changes after the end of a timeline, or from now on if ``end`` is None.
+        Raises Missed."""
+
+    async def take_changes(self) -> ChangeBatch:
+        """Return the changes since the last call. After Missed, `start_collecting` must be called again."""
+
+    def stop_collecting(self) -> None:
+        """Stop collecting changes until the next `start_collecting`."""
+
+    async def save_full_backup(self, target: Path) -> int:
+        """Write a compressed full backup. Return a revision up to which it is complete."""
+
+    async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
+        """Return the hash that most members have at a revision."""
+
+
+_OPERATION_NAMES: Final = {BackupKind.FULL: "full backup", BackupKind.TEST: "test"}
+"""The operations that can be triggered on demand, with their names in error reports."""
+
+
+class BackupStatus:
+    """The state of the backups, for monitoring. Times are in seconds since 1970, or 0 for never."""
+
+    def __init__(self) -> None:
+        self.complete_until = 0.0
+        """Everything written before this time is in the archive."""
+        self.last_full_at = 0.0
+        self.last_verified_at = 0.0
+        self.pending_bytes = 0
+        """Bytes waiting to be uploaded."""
+        self.errors: dict[str, str] = {}
+        """Why the last attempt of each operation failed. Failed operations are retried."""
+        self.corruption = ""
+        """Why the newest backup cannot be restored; empty if it can."""
+
+
+class BackupSchedule(NamedTuple):
+    """``full_interval`` is the time between full backups, in seconds. Without ``retention``,
+    nothing is deleted. ``verify`` is false for encrypted backups, because members cannot decrypt
+    them."""
+
+    full_interval: float = DAY_SECONDS
+    retention: RetentionPolicy | None = None
+    verify: bool = True
+
+
+async def always_true() -> bool:
+    """Used when only one process takes backups."""
+    return True
+
+
+def _last_verification_time(all_timelines: list[Timeline]) -> float:
+    return max((test.time for timeline in all_timelines for test in timeline.tests), default=0)
+
+
+def _log_event(text: str, is_warning: bool) -> None:
+    (lg.warn if is_warning else lg.info)(text)
+
+
+class BackupScheduler:
+    """Takes the backups of one cluster.
+
+    ``directory`` holds temporary files. ``should_take_backups`` returns whether this process should
+    take the backups, because only one member of a cluster does. ``on_event`` is called with each
+    user-facing message, and with whether it is a warning.
+    """
+
+    def __init__(
+        self,
+        source: BackupSource,
+        archive: Archive,
+        schedule: BackupSchedule,
+        *,
+        directory: Path,
+        unix_time: Callable[[], float],
+        should_take_backups: Callable[[], Awaitable[bool]] = always_true,
+        on_event: Callable[[str, bool], None] = _log_event,
+    ) -> None:
+        self.state = BackupStatus()
+        self.archive = archive
+        self.is_active = False
+        """Whether this process takes the backups, and has found the end of the newest timeline."""
+        self._source = source
+        self._schedule = schedule
+        self._directory = directory
+        self._unix_time = unix_time
+        self._should_take_backups = should_take_backups
+        self._on_event = on_event
+        self._upload_queue: deque[PendingUpload] = deque()
+        self._has_uploads = asyncio.Event()
+        self._timeline = ""
+        self._last_increment_at = 0.0
+        self._pending_full: BackupObject | None = None
+        self._newest_full: BackupObject | None = None
+        self._local_key: SigningKey | None = None
+        self._requested: set[BackupKind] = set()
+        self._wakeups = {kind: asyncio.Event() for kind in _OPERATION_NAMES}
+
+    async def run(self) -> None:
+        """Take backups until cancelled. Failures are reported and retried."""
+        while True:
+            try:
+                await self._run_tasks()
+            except Exception as error:
+                # An unexpected error, or a failure of the local disk. Continue from what the
+                # archive has.
+                log_request_error("backups", error)
+                self.state.errors["backups"] = repr(error)
+            self._source.stop_collecting()
+            self.is_active = False
+            await asyncio.sleep(RESTART_DELAY_SECONDS)
+
+    async def _run_tasks(self) -> None:
+        await asyncio.to_thread(self._recover_pending_uploads)
+        await asyncio.to_thread(self._load_signing_key)
+        self.state.errors.pop("backups", None)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._collect_changes_loop())
+            tasks.create_task(self._upload_loop())
+            tasks.create_task(
+                self._run_when_due(
+                    BackupKind.FULL, self._is_full_backup_due, self._take_full_backup
+                )
+            )
+            if self._schedule.verify:
+                tasks.create_task(
+                    self._run_when_due(
+                        BackupKind.TEST, self._is_verification_due, self._verify_newest_backup
+                    )
+                )
+
+    def trigger_now(self, kind: BackupKind) -> None:
+        """Request a full backup or a test now. The error of an earlier attempt is cleared, so that
+        the caller does not mistake it for the result."""
+        if self.is_active:
+            self._requested.add(kind)
+            self.state.errors.pop(_OPERATION_NAMES[kind], None)
+            self._wakeups[kind].set()
+
+    async def _run_and_record_error(
+        self, operation: str, work: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """Run an operation that may fail, and return whether it succeeded."""
+        try:
+            await work()
+        except Exception as error:
+            if not isinstance(error, BackupError | OSError):
+                log_request_error(f"backups: {operation}", error)
+            reason = str(error) or repr(error)
+            # The operation is retried every few seconds, so log each cause only once.
+            if self.state.errors.get(operation) != reason:
+                lg.warn(
+                    "a backup operation has failed and will be retried",
+                    what=operation,
+                    error=reason,
+                )
+            self.state.errors[operation] = reason
+            return False
+        self.state.errors.pop(operation, None)
+        return True
+
+    async def _run_when_due(
+        self, kind: BackupKind, is_due: Callable[[], bool], work: Callable[[], Awaitable[None]]
+    ) -> None:
+        delay, wakeup = POLL_INTERVAL_SECONDS, self._wakeups[kind]
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(delay):
+                    await wakeup.wait()
+            wakeup.clear()
+            if self.is_active and is_due():
+                failed = not await self._run_and_record_error(_OPERATION_NAMES[kind], work)
+                delay = min(2 * delay, MAX_BACKOFF_SECONDS) if failed else POLL_INTERVAL_SECONDS
+
+    # Changes
+
+    async def _collect_changes_loop(self) -> None:
+        while True:
+            # Wait first, because members that start at the same time do not know each other yet.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL_SECONDS):
+                    await self._source.flush_needed.wait()
+            if not await self._run_and_record_error("changes", self._poll_for_changes):
+                # While ``flush_needed`` is set, the next attempt would follow immediately.
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def _poll_for_changes(self) -> None:
+        if not await self._should_take_backups():
+            if self.is_active:
+                self._source.stop_collecting()
+                self.is_active = False
+            return
+        try:
+            if not self.is_active:
+                await self._resume_or_start_timeline()
+            await self._spool_pending_changes()
+        except BaseException:
+            # The last changes taken may be lost. Read them again, from the end of the archive.
+            self.is_active = False
+            self._source.stop_collecting()
+            raise
+
+    async def _spool_pending_changes(self) -> None:
+        while True:
+            # Read the time before taking the changes, so that they contain everything written by
+            # then.
+            started_at, elapsed = self._unix_time(), self._seconds_since(self._last_increment_at)
+            flush_needed = self._source.flush_needed.is_set()
+            if (
+                len(self._upload_queue) >= SLOW_ARCHIVE_QUEUE_LENGTH
+                and not flush_needed
+                and elapsed < SLOW_ARCHIVE_INTERVAL_SECONDS
+            ):
+                return
+            if self.state.pending_bytes >= MAX_PENDING_UPLOAD_BYTES:
+                # Nothing is taken, so ``flush_needed`` stays set. Without this pause, `_collect_changes_loop` would
+                # loop without waiting.
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+                return
+            try:
+                batch = await self._source.take_changes()
+            except HistoryGapError as error:
+                await self._start_new_timeline(str(error))
+                continue
+            if not batch.is_empty or elapsed >= IDLE_BACKUP_INTERVAL_SECONDS:
+                await self._spool_increment(batch, 0.0 if batch.has_more else started_at)
+            elif not self._upload_queue:
+                # Nothing was written, and everything before is in the archive.
+                self.state.complete_until = started_at
+            if not batch.has_more:
+                return
+
+    def _seconds_since(self, time: float) -> float:
+        """Return the seconds since a time. A time in the future was set by a wrong clock, and
+        counts as long ago."""
+        elapsed = self._unix_time() - time
+        return elapsed if elapsed > -TIMESTAMP_SLACK_SECONDS else inf
+
+    async def _list_archive(self) -> BackupListing:
+        """List the archive, after making sure that it has an endorsement of the signing key."""
+        cluster, signer = self._source.cluster, self.archive.signer
+        assert signer is not None, "_find_key was not called"
+        for endorser in (signer, self._local_key):
+            if endorser is not None:
+                await publish_key_endorsement(self.archive, cluster, signer.public_key, endorser)
+        return await list_backups(self.archive, cluster, limit=MAX_UNSIGNED_LISTED)
+
+    async def _build_and_check_timelines(self, listing: BackupListing) -> list[Timeline]:
+        """Return the timelines of the cluster, including files waiting to be uploaded."""
+        backups = listing.trusted_backups + [upload.backup for upload in self._upload_queue]
+        # Two days of changes have about 35,000 names, which would block the event loop for 50 ms.
+        all_timelines = await asyncio.to_thread(group_into_timelines, backups)
+        reason = await asyncio.to_thread(
+            detect_cluster_id_conflict, all_timelines, self._unix_time() - DAY_SECONDS
+        )
+        if listing.oldest_key not in listing.trusted_keys:
+            reason = reason or (
+                f"this archive has backups signed with the key {listing.oldest_key}, which does"
+                " not belong to this cluster. A restore prefers them unless you pass a key of"
+                " this cluster as --signed-by"
+            )
+        if reason and "archive" not in self.state.errors:
+            self._on_event(f"Each cluster needs its own archive: {reason}", True)
+        if reason:
+            self.state.errors["archive"] = reason
+        else:
+            self.state.errors.pop("archive", None)
+        return all_timelines
+
+    async def _resume_or_start_timeline(self) -> None:
+        """Continue the newest timeline that shares the cluster's history, no matter which member
+        wrote it."""
+        listing = await self._list_archive()
+        all_timelines = await self._build_and_check_timelines(listing)
+        self.state.last_verified_at = _last_verification_time(all_timelines)
+        reason = ""
+        # Only changes have the revision checksum that identifies a history.
+        for timeline in reversed([timeline for timeline in all_timelines if timeline.changes]):
+            end = timeline.changes[-1]
+            try:
+                await self._source.start_collecting(TimelineEnd(end.last, end.revision_crc))
+            except HistoryGapError as error:
+                reason = reason or str(error)
+                continue
+            self._resume_timeline(timeline)
+            break
+        else:
+            await self._start_new_timeline(reason)
+        self.is_active = True
+
+    def _resume_timeline(self, timeline: Timeline) -> None:
+        end = timeline.changes[-1]
+        self._timeline = timeline.name
+        self._last_increment_at = end.time
+        # If a clock was set back, the time in the name may be in the future.
+        self.state.complete_until = min(end.time - TIMESTAMP_SLACK_SECONDS, self._unix_time())
+        self._newest_full = timeline.fulls[-1] if timeline.fulls else None
+        self.state.last_full_at = self._newest_full.time if self._newest_full else 0
+        if self.state.corruption:
+            # The member that found the corruption may have stopped before it took another full backup.
+            self._requested.add(BackupKind.FULL)
+        lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
+
+    async def _start_new_timeline(self, reason: str) -> None:
+        await self._source.start_collecting(None)
+        self._timeline = generate_timeline_name(self._unix_time())
+        # These times make a full backup and changes, even empty ones, due immediately. Another
+        # member needs the revision checksum of the changes to continue this timeline.
+        self._last_increment_at = self.state.last_full_at = 0.0
+        self._newest_full = None
+        if reason:
+            self._on_event(
+                f"Some changes were not backed up: {reason}. A full backup follows.", True
+            )
+
+    async def _spool_increment(self, batch: ChangeBatch, complete_until: float) -> None:
+        """Write changes to a local file, and queue it for upload."""
+        time, cluster = ceil(self._unix_time()), self._source.cluster
+        if batch.after == batch.last:
+            # Changes of leases or users may have the same revision as earlier changes, so that only
+            # the time shows their order. The clock may have been set back since.
+            time = max(time, ceil(self._last_increment_at) + 1)
+        backup = BackupObject(
+            cluster,
+            self._timeline,
+            BackupKind.CHANGES,
+            batch.last,
+            time,
+            batch.after,
+            batch.revision_crc,
+        ).with_new_name()
+        size = await asyncio.to_thread(self._write_increment_file, backup, batch)
+        self._enqueue_upload(PendingUpload(backup._replace(size=size), complete_until))
+        self._last_increment_at = time
+
+    def _write_increment_file(self, backup: BackupObject, batch: ChangeBatch) -> int:
+        temp_path, path = self._directory / "changes", self._spool_path(backup)
+        write_increment(temp_path, backup.cluster, batch)
+        # If the process stops while writing, the partial file does not have a backup's name, and
+        # `_recover_pending_uploads` deletes it.
+        durable_rename(temp_path, path)
+        return path.stat().st_size
+
+    def _spool_path(self, backup: BackupObject) -> Path:
+        return self._directory / backup.name.replace("/", "+")
+
+    def _enqueue_upload(self, file: PendingUpload) -> None:
+        self._upload_queue.append(file)
+        self.state.pending_bytes += file.backup.size
+        self._has_uploads.set()
+
+    def _recover_pending_uploads(self) -> None:
+        """Find files left by an earlier run, so that they can be uploaded."""
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._upload_queue.clear()
+        self.state.pending_bytes = 0
+        backups = []
+        for path in self._directory.iterdir():
+            backup = parse_object_name(path.name.replace("+", "/"), path.stat().st_size)
+            if backup is None and path.is_file():
+                path.unlink()
+            elif backup is not None:
+                backups.append(backup)
+        for backup in sorted(backups, key=lambda backup: (backup.time, backup.last)):
+            self._enqueue_upload(PendingUpload(backup, backup.time - TIMESTAMP_SLACK_SECONDS))
+
+    def _load_signing_key(self) -> None:
+        """Use this machine's own signing key, unless another one was configured. In that case, this
+        machine's key, if it exists, endorses the configured one."""
+        path = self._directory / KEY_DIRECTORY / "signing.key"
+        if self.archive.signer is None:
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            self.archive.signer = SigningKey.load_or_create(path)
+            lg.info("signing backups", public_key=self.archive.signer.public_key)
+        elif path.exists():
+            self._local_key = SigningKey.load_or_create(path)
+
+    async def _upload_loop(self) -> None:
+        """Upload waiting files, oldest first, so that the archive never has a gap."""
+        while True:
+            await self._has_uploads.wait()
+            backup, complete_until = self._upload_queue[0]
+
+            async def upload(backup: BackupObject = backup) -> None:
+                await self._check_full_backup_exists()
+                await self.archive.upload_and_verify(backup, self._spool_path(backup))
+
+            if not await self._run_and_record_error("upload", upload):
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+                continue
+            self._upload_queue.popleft()
+            self._spool_path(backup).unlink(missing_ok=True)
+            self.state.pending_bytes -= backup.size
+            self.state.complete_until = complete_until or self.state.complete_until
+            if not self._upload_queue:
+                self._has_uploads.clear()
+
+    # Full backups
+
+    async def _check_full_backup_exists(self) -> None:
+        """Check that the newest full backup still exists, because changes are useless without it.
+        The archive may have been emptied, or another network share mounted in its place."""
+        full = self._newest_full
+        if self.is_active and full is not None and not await self.archive.has_object(full.name):
+            self._newest_full = None
+            self._report_unrestorable_backup("it is no longer in the archive")
+
+    def _is_full_backup_due(self) -> bool:
+        due = self._seconds_since(self.state.last_full_at) >= self._schedule.full_interval
+        return due or BackupKind.FULL in self._requested
+
+    async def _take_full_backup(self) -> None:
+        path = self._directory / "full"
+        # A file made for an earlier timeline is useless, because changes between it and this
+        # timeline are missing.
+        if self._pending_full is None or self._pending_full.timeline != self._timeline:
+            cluster, timeline = self._source.cluster, self._timeline
+            if self.state.last_full_at == ceil(self._unix_time()) + 1:
+                # If two full backups had the same time, the older one could be mistaken for the
+                # newest, and it may be corrupt.
+                await asyncio.sleep(1)
+            started_at = self._unix_time()
+            revision = await self._source.save_full_backup(path)
+            # A revision written in the same second counts as written before.
+            self._pending_full = BackupObject(
+                cluster, timeline, BackupKind.FULL, revision, ceil(started_at) + 1
+            )
+        # If the upload fails, the next attempt reuses the file.
+        backup = await self.archive.upload_and_verify(self._pending_full, path)
+        self._pending_full = None
+        await asyncio.to_thread(path.unlink)
+        # A new timeline may have started in the meantime. It still needs its own full backup.
+        if backup.timeline == self._timeline:
+            self.state.last_full_at, self._newest_full = backup.time, backup
+        self._requested.discard(BackupKind.FULL)
+        self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
+        # Deleting is reported separately, because the full backup succeeded even if the archive
+        # does not permit deletions.
+        await self._run_and_record_error("old backups", self._delete_expired_backups)
+
+    async def _delete_expired_backups(self) -> None:
+        """Delete the backups that the rules do not keep."""
+        # List even if nothing is ever deleted, because this also detects other clusters that write
+        # here.
+        retention, listing = self._schedule.retention, await self._list_archive()
+        all_timelines = await self._build_and_check_timelines(listing)
+        if not self._schedule.verify:
+            # Encrypted backups are tested elsewhere, and only the archive shows when.
+            self.state.last_verified_at = _last_verification_time(all_timelines)
+        if retention is None:
+            return
+        # A full backup has just been stored. If this machine's clock is ahead of the store's, use
+        # the store's time, so that backups do not seem older than they are.
+        now = min(self._unix_time(), listing.last_stored_at or inf)
+        expired = await asyncio.to_thread(find_expired_backups, all_timelines, retention, now)
+        # Unsigned backups are from earlier versions, or from anyone. They are treated separately,
+        # so that they never displace signed ones. Backups signed by others are left alone.
+        if not listing.omitted_count:
+            without_signature = [backup for backup in listing.unsigned if not backup.signer]
+            unsigned = await asyncio.to_thread(group_into_timelines, without_signature)
+            expired += await asyncio.to_thread(find_expired_backups, unsigned, retention, now)
+        await self.archive.delete(expired)
+        if expired:
+            lg.info("deleted old backups", count=len(expired))
+
+    # Verification
+
+    def _is_verification_due(self) -> bool:
+        # After a failed test, try again: there may be a new backup by now.
+        due = self._seconds_since(self.state.last_verified_at) >= DAY_SECONDS or bool(
+            self.state.corruption
+        )
+        return self.state.last_full_at > 0 and (due or BackupKind.TEST in self._requested)
+
+    async def _verify_newest_backup(self) -> None:
+        """Read the newest backup, and compare it with the cluster's data."""
+        cluster = self._source.cluster
+        listing = await list_backups(self.archive, cluster, limit=0)
+        all_timelines = await asyncio.to_thread(group_into_timelines, listing.signed)
+        newest = next(
+            (timeline for timeline in all_timelines if timeline.name == self._timeline), None
+        )
+        if newest is None:
+            self._report_unrestorable_backup("it was deleted")
+            raise NoMatchingBackupError("the newest backups were deleted")
+        expected = await self._source.fetch_majority_hash(newest.last_revision)
+        directory = self._directory / "test"
+        started_at = self._unix_time()
+        try:
+            await verify_in_subprocess(self.archive, newest, expected, directory)
+        # If the archive does not respond, this says nothing about the backup.
+        except ArchiveError:
+            raise
+        except BackupError as error:
+            if isinstance(error, VerificationError):
+                await write_corruption_markers(self.archive, newest, error)
+            self._report_unrestorable_backup(str(error))
+            raise
+        await write_verification_marker(self.archive, newest, expected, started_at)
+        self.state.last_verified_at, self.state.corruption = started_at, ""
+        self._requested.discard(BackupKind.TEST)
+        self._on_event("The newest backup was read back and verified", False)
+
+    def _report_unrestorable_backup(self, reason: str) -> None:
+        if not self.state.corruption:
+            self._on_event(
+                f"The newest backup cannot be restored: {reason}. A new full backup follows.", True
+            )
+            self._requested.add(BackupKind.FULL)
+        self.state.corruption = reason

@@ -1,0 +1,246 @@
+"""Run the backups of a member according to its settings, and report their state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvorum.common.redact import redact_text
+from kvorum.config import ConfigError, ServerConfig
+from kvorum.member.ipc.sidecar_messages import ActivityReport, ServerStatus
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.archive_summary import summarize_timelines
+from kvorum.sidecar.backup.errors import BackupError
+from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
+from kvorum.sidecar.backup.member_source import MemberBackupSource
+from kvorum.sidecar.backup.object_names import BackupKind
+from kvorum.sidecar.backup.retention import parse_retention_policy
+from kvorum.sidecar.backup.scheduler import (
+    MAX_UNSIGNED_LISTED,
+    POLL_INTERVAL_SECONDS,
+    BackupSchedule,
+    BackupScheduler,
+)
+from kvorum.sidecar.backup.signing import SigningKey, is_public_key
+from kvorum.sidecar.insight.event_log import (
+    KIND_BACKUPS,
+    SEVERITY_OK,
+    SEVERITY_WARNING,
+    EventRecord,
+)
+from kvorum.sidecar.insight.service import InsightService
+
+SPOOL_DIRECTORY: Final = "backup"
+"""Name of the directory, inside the data directory, for files waiting to be uploaded."""
+LISTING_CACHE_SECONDS: Final = 10.0
+"""Seconds to cache the list of backups, so that many viewers do not cause many listings."""
+# Ranks of members: the one with the lowest rank takes the backups.
+RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
+_KINDS_BY_REQUEST: Final = {
+    pb.BackupsRequest.FULL: BackupKind.FULL,
+    pb.BackupsRequest.TEST: BackupKind.TEST,
+}
+
+
+class BackupConfig(NamedTuple):
+    """Where and when to take backups."""
+
+    archive: Archive
+    schedule: BackupSchedule
+
+    @classmethod
+    def from_server_config(cls, config: ServerConfig) -> BackupConfig:
+        """Return the settings of a member. Raises ConfigError if they are invalid."""
+        try:
+            retention = parse_retention_policy(config.backup_keep)
+        except ValueError as error:
+            raise ConfigError(f"--backup-keep: {error}") from None
+        try:
+            archive = Archive(config.backup_to, recipient=config.backup_recipient, create=True)
+        except BackupError as error:
+            raise ConfigError(f"--backup-to: {error}") from None
+        try:
+            if config.backup_signing_key:
+                archive.signer = SigningKey.load(Path(config.backup_signing_key))
+        except BackupError as error:
+            raise ConfigError(f"--backup-signing-key: {error}") from None
+        return cls(
+            archive,
+            BackupSchedule(config.backup_full, retention, verify=not config.backup_recipient),
+        )
+
+
+class MemberBackupService:
+    """Takes backups until the sidecar ends."""
+
+    def __init__(self, insight: InsightService) -> None:
+        self._insight = insight
+        self._context = insight.context
+        self._config = config = insight.context.config
+        self._archive, self._schedule = BackupConfig.from_server_config(config)
+        self._unix_time = insight.context.unix_time
+        self._source = MemberBackupSource(insight.context, insight.authors)
+        self._scheduler = BackupScheduler(
+            self._source,
+            self._archive,
+            self._schedule,
+            directory=Path(config.data_dir) / SPOOL_DIRECTORY,
+            unix_time=self._unix_time,
+            should_take_backups=self._should_take_backups,
+            on_event=self._record_event,
+        )
+        self._polled_at, self._listed_at = -POLL_INTERVAL_SECONDS, -LISTING_CACHE_SECONDS
+        self._cached_timelines: Sequence[pb.BackupTimeline] = ()
+        self._corruption_at_listing = ""
+        self._is_elected = False
+        self._endorsed_keys = set[str]()
+        self._active_member_report = pb.BackupReport()
+        self._last_metrics: tuple[Any, ...] = ()
+
+    async def run(self) -> None:
+        await self._scheduler.run()
+
+    def on_server_report(self, report: ActivityReport) -> None:
+        self._source.on_server_report(report)
+        metrics = self._collect_metrics()
+        if metrics != self._last_metrics:
+            self._last_metrics = metrics
+            self._context.server.notify("backup metrics", *metrics)
+
+    async def wait_until_saved(self, revision: int) -> None:
+        """Wait until the changes up to a revision are in files, if this member takes the
+        backups."""
+        if self._scheduler.is_active:
+            await self._source.wait_until_saved(revision)
+
+    async def _should_take_backups(self) -> bool:
+        """Whether this member should take the backups. A follower is preferred to the leader, and
+        the member that already takes them to others of the same rank. It continues until its
+        replacement has started. So some changes may be stored twice, but none are lost if the archive
+        is not responding at that time."""
+        now = self._context.loop.time()
+        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS` seconds. Do not poll the
+        # other members each time.
+        if now - self._polled_at >= POLL_INTERVAL_SECONDS - 1:
+            self._polled_at = now
+            request = pb.BackupsRequest(local=True)
+            results = await self._insight.peers.query_all_peers(
+                "Backups", request, pb.BackupsResponse
+            )
+            local = self.build_report(await self._context.fetch_status())
+            reports = [local]
+            for result in results:
+                reports += result.response.reports if result.response is not None else ()
+            self._active_member_report = next(
+                (report for report in reports if report.taking), self._active_member_report
+            )
+            if not local.taking:
+                # If the member that takes the backups is lost, its replacement must know that the
+                # newest backup is corrupt.
+                self._scheduler.state.corruption = self._active_member_report.damage
+            await self._endorse_peer_keys({report.signing_key for report in reports})
+            if local.taking:
+                reports = [report for report in reports if report.taking]
+            best = min(reports, key=lambda report: (report.rank, not report.taking, report.member))
+            self._is_elected = best is local and local.rank != RANK_INELIGIBLE
+        return self._is_elected
+
+    async def _endorse_peer_keys(self, keys: set[str]) -> None:
+        """Endorse the keys of the other members, so that the key of any member is enough to
+        verify all backups."""
+        cluster, signer = self._context.cluster_id, self._archive.signer
+        assert signer is not None, "backups are not running"
+        # If the archive does not respond, the next call tries again.
+        with suppress(BackupError):
+            for key in filter(is_public_key, keys - self._endorsed_keys):
+                await publish_key_endorsement(self._archive, cluster, key, signer)
+                self._endorsed_keys.add(key)
+
+    def _compute_candidate_rank(self, status: ServerStatus) -> int:
+        if not status.leader or self._context.get_member(self._context.member_id).is_learner:
+            return RANK_INELIGIBLE
+        if not self._scheduler.is_active and self._scheduler.state.errors:
+            return RANK_FAILING  # other members may be able to reach the archive
+        return RANK_LEADER if status.is_leader else RANK_FOLLOWER
+
+    def _record_event(self, text: str, is_warning: bool) -> None:
+        name, now = self._config.name, self._unix_time()
+        severity = SEVERITY_WARNING if is_warning else SEVERITY_OK
+        event = EventRecord(now, text, f"backup {name} {now}", kind=KIND_BACKUPS, severity=severity)
+        self._insight.events.record(event)
+
+    # For metrics
+
+    def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float]]:
+        state = self._scheduler.state
+        # Anyone can read the metrics, but only root may see the location of the backups.
+        pending = {self._config.backup_to.partition(":")[0]: float(state.pending_bytes)}
+        times = {
+            "changes": state.complete_until,
+            "full": state.last_full_at,
+            "test": state.last_verified_at,
+        }
+        # Only the member that takes the backups reports their times. The others have outdated
+        # values, which would cause false alarms.
+        return pending, {
+            kind: time for kind, time in times.items() if time and self._scheduler.is_active
+        }
+
+    # For requests
+
+    def build_report(self, status: ServerStatus) -> pb.BackupReport:
+        state, scheduler, signer = self._scheduler.state, self._scheduler, self._archive.signer
+        report = pb.BackupReport(
+            member=self._context.member_id,
+            name=self._config.name,
+            archive=redact_text(self._config.backup_to),
+            taking=scheduler.is_active,
+            rank=self._compute_candidate_rank(status),
+            waiting=state.pending_bytes,
+            errors=[f"{operation}: {reason}" for operation, reason in state.errors.items()],
+            encrypted=not self._schedule.verify,
+            damage=state.corruption,
+            signing_key=signer.public_key if signer else "",
+        )
+        # The member that takes the backups may be down, so use what it last reported.
+        times = [
+            self._active_member_report.newest,
+            self._active_member_report.full,
+            self._active_member_report.tested,
+        ]
+        if scheduler.is_active:
+            times = [
+                round(time * 1000)
+                for time in (state.complete_until, state.last_full_at, state.last_verified_at)
+            ]
+        for name, time in zip(("newest", "full", "tested"), times, strict=True):
+            if time:
+                setattr(report, name, time)
+        return report
+
+    def trigger(self, action: int) -> None:
+        kind = _KINDS_BY_REQUEST.get(action)  # type: ignore[call-overload]
+        if kind is not None:
+            self._scheduler.trigger_now(kind)
+
+    async def list_archive(self) -> pb.BackupsResponse:
+        cluster, now = self._context.cluster_id, self._context.loop.time()
+        # A listing cached before a test would still offer the backups that the test found corrupt.
+        corruption = self._scheduler.state.corruption
+        if (
+            now >= self._listed_at + LISTING_CACHE_SECONDS
+            or corruption != self._corruption_at_listing
+        ):
+            try:
+                listing = await list_backups(self._archive, cluster, limit=MAX_UNSIGNED_LISTED)
+            except BackupError as error:
+                return pb.BackupsResponse(unlisted=str(error))
+            self._cached_timelines = await asyncio.to_thread(
+                summarize_timelines, listing, self._unix_time()
+            )
+            self._listed_at, self._corruption_at_listing = now, corruption
+        return pb.BackupsResponse(timelines=self._cached_timelines)

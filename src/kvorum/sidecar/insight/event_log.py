@@ -1,0 +1,399 @@
+"""Recent changes, as sentences that are kept in memory and written to the member's log.
+
+All members describe a change in the cluster's log in the same words, and with the same ID. This
+makes it possible to merge the events of several members, even if some of them are down.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvorum.common.log import get_logger
+from kvorum.common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
+from kvorum.member.alarm import get_alarm_name
+from kvorum.member.ipc.key_truncation import (
+    EMPTY_LABEL,
+    ROOT_PREFIX,
+    Label,
+    Prefix,
+    truncate_key,
+    truncate_label,
+)
+from kvorum.member.ipc.sidecar_messages import (
+    LEADER_CHANGED,
+    MANY_KEYS_CHANGED,
+    MEMBER_CHANGED,
+    OUTCOME_EMPTY,
+    OUTCOME_REJECTED,
+    RECORD_REPAIRED,
+    ActivityReport,
+    ClusterEvent,
+)
+from kvorum.pb import etcdserverpb as pb
+from kvorum.sidecar.insight.fsync_latency import FsyncLatencyTracker
+from kvorum.sidecar.insight.rules.thresholds import SLOW_FSYNC_SECONDS
+from kvorum.sidecar.insight.sidecar_context import SidecarContext
+
+MAX_EVENTS: Final = 2000
+"""Maximum number of events to keep. They take a few hundred KB."""
+MERGE_WINDOW_SECONDS: Final = 60.0
+"""If a user changes many keys under the same prefix again within this many seconds, the changes
+belong to the same event."""
+MAX_EVENT_DURATION_SECONDS: Final = 3600.0
+"""Seconds after which an ongoing change becomes a new event, so that it does not look old."""
+MAX_ONGOING_EVENTS: Final = 100
+"""Maximum number of ongoing events. If there are more, all of them are closed, and further changes
+start new events."""
+MAX_TEXT_CHARS: Final = 1000
+"""Maximum length of an event's text in characters. It can contain several names."""
+FAST_POLLS_TO_RECOVER: Final = 30
+"""A disk counts as fast again after half a minute without a slow sync."""
+
+# The values of Event.Kind and Severity. The module that defines them is only loaded on demand.
+KIND_MEMBERS, KIND_KEYS, KIND_USERS, KIND_SPACE, _, KIND_BACKUPS = range(6)
+SEVERITY_OK, _, SEVERITY_WARNING, SEVERITY_FAILING = range(4)
+
+lg = get_logger(__name__)
+
+_AUTH_EVENT_TEMPLATES: Final = {
+    "auth_enable": ("enabled authentication", "Authentication was enabled"),
+    "auth_disable": ("disabled authentication", "Authentication was disabled"),
+    "auth_user_add": ("added user {name}", "User {name} was added"),
+    "auth_user_delete": ("deleted user {name}", "User {name} was deleted"),
+    "auth_user_change_password": (
+        "changed the password of user {name}",
+        "The password of user {name} was changed",
+    ),
+    "auth_user_grant_role": (
+        "granted role {role} to user {user}",
+        "Role {role} was granted to user {user}",
+    ),
+    "auth_user_revoke_role": (
+        "revoked role {role} from user {name}",
+        "Role {role} was revoked from user {name}",
+    ),
+    "auth_role_add": ("added role {name}", "Role {name} was added"),
+    "auth_role_delete": ("deleted role {role}", "Role {role} was deleted"),
+    "auth_role_grant_permission": (
+        "granted a permission to role {name}",
+        "A permission was granted to role {name}",
+    ),
+    "auth_role_revoke_permission": (
+        "revoked a permission from role {role}",
+        "A permission was revoked from role {role}",
+    ),
+}
+"""The texts for changes of users and roles. The first follows the name of the user who made the
+change, and the second is used if that user is unknown. The placeholders are fields of the
+request."""
+
+
+@dataclass(eq=False, repr=False)
+class EventRecord:
+    """One event. ``time`` is a Unix time in seconds. While a user keeps changing keys,
+    ``key_count`` grows, and ``updated_at`` is the time of the latest change."""
+
+    time: float
+    text: str
+    id: str
+    kind: int = KIND_MEMBERS
+    severity: int = SEVERITY_OK
+    member: str = ""
+    user: Label = EMPTY_LABEL
+    prefix: Prefix = ROOT_PREFIX
+    revision: int = 0
+    key_count: int = 0
+
+    def __post_init__(self) -> None:
+        self.updated_at = self.time
+        self.text, self.id = self.text[:MAX_TEXT_CHARS], self.id[:MAX_TEXT_CHARS]
+
+
+class EventLog:
+    """Collects events. The server reports cluster events, and other parts of the sidecar add their
+    own. Reports up to ``last_logged_sequence`` have already been logged."""
+
+    def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
+        self.events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
+        self.repair_count = 0
+        self._context = context
+        self._last_logged_sequence = last_logged_sequence
+        self._member_names: dict[int, str] = {}
+        self._ongoing: dict[tuple[str, str, bytes], EventRecord] = {}
+        self._leader = 0
+        self._leaderless_since: float | None = None
+        self._is_already_logged = False
+
+    def record(self, event: EventRecord) -> None:
+        self.events.append(event)
+        if not self._is_already_logged:
+            log = lg.info if event.severity == SEVERITY_OK else lg.warn
+            log("event", event=event.text, user=event.user, member=event.member)
+
+    def observe(self, report: ActivityReport) -> None:
+        # Keep the names of removed members, because the event of their removal needs them.
+        for member in report.members or ():
+            self._member_names[member.id] = (
+                member.name or _get_first_address(member.peer_urls) or f"{member.id:x}"
+            )
+        self._is_already_logged = report.sequence <= self._last_logged_sequence
+        for event in report.events:
+            handler = _EVENT_HANDLERS.get(event.kind)
+            if handler is not None and event.outcome != OUTCOME_REJECTED:
+                handler(self, event)
+        self._is_already_logged = False
+
+    def _get_member_name(self, member: int) -> str:
+        return self._member_names.get(member, f"{member:x}")
+
+    # Keys
+
+    def _on_many_keys_changed(self, event: ClusterEvent) -> None:
+        count, deleted, sampled, first, last = event.content
+        verb = "deleted" if deleted == sampled else "changed" if deleted else "wrote"
+        prefix, user, now = (
+            truncate_key(_find_common_prefix(first, last)),
+            truncate_label(event.user),
+            event.time,
+        )
+        record = self._ongoing.get((verb, user, prefix))
+        if (
+            record is None
+            or now - record.updated_at > MERGE_WINDOW_SECONDS
+            or now - record.time > MAX_EVENT_DURATION_SECONDS
+        ):
+            record = EventRecord(
+                now,
+                _describe_key_changes(user, verb, count, prefix),
+                f"revision {event.revision}",
+                kind=KIND_KEYS,
+                user=user,
+                prefix=prefix,
+                revision=event.revision,
+            )
+            if len(self._ongoing) >= MAX_ONGOING_EVENTS:
+                self._ongoing.clear()
+            self._ongoing[verb, user, prefix] = record
+            self.record(record)
+        record.key_count, record.updated_at = record.key_count + count, now
+        record.text = _describe_key_changes(user, verb, record.key_count, prefix)
+
+    def _on_compaction(self, event: ClusterEvent) -> None:
+        user, revision = truncate_label(event.user), _decode_inner_request(event).revision
+        subject = f"history before revision {revision:,}"
+        text = f"{user} compacted {subject}" if user else f"H{subject[1:]} was compacted"
+        self._record_request_event(event, text, kind=KIND_SPACE, user=user, revision=revision)
+
+    # Members
+
+    def _on_member_changed(self, event: ClusterEvent) -> None:
+        kind, member, urls = event.content
+        descriptions = {
+            "add": "was added",
+            "remove": "was removed",
+            "promote": "became a voting member",
+            "update": "has new peer addresses",
+        }
+        name = self._get_member_name(member)
+        event_id = f"{kind} {member:x} {' '.join(urls)}".rstrip()
+        self.record(EventRecord(event.time, f"{name} {descriptions[kind]}", event_id, member=name))
+
+    def _on_member_started(self, event: ClusterEvent) -> None:
+        """Record that a member has published its name, which it does once after each start."""
+        name = self._get_member_name(_decode_inner_request(event).member_ID)
+        self._record_request_event(event, f"{name} started", member=name)
+
+    def _on_alarm(self, event: ClusterEvent) -> None:
+        request = _decode_inner_request(event)
+        name, alarm = self._get_member_name(request.memberID), get_alarm_name(request.alarm)
+        kind = KIND_SPACE if request.alarm == pb.NOSPACE else KIND_MEMBERS
+        if request.action == pb.AlarmRequest.ACTIVATE:
+            text = f"{name} raised the {alarm} alarm: writes are refused"
+            self._record_request_event(
+                event, text, kind=kind, severity=SEVERITY_FAILING, member=name
+            )
+        # An empty outcome means that there was no such alarm.
+        elif request.action == pb.AlarmRequest.DEACTIVATE and event.outcome != OUTCOME_EMPTY:
+            self._record_request_event(
+                event, f"The {alarm} alarm for {name} was cleared", kind=kind, member=name
+            )
+
+    def _on_cluster_version_set(self, event: ClusterEvent) -> None:
+        self._record_request_event(
+            event, f"The cluster version is now {_decode_inner_request(event).ver}"
+        )
+
+    def _on_downgrade(self, event: ClusterEvent) -> None:
+        request = _decode_inner_request(event)
+        text = f"A downgrade to {request.ver} started" if request.enabled else "The downgrade ended"
+        self._record_request_event(event, text)
+
+    def _on_leader_changed(self, event: ClusterEvent) -> None:
+        """Record that the leader has changed or been lost."""
+        leader, term, is_self, was_transferred = event.content
+        previous, now = self._leader, event.time
+        if not leader:
+            self._leaderless_since = self._leaderless_since or now
+            return
+        self._leader = leader
+        leaderless_seconds, self._leaderless_since = now - (self._leaderless_since or now), None
+        # A follower that has just started does not know when its leader was elected.
+        if leader == previous or (not previous and not is_self):
+            return
+        text = f"{self._get_member_name(leader)} became leader"
+        # Only the new leader knows why.
+        if is_self and previous not in (0, leader):
+            reason = "handed over leadership" if was_transferred else "did not respond"
+            text += f" because {self._get_member_name(previous)} {reason}"
+        if leaderless_seconds >= 1:
+            text += f", after {leaderless_seconds:,.0f} s without a leader"
+        self.record(EventRecord(now, text, f"term {term}", member=self._get_member_name(leader)))
+
+    def _on_record_repaired(self, event: ClusterEvent) -> None:
+        self.repair_count += 1
+        revision, member = event.content
+        name = self._context.config.name
+        text = (
+            f"Revision {revision:,} was damaged on {name}'s disk, and repaired with {member}'s copy"
+        )
+        self.record(
+            EventRecord(
+                event.time,
+                text,
+                f"mended {name} {revision}",
+                severity=SEVERITY_WARNING,
+                member=name,
+            )
+        )
+
+    # Users
+
+    def _on_auth_change(self, event: ClusterEvent) -> None:
+        names = {
+            field.name: truncate_label(value)
+            for field, value in _decode_inner_request(event).ListFields()
+            if isinstance(value, str)
+        }
+        active, passive = _AUTH_EVENT_TEMPLATES[event.kind]
+        if _is_join_token_change(event, names):
+            # A token causes about ten changes. One event is enough.
+            if event.kind != "auth_user_add":
+                return
+            active, passive = "created a join token", "A join token was created"
+        user = truncate_label(event.user)
+        text = f"{user} {active}" if user else passive
+        # Empty names are missing from the fields.
+        text = text.format_map({"name": "", "user": "", "role": "", **names})
+        self._record_request_event(event, text, kind=KIND_USERS, user=user)
+
+    def _record_request_event(self, event: ClusterEvent, text: str, **fields: Any) -> None:
+        """Record the effect of a request."""
+        # The request's bytes can differ between members, because the leader may have encoded them
+        # again. The ID in them is the same.
+        request_id = _decode_raft_request(event).header.ID
+        self.record(EventRecord(event.time, text, f"entry {request_id:x}", **fields))
+
+
+def _decode_raft_request(event: ClusterEvent) -> pb.InternalRaftRequest:
+    return pb.InternalRaftRequest.FromString(event.content)
+
+
+def _decode_inner_request(event: ClusterEvent) -> Any:
+    """Return the request in an entry of the log."""
+    return getattr(_decode_raft_request(event), event.kind)
+
+
+def _is_join_token_change(event: ClusterEvent, names: dict[str, Label]) -> bool:
+    """Whether a change of users or roles is part of a join token's normal lifecycle."""
+    subjects = [names[field] for field in ("name", "user", "role") if field in names]
+    if not subjects or not all(name.startswith(JOIN_USER_PREFIX) for name in subjects):
+        return False
+    if event.kind == "auth_role_grant_permission":
+        permission = _decode_inner_request(event).perm
+        return is_reserved_key(permission.key, permission.range_end)
+    return event.kind != "auth_user_change_password"
+
+
+_EVENT_HANDLERS: Final = {
+    MANY_KEYS_CHANGED: EventLog._on_many_keys_changed,
+    MEMBER_CHANGED: EventLog._on_member_changed,
+    LEADER_CHANGED: EventLog._on_leader_changed,
+    RECORD_REPAIRED: EventLog._on_record_repaired,
+    "compaction": EventLog._on_compaction,
+    "alarm": EventLog._on_alarm,
+    "cluster_version_set": EventLog._on_cluster_version_set,
+    "cluster_member_attr_set": EventLog._on_member_started,
+    "downgrade_info_set": EventLog._on_downgrade,
+    **dict.fromkeys(_AUTH_EVENT_TEMPLATES, EventLog._on_auth_change),
+}
+
+
+class SlowDiskDetector:
+    """Records when the disk with this member's log becomes slow, and when it is fast again. The
+    owner calls `poll` every second."""
+
+    def __init__(
+        self, context: SidecarContext, fsync_latency: FsyncLatencyTracker, events: EventLog
+    ) -> None:
+        self._context, self._fsync_latency, self._events = context, fsync_latency, events
+        self._baseline_seconds = 0.0
+        self._was_slow = False
+        self._fast_polls = 0
+        self._slow_since: float | None = None
+
+    def poll(self) -> None:
+        seconds = self._fsync_latency.get_recent_quantile(0.99)
+        if seconds is None:
+            return
+        is_slow, was_slow = seconds >= SLOW_FSYNC_SECONDS, self._was_slow
+        self._was_slow = is_slow
+        self._fast_polls = 0 if is_slow else self._fast_polls + 1
+        if self._slow_since is None:
+            if not is_slow:
+                self._baseline_seconds = seconds
+            # Ignore a disk that is slow only for a moment.
+            elif was_slow:
+                self._slow_since = self._context.unix_time()
+                self._record_event(
+                    f"rose from {_format_ms(self._baseline_seconds)} to {_format_ms(seconds)}",
+                    SEVERITY_WARNING,
+                )
+        elif self._fast_polls >= FAST_POLLS_TO_RECOVER:
+            self._slow_since = None
+            self._record_event(f"is back to {_format_ms(seconds)}", SEVERITY_OK)
+
+    def _record_event(self, description: str, severity: int) -> None:
+        name, now = self._context.config.name, self._context.unix_time()
+        text = f"{name}'s log sync time {description}"
+        self._events.record(
+            EventRecord(now, text, f"disk {name} {now}", severity=severity, member=name)
+        )
+
+
+def _format_ms(seconds: float) -> str:
+    return f"{seconds * 1000:.0f} ms"
+
+
+def _get_first_address(urls: tuple[str, ...]) -> str:
+    return urls[0].rpartition("/")[2] if urls else ""
+
+
+def _find_common_prefix(first: bytes, last: bytes) -> bytes:
+    """Return the common prefix of all keys from the first to the last, up to a slash if it has
+    one."""
+    length = 0
+    while first[length : length + 1] == last[length : length + 1] != b"":
+        length += 1
+    prefix = first[:length]
+    return prefix[: prefix.rfind(b"/") + 1] or prefix
+
+
+def _describe_key_changes(user: Label, verb: str, count: int, prefix: Prefix) -> str:
+    location = (
+        f" under {truncate_label(prefix.decode('utf-8', 'backslashreplace'))}" if prefix else ""
+    )
+    if user:
+        return f"{user} {verb} {count:,} keys{location}"
+    return f"{count:,} keys{location} were {'written' if verb == 'wrote' else verb}"

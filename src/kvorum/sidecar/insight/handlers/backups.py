@@ -1,0 +1,54 @@
+"""Implements the Backups RPC. `kvorum.sidecar.backup` takes the backups, if that is enabled."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any, Protocol
+
+from kvorum.member.ipc.sidecar_messages import ServerStatus
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.handlers.base import FanOutHandler
+
+
+class BackupProvider(Protocol):
+    """The component that takes this member's backups."""
+
+    def build_report(self, status: ServerStatus) -> pb.BackupReport:
+        """Return the state of the backups."""
+
+    def trigger(self, action: int) -> None:
+        """Take or test a backup immediately, if this member currently takes the backups."""
+
+    async def list_archive(self) -> pb.BackupsResponse:
+        """Return the archive's contents, the newest first, or why it cannot be listed."""
+
+
+class BackupsHandler(FanOutHandler):
+    """Each member reports the state of its backups. The one that receives the request also lists
+    the archive."""
+
+    method = "Backups"
+    request_type = pb.BackupsRequest
+
+    async def handle_local(self, request: pb.BackupsRequest) -> pb.BackupsResponse:
+        provider = self.insight.backups
+        if provider is None:
+            return pb.BackupsResponse()
+        if request.wish:
+            provider.trigger(request.wish)
+        # Listing an archive can take longer than other members wait for a response.
+        should_list = request.contents and not request.local
+        response = await provider.list_archive() if should_list else pb.BackupsResponse()
+        response.reports.append(provider.report(await self.context.fetch_status()))
+        return response
+
+    def merge_responses(
+        self, request: Any, responses: Sequence[pb.BackupsResponse]
+    ) -> pb.BackupsResponse:
+        reports = chain.from_iterable(response.reports for response in responses)
+        return pb.BackupsResponse(
+            reports=sorted(reports, key=lambda report: report.name),
+            timelines=responses[0].timelines,
+            unlisted=responses[0].unlisted,
+        )

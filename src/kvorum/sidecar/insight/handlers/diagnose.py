@@ -1,0 +1,220 @@
+"""Implements the Diagnose RPC: what is wrong with the cluster, since when, and what to do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from kvorum.common.request_error_log import log_request_error
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.cached_result import CachedResult
+from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
+from kvorum.sidecar.insight.handlers.base import InsightHandler
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
+from kvorum.sidecar.insight.rules.rule_engine import (
+    diagnose_with_evidence,
+    get_finding_key,
+    make_resolved_finding,
+)
+from kvorum.sidecar.insight.service import InsightService
+
+MAX_DIAGNOSIS_GAP_MS: Final = 15_000
+"""Milliseconds. If the last diagnosis is at most this old, new problems have started since then."""
+RESOLVED_RETENTION_MS: Final = 60_000
+"""Milliseconds for which resolved findings are shown."""
+SECONDS_PER_MINUTE: Final = 60
+SECONDS_PER_HOUR: Final = 3600
+STATISTICS_TIMEOUT_SECONDS: Final = 0.3
+"""Seconds for which a diagnosis waits for statistics after the members have reported."""
+ELECTION_WAIT_SECONDS: Final = 2.2
+"""Maximum seconds for which a diagnosis waits for a new leader. By default, an election starts at
+most two seconds after the leader has failed."""
+STATISTICS_MAX_AGE_SECONDS: Final = 30.0
+"""Seconds for which earlier statistics are used if the new ones are late."""
+_STATISTICS_REQUESTS: Final[dict[str, tuple[str, Message]]] = {
+    "traffic": ("Traffic", pb.TrafficRequest(range=SECONDS_PER_MINUTE)),
+    "usual": ("Traffic", pb.TrafficRequest(range=SECONDS_PER_HOUR, limit=100, average=True)),
+    "space": ("Space", pb.SpaceRequest(by_growth=True)),
+}
+
+
+class DiagnoseHandler(InsightHandler):
+    """Applies the rules to the reports of all members. Concurrent requests share one diagnosis."""
+
+    method = "Diagnose"
+    request_type = pb.DiagnoseRequest
+
+    def __init__(self, insight: InsightService) -> None:
+        super().__init__(insight)
+        self._cached_state = CachedResult(self.context.loop, self._collect_cluster_state)
+        self._cached_diagnosis = CachedResult(self.context.loop, self._diagnose)
+        self._cache_key: tuple[object, ...] = ()
+        self._statistics_task: asyncio.Task[None] | None = None
+        self._statistics: dict[str, tuple[float, Any]] = {}
+        self._history = FindingHistory()
+        self._public_history = FindingHistory()
+
+    async def handle_local(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
+        # Invalidate the cache when a suggested command has taken effect, so that the next one is
+        # suggested immediately.
+        status = await self.context.fetch_status()
+        # A cached diagnosis is also stale once the leader or the connections have changed.
+        connected = [
+            member for member, (is_connected, _) in status.contacts.items() if is_connected
+        ]
+        size = status.size if status.alarms else 0
+        cache_key = (status.alarms, status.compacted, size, status.leader, connected)
+        if cache_key != self._cache_key:
+            self._cache_key = cache_key
+            self._cached_state.invalidate()
+            self._cached_diagnosis.invalidate()
+        return self.filter_public_response(request, await self._cached_diagnosis.get())
+
+    def filter_public_response(
+        self, request: pb.DiagnoseRequest, public_response: Any
+    ) -> pb.DiagnoseResponse:
+        response = pb.DiagnoseResponse()
+        response.CopyFrom(public_response)
+        if not request.evidence:
+            response.ClearField("evidence")
+        return response
+
+    async def build_public_response(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
+        # These findings are based only on data that every user may see, so they cannot reveal more.
+        return _diagnose_with_history(
+            redact_cluster_state(await self._cached_state.get()), self._public_history
+        )
+
+    async def _diagnose(self) -> pb.DiagnoseResponse:
+        return _diagnose_with_history(await self._cached_state.get(), self._history)
+
+    async def _collect_cluster_state(self) -> ClusterState:
+        """Return the cluster state as soon as the members have reported. Statistics are slowest
+        when the cluster is busy, and must not delay the diagnosis."""
+        loop = self.context.loop
+        members_task = loop.create_task(self._fetch_member_reports())
+        if self._statistics_task is None or self._statistics_task.done():
+            self._statistics_task = loop.create_task(self._refresh_statistics())
+        members = await members_task
+        await asyncio.wait((self._statistics_task,), timeout=STATISTICS_TIMEOUT_SECONDS)
+        now = round(self.context.unix_time() * 1000)
+        revision = (await self.context.fetch_status()).revision
+        statistics = self._statistics
+        traffic, baseline, space = (
+            statistics[name][1]
+            if name in statistics and loop.time() - statistics[name][0] < STATISTICS_MAX_AGE_SECONDS
+            else None
+            for name in _STATISTICS_REQUESTS
+        )
+        return ClusterState(members, now, revision, traffic, baseline, space)
+
+    async def _fetch_member_reports(self) -> Sequence[pb.MemberReport]:
+        """Return the members' reports. During an election, wait for its result, as clients do."""
+        loop = self.context.loop
+        deadline = loop.time() + ELECTION_WAIT_SECONDS
+        while True:
+            started_at = loop.time()
+            response: pb.MembersResponse = await self.insight.query("Members", pb.MembersRequest())
+            cluster = ClusterState(response.members, 0)
+            is_electing = (
+                cluster.has_majority
+                and cluster.write_availability is not WriteAvailability.AVAILABLE
+            )
+            # Another round would take as long as this one.
+            if not is_electing or loop.time() + (loop.time() - started_at) > deadline:
+                return response.members
+            await asyncio.sleep(ELECTION_WAIT_SECONDS / 10)
+
+    async def _refresh_statistics(self) -> None:
+        async def fetch_and_cache(name: str) -> None:
+            response = await self._query_or_none(*_STATISTICS_REQUESTS[name])
+            self._statistics[name] = self.context.loop.time(), response
+
+        await asyncio.gather(*map(fetch_and_cache, _STATISTICS_REQUESTS))
+
+    async def _query_or_none(self, method: str, request: Message) -> Any:
+        """Return the response of another method, or None if it fails. The diagnosis then uses only
+        the rest."""
+        try:
+            return await self.insight.query(method, request)
+        except Exception as error:
+            log_request_error(f"diagnosis: {method}", error)
+            return None
+
+
+def redact_cluster_state(cluster: ClusterState) -> ClusterState:
+    """Return the part of the cluster state that every user may see. It does not include traffic."""
+    members = pb.MembersResponse(members=cluster.members)
+    redact_message(AccessLevel.USERS, members)
+    space = None
+    if cluster.space is not None:
+        space = pb.SpaceResponse()
+        space.CopyFrom(cluster.space)
+        redact_message(AccessLevel.USERS, space)
+    return ClusterState(members.members, cluster.now, cluster.revision, space=space)
+
+
+def _diagnose_with_history(cluster: ClusterState, history: FindingHistory) -> pb.DiagnoseResponse:
+    response = diagnose_with_evidence(cluster)
+    findings = history.update(list(response.findings), cluster.now)
+    del response.findings[:]
+    response.findings.extend(findings)
+    return response
+
+
+class FindingHistory:
+    """Tracks when findings started, and which have just been resolved. There are at most a few for
+    each member."""
+
+    def __init__(self) -> None:
+        self._active: dict[tuple[object, ...], pb.Finding] = {}
+        self._resolved: list[pb.Finding] = []
+        self._updated_at = 0
+
+    def update(self, findings: list[pb.Finding], now: int) -> list[pb.Finding]:
+        """Add start times to the current findings, and append those that have been resolved."""
+        is_continuous = now - self._updated_at < MAX_DIAGNOSIS_GAP_MS
+        active = {get_finding_key(finding): finding for finding in findings}
+        for key, finding in active.items():
+            previous = self._active.get(key)
+            if previous is not None and previous.HasField("since"):
+                finding.since = previous.since
+            # A finding without a member, link or address is general advice, and has no start time.
+            elif (
+                is_continuous
+                and previous is None
+                and not finding.HasField("since")
+                and (finding.member or finding.link or finding.address)
+            ):
+                finding.since = now
+        if is_continuous:
+            # If a member is not responding, it is unknown whether its disk is fast again. However,
+            # the majority can be restored while the member named in that finding is still down.
+            unresponsive = {
+                finding.member
+                for finding in findings
+                if finding.rule in ("silent", "not-yet-valid")
+            }
+            self._resolved += [
+                make_resolved_finding(finding, now)
+                for key, finding in self._active.items()
+                if key not in active
+                and (finding.rule == "no-majority" or finding.member not in unresponsive)
+            ]
+        # A flood that continues under another prefix is a different finding. Do not show the
+        # previous one as resolved.
+        ongoing = {(finding.rule, finding.member) for finding in findings}
+        # Nor is a problem resolved if it has spread from one member to all, or remains on one.
+        rules = {rule for rule, _ in ongoing}
+        self._resolved = [
+            finding
+            for finding in self._resolved
+            if now - finding.ended < RESOLVED_RETENTION_MS
+            and ongoing.isdisjoint({(finding.rule, finding.member), (finding.rule, "")})
+            and (finding.member or finding.rule not in rules)
+        ]
+        self._active, self._updated_at = active, now
+        return [*findings, *self._resolved]

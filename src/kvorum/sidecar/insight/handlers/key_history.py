@@ -1,0 +1,60 @@
+"""Implements the Versions RPC: the versions of one key, and who wrote them."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from kvorum.common.types import RevKey
+from kvorum.member.mvcc.revision import is_tombstone, main_revision
+from kvorum.member.mvcc.store_reader import StoreReader
+from kvorum.pb import insightpb as pb
+from kvorum.pb import mvccpb
+from kvorum.sidecar.insight.field_visibility import AccessLevel
+from kvorum.sidecar.insight.handlers.base import MAX_RESPONSE_BYTES, InsightHandler, clamp_limit
+from kvorum.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
+
+
+class KeyHistoryHandler(InsightHandler):
+    """The history of a key. If the values are too large, only the newest are in the response. To
+    read the others, use Range at the version's revision."""
+
+    method = "Versions"
+    request_type = pb.VersionsRequest
+    access_level = AccessLevel.READERS
+
+    async def handle(self, request: pb.VersionsRequest) -> pb.VersionsResponse:
+        response = await self.handle_local(request)
+        await fill_in_revision_authors(
+            self.insight, [version.writer for version in response.versions]
+        )
+        return response
+
+    async def handle_local(self, request: pb.VersionsRequest) -> pb.VersionsResponse:
+        store = await self.context.files.refresh()
+        # Each version contains the key.
+        limit = min(
+            clamp_limit(request.limit, 20), 1 + MAX_RESPONSE_BYTES // (len(request.key) or 1)
+        )
+        # The newest first, including deletions.
+        revisions = list(
+            islice(store.index.iter_key_revisions(request.key, store.compact_rev), limit + 1)
+        )
+        response = pb.VersionsResponse(more=len(revisions) > limit)
+        budget = MAX_RESPONSE_BYTES
+        for revision in revisions[:limit]:
+            version = _load_key_version(request.key, revision, store)
+            budget -= version.value_size
+            if budget < 0:
+                version.kv.ClearField("value")
+            response.versions.append(version)
+        return response
+
+
+def _load_key_version(key: bytes, revision: RevKey, store: StoreReader) -> pb.KeyVersion:
+    main = main_revision(revision)
+    writer = pb.Writer(revision=main)
+    if is_tombstone(revision):
+        deleted = mvccpb.KeyValue(key=key, mod_revision=main)
+        return pb.KeyVersion(kv=deleted, deleted=True, writer=writer)
+    kv = mvccpb.KeyValue.FromString(store.read_record(revision))
+    return pb.KeyVersion(kv=kv, value_size=len(kv.value), writer=writer)

@@ -1,0 +1,311 @@
+"""Rules for database and disk space, and for the NOSPACE and CORRUPT alarms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import Final
+
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import remediation
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState
+from kvorum.sidecar.insight.rules.formatting import (
+    format_age,
+    format_fraction,
+    format_percent,
+    format_size,
+)
+
+QUOTA_WARNING_FRACTION: Final = 0.8
+"""Share of the quota that is used."""
+QUOTA_CRITICAL_FRACTION: Final = 0.95
+MIN_RECLAIMABLE_FRACTION: Final = 0.2
+"""Minimum share of free pages in the database at which defragmentation is worthwhile."""
+MIN_HISTORY_FRACTION: Final = 0.02
+"""A compaction is not worthwhile if the history is less than this share of the database."""
+LOW_DISK_THRESHOLDS: Final = (0.1, 20 << 30)
+"""A disk is low on space if less than this share of it and fewer than this many bytes are free."""
+CRITICAL_DISK_THRESHOLDS: Final = (0.05, 1 << 30)
+"""The same, but urgent, because a member stops when its disk is full. A log segment takes 64 MB,
+and defragmentation needs as much space as the database."""
+MIN_GROWTH_FRACTION: Final = 0.25
+"""A prefix is named if it causes at least this share of the growth."""
+SECONDS_PER_WEEK: Final = 7 * 86400
+SECONDS_PER_DAY: Final = 86400
+_CORRUPT_ALARM_TEXT: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
+_RERUN_DOCTOR_TEXT: Final = "then run `kvorumctl doctor` again."
+
+
+def get_quota_usage(member: pb.MemberReport) -> float:
+    """Return the share of the quota that is used, or 0 if there is no quota."""
+    return member.db_size / member.quota if member.quota else 0.0
+
+
+def has_quota_headroom(cluster: ClusterState) -> bool:
+    """Whether enough space is free to clear a NOSPACE alarm. With less, it would soon be raised
+    again."""
+    return all(
+        get_quota_usage(member) < QUOTA_WARNING_FRACTION for member in cluster.responsive_members
+    )
+
+
+def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report that the NOSPACE alarm is active."""
+    alarmed = cluster.get_members_with_alarm("NOSPACE")
+    if not alarmed:
+        return
+    fullest = max(cluster.responsive_members or alarmed, key=get_quota_usage)
+    is_still_full = not has_quota_headroom(cluster)
+    used = f"It uses {format_size(fullest.db_size)} of its {format_size(fullest.quota)} quota."
+    command, step = suggest_space_reclaim_step(cluster, fullest)
+    if not is_still_full:
+        command, step = "kvorumctl alarm disarm", "The NOSPACE alarm is still active."
+    # That alarm refuses compactions, and `alarm disarm` would clear it, too.
+    if get_corrupt_alarm_member_ids(cluster):
+        command, step = "", "Resolve the CORRUPT alarm first."
+    yield pb.Finding(
+        severity=pb.FAILING,
+        fault="Writes are refused: the database is full."
+        if is_still_full
+        else "Writes are refused, although the database has free space again.",
+        figures=f"{used} {step}",
+        command=command,
+        link="#/space",
+        member=alarmed[0].name,
+        column="db_size",
+    )
+
+
+def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -> tuple[str, str]:
+    """Return the next command to run to free space in the database, and a sentence about it. If
+    only the operator can decide what to delete, there is no command."""
+    free = member.db_size - member.db_size_in_use
+    defrag = (
+        "kvorumctl defrag --cluster",
+        f"Release {format_size(free)} of unused space, {_RERUN_DOCTOR_TEXT}",
+    )
+    if free >= MIN_RECLAIMABLE_FRACTION * member.db_size:
+        return defrag
+    if revision := _choose_compaction_revision(cluster, member):
+        # Without the flag, the command returns before the space is free.
+        return (
+            f"kvorumctl compaction {revision} --physical",
+            f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current values are kept,"
+            " but that history is lost for good.",
+        )
+    if free and member.db_size_in_use < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
+        return defrag
+    prefixes = cluster.space.prefixes if cluster.space is not None else ()
+    largest = max(prefixes, key=lambda row: row.live, default=pb.PrefixSize())
+    name = largest.prefix.decode("utf-8", "replace")
+    location = f" ({format_size(largest.live)} is under {name})" if name and largest.live else ""
+    return "", (
+        f"Current keys take up this space{location}. Delete some with `kvorumctl del --prefix`, or"
+        " raise quota-backend-bytes on each member and restart them one at a time."
+    )
+
+
+def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) -> int:
+    """Return the revision up to which to compact, or 0 if that would free next to nothing."""
+    compacted = max((report.compacted for report in cluster.responsive_members), default=0)
+    space = cluster.space or pb.SpaceResponse()
+    # Keep as much history as possible: choose the longest retention that frees enough space.
+    for retention in sorted(space.retentions, key=lambda retention: -retention.seconds):
+        if (
+            retention.freed >= MIN_RECLAIMABLE_FRACTION * member.db_size
+            and retention.revision > compacted
+        ):
+            return retention.revision
+    # While clients write, there is always some history. Once writes are refused, all of it counts.
+    has_little_history = (
+        space.HasField("counted") and space.history < MIN_HISTORY_FRACTION * member.db_size
+    )
+    if cluster.revision <= compacted or (
+        has_little_history and not cluster.get_members_with_alarm("NOSPACE")
+    ):
+        return 0
+    return cluster.revision
+
+
+def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report that the database is close to its quota, or soon will be."""
+    # While the alarm is active, `check_nospace_alarm` provides the advice.
+    if cluster.get_members_with_alarm("NOSPACE") or not cluster.responsive_members:
+        return
+    fullest = max(cluster.responsive_members, key=get_quota_usage)
+    remaining = (
+        cluster.space.full_in if cluster.space and cluster.space.HasField("full_in") else None
+    )
+    soon = remaining is not None and remaining < SECONDS_PER_WEEK
+    if get_quota_usage(fullest) < QUOTA_WARNING_FRACTION and not soon:
+        return
+    urgent = get_quota_usage(fullest) >= QUOTA_CRITICAL_FRACTION or (
+        remaining is not None and remaining < SECONDS_PER_DAY
+    )
+    growth_text, prefix = describe_database_growth(cluster)
+    used = f"It uses {format_percent(get_quota_usage(fullest))} of its {format_size(fullest.quota)} quota."
+    command, step = suggest_space_reclaim_step(cluster, fullest)
+    yield pb.Finding(
+        severity=pb.FAILING if urgent else pb.WARNING,
+        fault="The database is nearly full."
+        if remaining is None
+        else f"The database will be full in {format_age(remaining)}.",
+        figures=" ".join(filter(None, (used, growth_text, step))),
+        command=command,
+        link="#/space",
+        member=fullest.name,
+        column="db_size",
+        prefix=prefix,
+    )
+
+
+def describe_database_growth(cluster: ClusterState) -> tuple[str, bytes]:
+    """Describe how fast the database grows, and return the prefix that causes most of it."""
+    space = cluster.space
+    if space is None or space.growth <= 0:
+        return "", b""
+    text = f"It grows by {format_size(space.growth)} per day"
+    # The empty prefix stands for all keys, so it explains nothing.
+    largest = max(
+        (row for row in space.prefixes if row.prefix), key=lambda row: row.growth, default=None
+    )
+    if largest is None or largest.growth < MIN_GROWTH_FRACTION * space.growth:
+        return f"{text}.", b""
+    name = largest.prefix.decode("utf-8", "replace")
+    share = format_fraction(min(1.0, largest.growth / space.growth))
+    return f"{text}, {share} of it under {name}.", largest.prefix
+
+
+def forecast_database_full(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report when the database will be full, if that is not soon."""
+    space = cluster.space
+    if space is None or not space.HasField("full_in") or space.full_in < SECONDS_PER_WEEK:
+        return
+    growth_text, prefix = describe_database_growth(cluster)
+    yield pb.Finding(
+        severity=pb.LATER,
+        fault="The database is filling up.",
+        figures=growth_text,
+        prefix=prefix,
+        since=cluster.now + round(space.full_in * 1000),
+        link="#/space",
+    )
+
+
+def check_low_disk_space(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report members whose disks are low on space."""
+    for member in cluster.responsive_members:
+        if not member.disk_size or not _is_free_space_below(member, LOW_DISK_THRESHOLDS):
+            continue
+        yield pb.Finding(
+            severity=pb.FAILING
+            if _is_free_space_below(member, CRITICAL_DISK_THRESHOLDS)
+            else pb.WARNING,
+            fault=f"{member.name}'s disk is nearly full.",
+            figures=f"{format_size(member.disk_free)} of {format_size(member.disk_size)} is free. If the disk"
+            " fills up, the member stops. Delete other files on it, or enlarge it.",
+            command=remediation.build_disk_usage_command(member),
+            on=member.name,
+            link=f"#/members/{member.name}",
+            member=member.name,
+            column="disk_free",
+        )
+
+
+def predict_first_full_disk(cluster: ClusterState) -> tuple[float, pb.MemberReport] | None:
+    """Return the seconds until the growing database fills a disk, and that disk's member. Return
+    None if it does not grow, or reaches its quota first."""
+    if cluster.space is None or cluster.space.growth <= 0:
+        return None
+    disk_limited = [
+        member
+        for member in cluster.responsive_members
+        if member.disk_size and member.db_size + member.disk_free < (member.quota or inf)
+    ]
+    if not disk_limited:
+        return None
+    # New data goes to free pages before the file grows.
+    free_space = [
+        (report.disk_free + report.db_size - report.db_size_in_use, report)
+        for report in disk_limited
+    ]
+    free, member = min(free_space, key=lambda pair: pair[0])
+    return free / cluster.space.growth * SECONDS_PER_DAY, member
+
+
+def check_disk_filling(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report the disk that the database will fill within a week, before it reaches its quota."""
+    remaining, member = predict_first_full_disk(cluster) or (SECONDS_PER_WEEK, None)
+    if member is not None and remaining < SECONDS_PER_WEEK:
+        growth_text, prefix = describe_database_growth(cluster)
+        yield pb.Finding(
+            severity=pb.FAILING if remaining < SECONDS_PER_DAY else pb.WARNING,
+            fault=f"The database will fill {member.name}'s disk in {format_age(remaining)}.",
+            figures=f"{growth_text} Only {format_size(member.disk_free)} is free there. Free some space, or"
+            " enlarge the disk.",
+            link="#/space",
+            member=member.name,
+            column="disk_free",
+            prefix=prefix,
+        )
+
+
+def _is_free_space_below(member: pb.MemberReport, thresholds: tuple[float, int]) -> bool:
+    min_fraction, min_bytes = thresholds
+    return member.disk_free < min_fraction * member.disk_size and member.disk_free < min_bytes
+
+
+def get_corrupt_alarm_member_ids(cluster: ClusterState) -> set[int]:
+    """Return the IDs in all CORRUPT alarms. They may belong to removed members, or be 0."""
+    member_ids = {member.id for member in cluster.get_members_with_alarm("CORRUPT")}
+    return member_ids | {
+        alarm.member for alarm in cluster.orphaned_alarms if alarm.name == "CORRUPT"
+    }
+
+
+def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report that the CORRUPT alarm is active, because the members' data differs."""
+    ids = get_corrupt_alarm_member_ids(cluster)
+    alarmed = [member for member in cluster.members if member.id in ids]
+    for member in alarmed:
+        finding = pb.Finding(
+            severity=pb.FAILING,
+            fault=f"{member.name}'s data differs from the other members' data.",
+            member=member.name,
+            column="alarms",
+        )
+        down = [voter for voter in cluster.voters if voter.silence and voter.id not in ids]
+        if len(cluster.voters) == 1 and not member.learner:
+            step = "No other member has a copy of the data, so restore the cluster from a backup."
+        elif down and len(cluster.voters) - len(down) - 1 <= (len(cluster.voters) - 1) // 2:
+            step = (
+                f"{member.name} cannot be removed while {down[0].name} is down, so start it first."
+            )
+            finding.command, finding.on = (
+                remediation.build_recovery_command(down[0]),
+                remediation.get_command_host(down[0]),
+            )
+        else:
+            step = (
+                f"This command removes {member.name}, clears the alarm, and shows how it rejoins."
+            )
+            finding.command = remediation.build_replace_command(member)
+        finding.figures = f"{_CORRUPT_ALARM_TEXT} {step}"
+        yield finding
+    if alarmed or not ids:
+        return
+    if 0 in ids:
+        yield pb.Finding(
+            severity=pb.FAILING,
+            fault="The members' data differs, and no majority has the same data.",
+            figures=f"{_CORRUPT_ALARM_TEXT} Compare their hashes, and decide which member to trust. Then run"
+            " `kvorumctl member replace NAME` for each member with a different hash.",
+            command="kvorumctl endpoint hashkv --cluster",
+        )
+    else:
+        yield pb.Finding(
+            severity=pb.FAILING,
+            fault="The CORRUPT alarm is still active for a member that was removed.",
+            figures=_CORRUPT_ALARM_TEXT,
+            command="kvorumctl alarm disarm",
+        )

@@ -1,0 +1,127 @@
+"""Why a member has stopped, according to its exit report, and what to do about it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from shlex import quote
+from typing import Final
+
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.remediation import (
+    build_disk_usage_command,
+    build_remove_and_add_command,
+    build_start_command,
+    explain_resume_command,
+    get_command_host,
+)
+
+_CAUSE_TEXTS: Final = {
+    pb.LastWords.OTHER: "of an error",
+    pb.LastWords.DISK_FULL: "its disk is full",
+    pb.LastWords.DISK_FAILED: "its disk failed",
+    pb.LastWords.DAMAGED: "one of its files is damaged",
+    pb.LastWords.PORT_IN_USE: "another program uses its port",
+    pb.LastWords.CANNOT_LISTEN: "it cannot listen on its address",
+}
+
+
+def add_exit_reasons_to_findings(
+    findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]
+) -> None:
+    """Rewrite the findings about members that are not responding, if they left an exit report."""
+    stopped = {
+        member.name: member
+        for member in members
+        if member.silence and member.HasField("last_words")
+    }
+    voters = [member for member in members if not member.learner]
+    has_majority = 2 * sum(not member.silence for member in voters) > len(voters)
+    for finding in findings:
+        member = stopped.get(finding.member)
+        if member is None or finding.HasField("ended"):
+            continue
+        if finding.rule not in ("silent", "no-majority"):
+            continue
+        exit_report = member.last_words
+        if finding.rule == "silent":
+            finding.fault = f"{member.name} stopped because {describe_exit_cause(exit_report)}."
+            finding.figures = f"Error: {exit_report.error.rstrip('.')}."
+            if exit_report.cause == pb.LastWords.DAMAGED:
+                finding.figures += f" {suggest_fix_for_exit(exit_report)}"
+            finding.since = exit_report.time
+        # A start alone would fail in the same way again.
+        finding.first = (
+            "" if exit_report.cause == pb.LastWords.DAMAGED else suggest_fix_for_exit(exit_report)
+        )
+        if exit_report.cause == pb.LastWords.DISK_FULL and (
+            usage_command := build_disk_usage_command(member)
+        ):
+            finding.first += f" To find the largest files, run `{usage_command}`."
+        _suggest_start_command(finding, member)
+        if exit_report.cause == pb.LastWords.DAMAGED:
+            if has_majority:
+                finding.command = build_remove_and_add_command(member, members)
+            else:
+                finding.command = (
+                    f"kvorumutl verify {quote(exit_report.place)}" if exit_report.place else ""
+                )
+
+
+def update_findings_for_stopped_member(
+    findings: Iterable[pb.Finding], member: pb.MemberReport, extra_details: str
+) -> None:
+    """Rewrite the findings about a member of this machine that is known to have no process.
+    ``extra_details`` is appended to the evidence."""
+    for finding in findings:
+        if finding.member != member.name or finding.HasField("ended"):
+            continue
+        if finding.rule in ("silent", "no-majority"):
+            _suggest_start_command(finding, member)
+        if finding.rule == "silent":
+            finding.fault = f"{member.name} is not running."
+            finding.figures = f"No process on this machine uses its data directory.{extra_details}"
+            if not finding.command:
+                finding.figures += " Start it in the same way as before."
+
+
+def _suggest_start_command(finding: pb.Finding, member: pb.MemberReport) -> None:
+    finding.figures = finding.figures.replace(explain_resume_command(finding.command), "")
+    finding.command, finding.on = build_start_command(member.launch), get_command_host(member)
+
+
+def describe_exit_cause(exit_report: pb.LastWords) -> str:
+    """Return the end of a sentence such as "n1 stopped because ..."."""
+    return _CAUSE_TEXTS.get(exit_report.cause, _CAUSE_TEXTS[pb.LastWords.OTHER])
+
+
+def suggest_fix_for_exit(exit_report: pb.LastWords) -> str:
+    """Return what must happen before the member can run again. Only root sees the path or address
+    in the report."""
+    location = exit_report.place
+    match exit_report.cause:
+        case pb.LastWords.DISK_FULL:
+            return (
+                f"Free space on the disk that holds {location or 'its data'}, or enlarge the disk,"
+                " then start the member again. Do not delete the member's own files."
+            )
+        case pb.LastWords.DISK_FAILED:
+            return (
+                f"Check the disk that holds {location or 'its data'} (see `dmesg`). Start the member"
+                " again if the disk is writable, and replace the member if the disk is broken."
+            )
+        case pb.LastWords.DAMAGED:
+            return (
+                "It could not repair the file with help from other members. If a majority of them"
+                " is running, remove this member and add it again, which loses no data. Otherwise,"
+                " the last line of its log says what is lost, and how to continue."
+            )
+        case pb.LastWords.PORT_IN_USE:
+            port = location.rpartition(":")[2]
+            hint = f" (`ss -ltnp sport = :{port}` shows it)" if port.isdecimal() else ""
+            return f"Stop the program that uses the port{hint}, then start the member again."
+        case pb.LastWords.CANNOT_LISTEN:
+            return (
+                f"Check that the machine still has {location or 'the address'} (see `ip address`), or"
+                " change the member's settings. Then start it again."
+            )
+    return "Fix the error, then start the member again. Its log has the details."

@@ -1,0 +1,115 @@
+"""The entry point of the Insight service, for requests from clients and from other members."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum.common.request_error_log import log_request_error
+from kvorum.config.disk_and_cert_status import DiskAndCertStatus
+from kvorum.member.ipc.sidecar_messages import ActivityReport
+from kvorum.sidecar.insight.cached_result import CachedResult
+from kvorum.sidecar.insight.event_log import EventLog, SlowDiskDetector
+from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
+from kvorum.sidecar.insight.handlers.base import InsightHandler, create_handlers
+from kvorum.sidecar.insight.health_tracker import HealthTracker
+from kvorum.sidecar.insight.launch_info import LaunchInfoTracker
+from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
+from kvorum.sidecar.insight.peer_client import PeerClient
+from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
+from kvorum.sidecar.insight.sidecar_context import SidecarContext
+from kvorum.sidecar.insight.space_tracker import SCAN_STEP_INTERVAL_SECONDS, SpaceUsageTracker
+from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
+
+HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
+"""The status, body and headers of an HTTP response."""
+
+
+class InsightService:
+    """Implements the methods of the Insight service."""
+
+    def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
+        self.context = context
+        self.traffic = TrafficRecorder()
+        self.authors = RevisionAuthorTracker()
+        self.lease_owners = LeaseOwnerTracker()
+        self.peers = PeerClient(context)
+        self.launches = LaunchInfoTracker(context, self.peers)
+        self.health = HealthTracker(context)
+        self.events = EventLog(context, last_logged_sequence)
+        self.sizes = SpaceUsageTracker(context.files, context.unix_time)
+        self.disk = DiskAndCertStatus(context.config)
+        self.backups: Any = None
+        """The component that takes this member's backups (a `BackupProvider`), if enabled."""
+        self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
+        self._handlers = create_handlers(self)
+        self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
+
+    def observe(self, report: ActivityReport) -> None:
+        """Record what the server reports."""
+        self.context.observe(report)
+        self.launches.observe(report.connected)
+        self.traffic.observe(report)
+        self.authors.observe(report)
+        self.lease_owners.observe(report)
+        self.events.observe(report)
+        if self.health.observe(report):
+            self._slow_disk_detector.poll()
+
+    async def run_size_tracking(self) -> None:
+        """Keep the database's size statistics up to date."""
+        while True:
+            await asyncio.sleep(SCAN_STEP_INTERVAL_SECONDS)
+            try:
+                await self.sizes.poll_and_scan()
+            except Exception as error:
+                log_request_error("count of stored data", error)
+                self.sizes.abort_scan()
+
+    async def query(self, method: str, request: Message) -> Any:
+        """Return the complete response, without its header. Raises EtcdError."""
+        return await self._handlers[method].handle(request)
+
+    async def handle_client_request(self, method: str, data: bytes, is_root: bool) -> bytes:
+        """Return the part of the response that a client may see. Raises EtcdError."""
+        handler = self._handlers[method]
+        request = handler.request_type.FromString(data)
+        if is_root:
+            response = await handler.handle(request)
+        elif handler.access_level is AccessLevel.USERS:
+            response = handler.filter_public_response(
+                request, await self._get_public_response(handler, request)
+            )
+        else:
+            response = await handler.handle(request)
+            redact_message(handler.access_level, response)
+        return response.SerializeToString()
+
+    async def _get_public_response(self, handler: InsightHandler, request: Message) -> Message:
+        """Return the cached response that all non-root users share, so that their requests stay
+        cheap however many there are."""
+        local = bool(getattr(request, "local", False))
+        cached = self._public_responses.get((handler.method, local))
+        if cached is None:
+            default_request = type(request)()
+            if local:
+                default_request.local = True  # type: ignore[attr-defined]
+            cached = CachedResult(
+                self.context.loop, lambda: handler.build_public_response(default_request)
+            )
+            self._public_responses[handler.method, local] = cached
+        return await cached.get()
+
+    async def handle_peer_request(self, method: str, body: bytes) -> HttpResponseTuple:
+        """Respond to another member with this member's local data."""
+        handler = self._handlers.get(method)
+        if handler is None or not handler.allows_peer_requests:
+            return 404, b"404 page not found\n", []
+        try:
+            request = handler.request_type.FromString(body)
+        except DecodeError:
+            return 400, b"error unmarshalling request", []
+        response = await handler.handle_local(request)
+        return 200, response.SerializeToString(), [("Content-Type", "application/protobuf")]

@@ -1,0 +1,91 @@
+"""State shared by all parts of the sidecar: the member's configuration, its store, and the
+connection to its server process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from kvorum.common.types import MemberID, Revision
+from kvorum.config import ServerConfig
+from kvorum.member.backend import ReadView
+from kvorum.member.ipc.sidecar_messages import ActivityReport, ServerStatus
+from kvorum.member.membership import ClusterMember
+from kvorum.member.mvcc.store_reader import StoreReader
+
+
+class ServerProcessClient(Protocol):
+    """The server process: see `kvorum.member.server.sidecar.ipc_handlers`."""
+
+    async def request(self, name: str, *arguments: Any) -> Any:
+        """Call one of its functions, and return the result. Raises EtcdError."""
+
+    def notify(self, name: str, *arguments: Any) -> None:
+        """Call one of its functions without waiting for the result."""
+
+
+class StoreProvider(Protocol):
+    """Access to the member's store. Between two calls of `refresh`, ``store`` does not change, and
+    it can only be read for `KEPT` seconds."""
+
+    @property
+    def store(self) -> StoreReader: ...
+
+    async def refresh(self) -> StoreReader:
+        """Return the store with everything that was written before this call. Raises EtcdError."""
+
+    @property
+    def committed_revision(self) -> Revision:
+        """The revision of the last `refresh`. Views have everything up to it."""
+
+    async def get_recent_store(self) -> StoreReader:
+        """Return the store as it was at most a second ago. Raises EtcdError."""
+
+    def get_used_bytes(self) -> int:
+        """Return the bytes that the database uses."""
+
+    def open_view(self) -> ReadView:
+        """Return a view of what is committed, for another thread."""
+
+
+class SidecarContext:
+    """State shared by all parts of the sidecar. ``started_at`` is the Unix time at which the server
+    started. ``unix_time`` returns seconds since 1970."""
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        identity: tuple[int, int, float],
+        *,
+        server: ServerProcessClient,
+        files: StoreProvider,
+        unix_time: Callable[[], float],
+    ) -> None:
+        member_id, self.cluster_id, self.started_at = identity
+        self.member_id = MemberID(member_id)
+        self.config = config
+        self.server = server
+        self.files = files
+        self.unix_time = unix_time
+        self.loop = asyncio.get_running_loop()
+        self.members: list[ClusterMember] = []
+
+    def observe(self, report: ActivityReport) -> None:
+        if report.members is not None:
+            self.members = report.members
+
+    def list_peers(self) -> list[ClusterMember]:
+        """Return all other members."""
+        return [member for member in self.members if member.id != self.member_id]
+
+    def get_member(self, member_id: MemberID) -> ClusterMember:
+        """Return a member. One that has just joined may be missing from its own list."""
+        return next(
+            (member for member in self.members if member.id == member_id),
+            ClusterMember(member_id, ()),
+        )
+
+    async def fetch_status(self) -> ServerStatus:
+        """Return the server's state at this moment."""
+        return ServerStatus(*await self.server.request("status"))

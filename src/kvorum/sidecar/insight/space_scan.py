@@ -1,0 +1,105 @@
+"""Scans the store to measure its space usage by prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+from kvorum.common.types import RevKey
+from kvorum.member.ipc.key_truncation import truncate_key
+from kvorum.member.mvcc.revision import is_tombstone, main_revision
+from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, StoreReader
+from kvorum.sidecar.insight.key_prefix_totals import get_parent_prefix
+from kvorum.sidecar.insight.prefix_sizes import PrefixSizeTable, StorageUsage, estimate_size_on_disk
+
+BATCH_SIZE: Final = 8
+"""Number of keys, or versions of one key, to count before checking the clock. Each may have to be
+read from disk."""
+LARGE_KEY_DIVISOR: Final = 1000
+"""A key gets its own entry if it is larger than the database's size divided by this."""
+
+
+class SpaceUsageScan:
+    """Goes through all keys in order. The owner advances ``steps`` whenever there is time, and
+    clients can write in between.
+
+    ``used`` is the size of the database in bytes. ``sizes`` has the result. ``revisions`` maps a
+    number of seconds to the newest revision at that time, and ``freed`` has the bytes that a
+    compaction at each of them would free.
+    """
+
+    def __init__(self, store: StoreReader, used: int, revisions: Mapping[int, int]) -> None:
+        self.sizes = PrefixSizeTable()
+        self.revisions = revisions
+        self.freed = dict.fromkeys(revisions, 0)
+        self.revision, self.compacted = store.rev, store.compact_rev
+        self._store = store
+        self._large_key_bytes = used // LARGE_KEY_DIVISOR
+        self._position: bytes | None = None
+        self.steps = self._scan_keys()
+
+    def on_key_changed(self, key: bytes, delta: StorageUsage) -> None:
+        """Add a change, if its key has already been counted."""
+        if self._position is not None and key <= self._position:
+            self.sizes.add(truncate_key(key), delta)
+
+    def _scan_keys(self) -> Iterator[None]:
+        index = self._store.index
+        while True:
+            # Reading a record copies it, so read fewer of them without a pause if they are large.
+            batch_size = max(
+                1, min(BATCH_SIZE, MAX_READ_BYTES // (self._store.max_record_size or 1))
+            )
+            names = index.keys_after(self._position, batch_size)
+            if not names:
+                return
+            for name in names:
+                self._position = name
+                paused = False
+                for _ in self._scan_key_versions(name, batch_size):
+                    paused = True
+                    yield
+                if paused:
+                    break  # new keys may have been written between this one and the next
+            yield
+
+    def _scan_key_versions(self, name: bytes, batch_size: int) -> Iterator[None]:
+        """Count the versions of a key, a few at a time. `on_key_changed` adds versions that are written in
+        the meantime."""
+        usage = StorageUsage()
+        versions = self._store.index.iter_key_revisions(name, self._store.compact_rev)
+        next_version: RevKey | None = None
+        while batch := list(islice(versions, batch_size)):
+            self._add_version_sizes(usage, batch, next_version)
+            next_version = batch[-1]
+            if len(batch) == batch_size:
+                yield
+        self._record_key_usage(name, usage)
+
+    def _add_version_sizes(
+        self, usage: StorageUsage, revs: Sequence[RevKey], next_version: RevKey | None
+    ) -> None:
+        """Add some versions of a key, the newest first. ``next_version`` is the version after them, or
+        None if they start with the latest one."""
+        read = self._store.reader.get_revision
+        for rev in revs:
+            record = read(rev)  # None if it has been compacted in the meantime
+            size = 0 if record is None else estimate_size_on_disk(len(record))
+            if next_version is None and not is_tombstone(rev):
+                usage.live, usage.keys = size, 1
+            else:
+                usage.history += size
+            for seconds, revision in self.revisions.items():
+                # A compaction keeps the version that was the newest at its revision. As in etcd, it
+                # keeps a tombstone only if it is from exactly that revision.
+                replaced = next_version is not None and main_revision(next_version) <= revision
+                if replaced or (is_tombstone(rev) and main_revision(rev) < revision):
+                    self.freed[seconds] += size
+            next_version = rev
+
+    def _record_key_usage(self, key: bytes, usage: StorageUsage) -> None:
+        name = truncate_key(key)
+        parent_prefix = get_parent_prefix(name)
+        is_large = usage.size > self._large_key_bytes
+        self.sizes.add(name if is_large or parent_prefix is None else parent_prefix, usage)

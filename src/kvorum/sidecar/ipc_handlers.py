@@ -1,0 +1,110 @@
+"""The sidecar's functions that the server process calls."""
+
+from __future__ import annotations
+
+import asyncio
+import marshal
+import pickle
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from kvorum.config import ServerConfig
+from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc.sidecar_messages import decode_activity_report
+from kvorum.sidecar.insight.service import HttpResponseTuple, InsightService
+from kvorum.sidecar.insight.sidecar_context import SidecarContext, StoreProvider
+from kvorum.sidecar.member_db_reader import MemberDatabaseReader
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.backup.service import MemberBackupService
+    from kvorum.sidecar.dashboard import Dashboard
+    from kvorum.sidecar.insight.sidecar_context import ServerProcessClient
+
+
+class SidecarIpcHandlers:
+    """Owns the sidecar's components, and handles calls from the server process. The components are
+    created by `start`, which the server calls first. ``unix_time`` returns seconds since 1970."""
+
+    def __init__(self, unix_time: Callable[[], float] = time.time) -> None:
+        self.server: ServerProcessClient
+        self.insight: InsightService
+        self.files: StoreProvider | None = None
+        """How to read the store. By default, from the member's files."""
+        self._unix_time = unix_time
+        self._backups: MemberBackupService | None = None
+        self._dashboard: Dashboard | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def build_dispatch_table(self) -> Mapping[str, MessageHandler]:
+        return {
+            "begin": self.start,
+            "observed": self.on_server_report,
+            "answer": lambda *request: self.insight.handle_client_request(*request),
+            "tell": lambda *request: self.insight.handle_peer_request(*request),
+            "show": self.serve_dashboard_file,
+            "open files": self.open_database,
+            "compacting": self.wait_until_safe_to_compact,
+        }
+
+    def start(
+        self, config: bytes, identity: tuple[int, int, float], last_logged_report: int
+    ) -> None:
+        """Start observing the member with these settings."""
+        settings: ServerConfig = pickle.loads(config)
+        context = SidecarContext(
+            settings,
+            identity,
+            server=self.server,
+            files=self.files or MemberDatabaseReader(Path(settings.snap_dir), self.server),
+            unix_time=self._unix_time,
+        )
+        self.files = context.files
+        self.insight = InsightService(context, last_logged_report)
+        self._spawn_task(self.insight.run_size_tracking())
+        self._spawn_task(self.insight.launches.run())
+        if settings.backup_to:
+            from kvorum.sidecar.backup.service import MemberBackupService
+
+            self.insight.backups = self._backups = MemberBackupService(self.insight)
+            self._spawn_task(self._backups.run())
+
+    def _spawn_task(self, coro: Any) -> None:
+        task = asyncio.get_running_loop().create_task(coro)
+        self._tasks.add(task)
+
+    def on_server_report(self, data: bytes) -> None:
+        """Record a report from the server."""
+        report = decode_activity_report(marshal.loads(data))
+        self.insight.observe(report)
+        if self._backups is not None:
+            self._backups.on_server_report(report)
+        self.server.notify("heard", report.sequence)
+
+    async def serve_dashboard_file(
+        self, method: str, path: str, if_none_match: str, accept_encoding: str
+    ) -> HttpResponseTuple:
+        """Return a file of the dashboard."""
+        if self._dashboard is None:
+            from kvorum.sidecar.dashboard import Dashboard
+
+            self._dashboard = await asyncio.to_thread(Dashboard, self.insight.context.config)
+        response = self._dashboard.serve_file(method, path, if_none_match, accept_encoding)
+        assert isinstance(response.body, bytes)
+        return response.status, response.body, response.headers
+
+    def open_database(self) -> None:
+        assert isinstance(self.files, MemberDatabaseReader)
+        self.files.open()
+
+    async def wait_until_safe_to_compact(self, revision: int) -> None:
+        """Return as soon as the revisions up to this one may be deleted."""
+        if self._backups is not None:
+            await self._backups.wait_until_saved(revision)
+
+    async def close(self) -> None:
+        """Cancel all tasks. The sidecar process just exits instead."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,0 +1,88 @@
+"""Read-only access to the member's database and index, which the server process has open."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from kvorum.common.types import Revision
+from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, ReadView
+from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
+from kvorum.member.mvcc.readonly_store import ReadOnlyStore
+from kvorum.member.mvcc.store_reader import StoreReader
+from kvorum.sidecar.insight.sidecar_context import ServerProcessClient
+
+MAX_STALENESS_SECONDS: Final = 1.0
+"""Seconds for which `MemberDatabaseReader.get_recent_store` returns the same state."""
+IDLE_RELEASE_SECONDS: Final = 10.0
+"""Seconds after which the files are released, because the database cannot reuse pages that are
+being read."""
+
+
+class MemberDatabaseReader:
+    """Implements `kvorum.sidecar.insight.sidecar_context.StoreProvider`. ``directory`` contains the database."""
+
+    def __init__(self, directory: Path, server: ServerProcessClient) -> None:
+        self._directory = directory
+        self._server = server
+        self._reader: ReadOnlyStore | None = None
+        self._refreshed_at = -IDLE_RELEASE_SECONDS
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def store(self) -> StoreReader:
+        return self._require_reader().store
+
+    def _require_reader(self) -> ReadOnlyStore:
+        assert self._reader is not None, "the files were never refreshed"
+        return self._reader
+
+    def open(self) -> None:
+        """Open the database. The server makes sure that it is not replaced at the same time."""
+        database = ReadOnlyDatabase(self._directory / DB_FILE_NAME)
+        if self._reader is None:
+            self._reader = ReadOnlyStore(
+                database, ReadOnlyIndexFile(self._directory / INDEX_FILE_NAME, INDEX_TABLES)
+            )
+        else:
+            self._reader.switch_database(database)
+
+    async def refresh(self) -> StoreReader:
+        await self._server.request("commit")
+        return await self._reload_store()
+
+    @property
+    def committed_revision(self) -> Revision:
+        return self.store.rev
+
+    async def get_recent_store(self) -> StoreReader:
+        if self._loop.time() < self._refreshed_at + MAX_STALENESS_SECONDS:
+            return self.store
+        return await self._reload_store()
+
+    async def _reload_store(self) -> StoreReader:
+        # A defragmentation, or a snapshot from the leader, replaces the file.
+        while self._reader is None or not self._reader.is_database_current():
+            await self._server.request("open files")
+        self._reader.refresh()
+        self._refreshed_at = self._loop.time()
+        if self._timer is None:
+            self._timer = self._loop.call_later(IDLE_RELEASE_SECONDS, self._release_if_idle)
+        return self._reader.store
+
+    def _release_if_idle(self) -> None:
+        remaining = self._refreshed_at + IDLE_RELEASE_SECONDS - self._loop.time()
+        self._timer = (
+            self._loop.call_later(remaining, self._release_if_idle) if remaining > 0 else None
+        )
+        if self._timer is None:
+            self._require_reader().end_transactions()
+
+    def get_used_bytes(self) -> int:
+        return self._require_reader().database.sizes().in_use
+
+    def open_view(self) -> ReadView:
+        return ReadView(self._require_reader().database)

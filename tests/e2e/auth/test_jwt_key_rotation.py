@@ -1,0 +1,103 @@
+"""Loading and rotating JWT signing keys."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvorum.common import errors
+from kvorum.common.types import Principal
+from kvorum.http2.core import RpcError
+from kvorum.member.auth.tokens import TokenProvider
+from kvorum.member.server import server as server_module
+from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.errors import StartError
+from tests.harness.auth_enabled_member import run_member_with_auth
+from tests.harness.certificates import write_atomically
+from tests.harness.embedded_member import (
+    MemberClient,
+    async_test,
+    make_member_config,
+    to_grpc_status,
+)
+from tests.harness.grpc_client import PUT, RANGE
+
+OLD_KEY, NEW_KEY = (b"%d secret of at least thirty-two bytes" % number for number in (1, 2))
+
+
+class FileKeyJwtProvider(TokenProviderConfig):
+    """A JWT provider that reads its key from a file in the given directory."""
+
+    def __init__(self, directory: Path, method: str = "HS256") -> None:
+        self.file = directory / "key"
+        self.method = method
+        options = f"jwt,sign-method={method},priv-key={self.file}"
+        super().__init__(make_member_config(directory, auth_token=options), lambda: 0.0)
+
+
+def test_keys_are_reloaded_when_file_changes(tmp_path: Path) -> None:
+    write_atomically(str(tmp_path / "key"), OLD_KEY)
+    provider = FileKeyJwtProvider(tmp_path)
+    tokens: TokenProvider = provider.tokens
+    old_token = tokens.sign("ann", 3, provider.clock())
+    provider.reload_keys_if_changed()
+    assert tokens.find_principal(old_token, 3, provider.clock()) == Principal("ann", 3)
+    write_atomically(str(provider.file), NEW_KEY)
+    assert tokens.find_principal(old_token, 3, provider.clock()) is not None  # not reloaded yet
+    provider.reload_keys_if_changed()
+    assert tokens.find_principal(old_token, 3, provider.clock()) is None
+    new_token = tokens.sign("ann", 3, provider.clock())
+    assert tokens.find_principal(new_token, 3, provider.clock()) == Principal("ann", 3)
+
+
+@pytest.mark.parametrize("content", [None, b""])
+def test_old_keys_are_kept_while_key_file_is_invalid(tmp_path: Path, content: bytes | None) -> None:
+    write_atomically(str(tmp_path / "key"), OLD_KEY)
+    provider = FileKeyJwtProvider(tmp_path)
+    token = provider.tokens.sign("ann", 3, provider.clock())
+    if content is None:
+        provider.file.unlink()
+    else:
+        write_atomically(str(provider.file), content)
+    for _ in range(2):
+        provider.reload_keys_if_changed()
+        assert provider.tokens.find_principal(token, 3, provider.clock()) is not None
+    write_atomically(str(provider.file), NEW_KEY)
+    provider.reload_keys_if_changed()
+    assert provider.tokens.find_principal(token, 3, provider.clock()) is None
+
+
+def test_missing_key_file_prevents_startup(tmp_path: Path) -> None:
+    with pytest.raises(StartError, match=r"--auth-token: .*No such file"):
+        FileKeyJwtProvider(tmp_path)
+
+
+@async_test
+async def test_running_member_picks_up_rotated_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Old tokens become invalid, and new logins work."""
+    monkeypatch.setattr(server_module, "KEY_RELOAD_INTERVAL_SECONDS", 0.01)
+    file = tmp_path / "key"
+    write_atomically(str(file), OLD_KEY)
+    options = f"jwt,sign-method=HS256,priv-key={file}"
+    async with run_member_with_auth(tmp_path, auth_token=options) as env:
+        env.root = await env.login("root")  # users have changed since the first login
+        await env.root.call(PUT, key=b"k")
+        write_atomically(str(file), NEW_KEY)
+        while await can_read(env.root):  # noqa: ASYNC110 - tokens are cached for a second
+            await asyncio.sleep(0.01)
+        assert await env.root.expect_error(RANGE, key=b"k") == to_grpc_status(
+            errors.InvalidAuthToken
+        )
+        await (await env.login("one")).call(RANGE, key=b"k")
+
+
+async def can_read(client: MemberClient) -> bool:
+    try:
+        await client.call(RANGE, key=b"k")
+    except RpcError:
+        return False
+    return True

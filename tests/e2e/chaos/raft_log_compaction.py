@@ -1,0 +1,49 @@
+"""Makes a leader compact its Raft log, so that it must send a snapshot to a lagging member."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvorum.pb import etcdserverpb as pb
+from sim import history_codec
+from tests.e2e.chaos.chaos_cluster import SnapshotSettings, has_catchup_entries_flag
+from tests.e2e.chaos.chaos_member import ChaosMember
+from tests.harness.grpc_client import STATUS
+
+NOOP_DELETE_REQUEST = pb.DeleteRangeRequest(key=b"nothing").SerializeToString()
+"""Adds a log entry without changing any key, so the history does not need to record it."""
+
+
+async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSettings) -> None:
+    """Send no-op writes until the leader has compacted away all of its current log entries."""
+    status = await leader.try_call(STATUS, timeout=5.0)
+    assert status is not None
+    async with leader.open_channel() as channel, asyncio.timeout(60.0):
+        while _get_compacted_log_index(leader, settings) <= status.raftIndex:
+            await asyncio.gather(
+                *(
+                    channel.unary(history_codec.DELETE, NOOP_DELETE_REQUEST, timeout=20.0)
+                    for _ in range(200)
+                )
+            )
+
+
+def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) -> int:
+    """Return an index up to which the member's Raft log has certainly been compacted.
+
+    etcd 3.5 compacts in the background, possibly after later snapshots, and logs the index. Newer
+    etcd releases and Kvorum compact before they take the next snapshot.
+    """
+    if has_catchup_entries_flag(member.binary):
+        return get_last_snapshot_indexes(member)[-2] - settings.catchup_entries
+    indexes = (entry.get("compact-index", 0) for entry in member.log_entries())
+    return max(indexes, default=0)
+
+
+def get_last_snapshot_indexes(member: ChaosMember) -> list[int]:
+    """Return the indexes of the member's two newest snapshots, with 0 for a missing snapshot.
+
+    The name of a complete snapshot file contains its term and index.
+    """
+    paths = member.snap_dir().glob("0*-*.snap")
+    return [0, 0, *sorted(int(path.stem[17:], 16) for path in paths)][-2:]

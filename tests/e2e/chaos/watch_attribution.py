@@ -1,0 +1,127 @@
+"""Records which member served each watch, to explain failures and tolerate known etcd bugs."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from kvorum.testing.history import Event
+from kvorum.testing.watch_guarantees import Response, Watch
+
+EtcdVersion = tuple[int, int, int]
+LifecycleLog = deque[tuple[float, str]]
+"""The actions taken on a member, with monotonic timestamps."""
+
+DUPLICATE_EVENTS_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
+"""Up to etcd 3.5.7, a member that installs a snapshot resends to its synced watchers all events
+since they were created or last caught up, because only unsynced watchers track their progress.
+3.5.8 fixed this ("etcd might send duplicated events to watch clients", "Watch response traveling
+back in time when reconnecting member downloads snapshot from the leader").
+
+etcd 3.5 leaders rarely trigger the bug, because they keep 5,000 entries for slow followers. Kvorum
+and etcd 3.6 leaders do if configured to keep fewer. ``tests/interop/test_old_etcd_watch_bugs.py``
+reproduces the bug.
+"""
+
+PROGRESS_ORDER_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
+"""In earlier releases, a requested progress notification can overtake queued events, wrongly
+implying that they were delivered (etcd-io/etcd#15220). ``tests/interop/test_old_etcd_watch_bugs.py``
+reproduces the bug."""
+
+MAX_REPORTED_EVENTS: Final = 6
+"""The number of recent lifecycle events that a failure report shows for a member."""
+
+
+@dataclass(slots=True)
+class WatchAttribution:
+    """The member that served a watch from ``started_at`` until ``ended_at``.
+
+    ``log_start`` and ``log_end`` are the sizes of the member's log file at those times.
+    """
+
+    member: str
+    release: EtcdVersion
+    is_kvorum: bool
+    log_path: Path
+    lifecycle: LifecycleLog
+    started_at: float
+    log_start: int = 0
+    ended_at: float = math.inf
+    log_end: int | None = None
+
+    def close(self) -> None:
+        self.ended_at, self.log_end = time.monotonic(), self.log_path.stat().st_size
+
+    def count_installed_snapshots(self) -> int:
+        """Return how many snapshots the member installed during the watch, according to its log."""
+        with self.log_path.open("rb") as log:
+            log.seek(self.log_start)
+            size = -1 if self.log_end is None else self.log_end - self.log_start
+            return log.read(size).count(b'"applying snapshot"')
+
+    def count_allowed_resends(self) -> int:
+        """Return how many times the member may have resent events. See
+        `DUPLICATE_EVENTS_FIXED_IN`."""
+        has_bug = not self.is_kvorum and self.release < DUPLICATE_EVENTS_FIXED_IN
+        return self.count_installed_snapshots() if has_bug else 0
+
+    def has_ordered_progress_notifications(self) -> bool:
+        """Return whether requested progress notifications are reliable. See
+        `PROGRESS_ORDER_FIXED_IN`."""
+        return self.is_kvorum or self.release >= PROGRESS_ORDER_FIXED_IN
+
+    def __str__(self) -> str:
+        server = "Kvorum" if self.is_kvorum else "etcd " + ".".join(map(str, self.release))
+        recent = [
+            f"{timestamp:.2f} {event}"
+            for timestamp, event in self.lifecycle
+            if timestamp <= self.ended_at
+        ][-MAX_REPORTED_EVENTS:]
+        return (
+            f"{self.member} ({server}) from {self.started_at:.2f} to {self.ended_at:.2f};"
+            f" snapshots installed during the watch: {self.count_installed_snapshots()};"
+            f" recent events: {', '.join(recent) or 'none'}"
+        )
+
+
+def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
+    """Return the watch without the duplicate events from up to ``max_resends`` resends.
+
+    A resend repeats consecutive earlier events in their original order. Duplicates that exceed the
+    limit, are reordered or have changed are kept, so that the checker reports them.
+    """
+    if not max_resends:
+        return watch
+    detector = _ResentEventDetector(max_resends)
+    responses: list[Response] = []
+    for response in watch.responses:
+        events = tuple(
+            event for event in response.events if not detector.is_allowed_duplicate(event)
+        )
+        if events or not response.events:
+            responses.append(replace(response, events=events))
+        elif responses and responses[-1].fragment and not response.fragment:
+            responses[-1] = replace(responses[-1], fragment=False)  # now the last fragment
+    return replace(watch, responses=responses)
+
+
+class _ResentEventDetector:
+    """Recognizes resent events in a stream of watch events."""
+
+    def __init__(self, max_resends: int) -> None:
+        self._remaining_resends = max_resends
+        self._positions: dict[tuple[object, ...], int] = {}
+        self._last_position = -1
+
+    def is_allowed_duplicate(self, event: Event) -> bool:
+        identity = (event.kind, event.kv)
+        is_duplicate = identity in self._positions
+        position = self._positions.setdefault(identity, len(self._positions))
+        if is_duplicate and position != self._last_position + 1:
+            self._remaining_resends -= 1
+        self._last_position = position
+        return is_duplicate and self._remaining_resends >= 0

@@ -1,0 +1,142 @@
+"""Helpers that populate real members, corrupt their databases and observe the results."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from functools import partial
+from typing import Any
+
+from kvorum.common.errors import Code
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.forkserver import run_cli_tool
+from tests.harness.grpc_client import (
+    COMPACT,
+    HASH_KV,
+    PUT,
+    RANGE,
+    GrpcClient,
+    RpcFailedError,
+)
+from tests.harness.member_process import KVORUM_BINARY, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import call_member, call_with_retry, start_cluster
+
+KEY_COUNT = 60
+PAGE_BYTES = 4096
+
+
+def make_key(number: int) -> bytes:
+    return b"k%03d" % number
+
+
+def make_value(number: int) -> bytes:
+    return b"value-%03d-" % number * 20
+
+
+def put_test_keys(client: GrpcClient) -> None:
+    for number in range(KEY_COUNT):
+        client.call(PUT, key=make_key(number), value=make_value(number))
+
+
+def start_populated_cluster(members: list[MemberProcess], *flags: str) -> list[MemberProcess]:
+    start_cluster(members, *flags)
+    with GrpcClient(members[0].endpoint) as client:
+        put_test_keys(client)
+    for member in members[1:]:
+        call_with_retry(member, RANGE, "UNAVAILABLE", key=make_key(0))  # waits for the puts
+    return members
+
+
+def flush_key_index(member: MemberProcess) -> None:
+    """Commit the database and flush the key index, so that the next startup reads no records."""
+    call_member(member, COMPACT, revision=2, physical=True)
+
+
+def flip_bit_in_database(member: MemberProcess, pattern: bytes) -> int:
+    """Flip a bit in each occurrence of ``pattern`` in a member's database. Return the count."""
+    with member.database_path().open("r+b") as file:
+        offsets = [
+            match.start() + len(pattern) // 2
+            for match in re.finditer(re.escape(pattern), file.read())
+        ]
+        for offset in offsets:
+            os.pwrite(file.fileno(), bytes([pattern[len(pattern) // 2] ^ 1]), offset)
+    return len(offsets)
+
+
+def find_pages_containing(member: MemberProcess, text: bytes) -> dict[int, bytes]:
+    data = member.database_path().read_bytes()
+    pages = {
+        offset: data[offset : offset + PAGE_BYTES] for offset in range(0, len(data), PAGE_BYTES)
+    }
+    return {offset: page for offset, page in pages.items() if text in page}
+
+
+def overwrite_database_bytes(member: MemberProcess, offset: int, data: bytes) -> None:
+    with member.database_path().open("r+b") as file:
+        os.pwrite(file.fileno(), data, offset)
+
+
+def start_member_with_lost_record(member: MemberProcess, number: int) -> MemberProcess:
+    """Start a single member with a corrupt record that it cannot recover from anywhere."""
+    start_populated_cluster([member])
+    flush_key_index(member)
+    member.stop()
+    DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+    assert flip_bit_in_database(member, make_value(number))
+    return member.start()
+
+
+def make_cas_txn(number: int, new_value: bytes) -> dict[str, Any]:
+    """Return the fields of a transaction that replaces the original value of a key."""
+    return {
+        "compare": [pb.Compare(key=make_key(number), target="VALUE", value=make_value(number))],
+        "success": [pb.RequestOp(request_put=pb.PutRequest(key=make_key(number), value=new_value))],
+    }
+
+
+def assert_same_data(members: list[MemberProcess], count: int = KEY_COUNT) -> None:
+    """Check that all members have the same data, with ``count`` keys that start with ``k``."""
+    hashes = [
+        wait_for(partial(_fetch_kv_hash, member, count), f"a response from {member.name}")
+        for member in members
+    ]
+    assert len(set(hashes)) == 1
+
+
+def _fetch_kv_hash(member: MemberProcess, count: int) -> int | None:
+    """Return the hash of a member's keys, or None while it restarts to replace a file."""
+    try:
+        assert len(call_member(member, RANGE, key=b"k", range_end=b"l").kvs) == count
+        return int(call_member(member, HASH_KV).hash)
+    except RpcFailedError as error:
+        if error.reply.code != Code.UNAVAILABLE.name:
+            raise
+        return None
+
+
+def get_doctor_findings(members: list[MemberProcess]) -> list[tuple[str, str]]:
+    """Return the rule and the member of each problem that doctor reports."""
+    endpoints = ",".join(member.endpoint for member in members)
+    result = run_cli_tool(["kvorumctl", f"--endpoints={endpoints}", "doctor", "-w", "json"], {})
+    return [
+        (finding["rule"], finding.get("member", ""))
+        for finding in json.loads(result.stdout).get("findings", ())
+    ]
+
+
+def wait_for_fatal_error(member: MemberProcess) -> str:
+    """Wait until a member exits with code 1, and return the error message that it logged last."""
+    assert member.wait_exit(timeout=60) == 1
+    return str(member.log_entries()[-1]["error"])
+
+
+def run_suggested_command(message: str) -> str:
+    """Run the first command in a member's error message, and return the command's output."""
+    command = re.findall("`([^`]+)`", message)[0]
+    environment = os.environ | {"PATH": f"{KVORUM_BINARY.parent}{os.pathsep}{os.defpath}"}
+    return subprocess.check_output(command, shell=True, env=environment, text=True)

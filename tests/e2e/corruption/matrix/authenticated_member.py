@@ -1,0 +1,152 @@
+"""A member process with authentication and optional TLS, and a client for that member only."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc
+
+from kvorum.cli.up.member_dir import MemberDir
+from tests.harness.free_ports import find_free_port_pair
+from tests.harness.grpc_client import AUTHENTICATE, STATUS, GrpcClient, RpcFailedError, RpcMethod
+from tests.harness.member_process import KVORUM_BINARY, MemberProcess
+from tests.harness.polling import wait_for
+
+_TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
+
+
+class AdminCredentials(NamedTuple):
+    """The administrator's credentials. ``up_dir`` holds the certificates of a ``kvorum up``
+    cluster."""
+
+    user: str = "root"
+    password: str = "for-the-matrix"
+    up_dir: MemberDir | None = None
+
+
+class AuthenticatedMember(MemberProcess):
+    """A member that tests call as the administrator. Runs with ``kvorum up`` if ``up_dir`` is
+    set."""
+
+    def __init__(
+        self, directory: Path, name: str, credentials: AdminCredentials, flags: list[str]
+    ) -> None:
+        super().__init__(KVORUM_BINARY, directory / name, name=name, flags=flags)
+        self.client_port = find_free_port_pair()
+        self.peer_port = self.client_port + 1
+        self.credentials = credentials
+        self.up_dir: MemberDir | None = None
+        self._log_start = 0
+        self._client: GrpcClient | None = None
+        self._token = ""
+
+    @property
+    def peer_url(self) -> str:
+        return f"{'https' if self.credentials.up_dir else 'http'}://127.0.0.1:{self.peer_port}"
+
+    def build_command(self) -> list[str]:
+        if self.up_dir is not None:
+            flags = [f"--listen={self.endpoint}", f"--data-dir={self.up_dir.path}"]
+            return [str(KVORUM_BINARY), "up", *flags, f"--name={self.name}"]
+        up_dir = self.credentials.up_dir
+        if up_dir is None:
+            return super().build_command()
+        return [
+            *(arg.replace("=http://", "=https://") for arg in super().build_command()),
+            *(f"--{prefix}cert-file={up_dir.cert_file}" for prefix in ("", "peer-")),
+            *(f"--{prefix}key-file={up_dir.cert_file}" for prefix in ("", "peer-")),
+            f"--peer-trusted-ca-file={up_dir.ca_cert_file}",
+            "--peer-client-cert-auth",
+        ]
+
+    def launch(self) -> None:
+        """Start the process, and remember where its part of the log begins."""
+        self._log_start = len(self.log_text())
+        self.spawn()
+
+    def read_output(self) -> str:
+        """Return the output of the most recent process, with JSON log lines converted to text."""
+        lines = []
+        for line in self.log_text()[self._log_start :].splitlines():
+            try:
+                lines.append(" ".join(map(str, json.loads(line).values())))
+            except (ValueError, AttributeError):
+                lines.append(line)
+        return "\n".join(lines)
+
+    def read_server_log(self) -> str:
+        """Return the log of all processes so far. ``kvorum up`` writes it to a separate file."""
+        return self.log_text() if self.up_dir is None else Path(self.up_dir.log_file).read_text()
+
+    def close(self) -> None:
+        if self.running:
+            self.kill()
+        if self._client is not None:
+            self._client.close()
+
+    def call_with_token(
+        self, token: str, rpc: RpcMethod, timeout: float = 5.0, **fields: Any
+    ) -> Any:
+        """Make a call with this token, or anonymously. Raises RpcFailed."""
+        if self._client is None:
+            up_dir = self.credentials.up_dir
+            tls = up_dir and grpc.ssl_channel_credentials(Path(up_dir.ca_cert_file).read_bytes())
+            self._client = GrpcClient(self.endpoint, tls)
+        request = rpc.request(**fields).SerializeToString()
+        metadata = [("token", token)] if token else []
+        reply = self._client.call_raw(rpc.path, request, timeout=timeout, metadata=metadata)
+        if not reply.ok:
+            raise RpcFailedError(reply)
+        return rpc.response.FromString(reply.body)
+
+    def call(self, rpc: RpcMethod, timeout: float = 5.0, **fields: Any) -> Any:
+        """Make a call as the administrator. Raises RpcFailed."""
+        try:
+            return self.call_with_token(self._token, rpc, timeout, **fields)
+        except RpcFailedError as error:
+            if not error.reply.details.endswith(_TOKEN_ERRORS):
+                raise
+        self._token = self.log_in(self.credentials.user, self.credentials.password)
+        return self.call_with_token(self._token, rpc, timeout, **fields)
+
+    def log_in(self, name: str, password: str) -> str:
+        return str(self.call_with_token("", AUTHENTICATE, name=name, password=password).token)
+
+    def call_with_retry(self, rpc: RpcMethod, *accepted_errors: str, **fields: Any) -> Any:
+        """Retry a call until it succeeds or fails with one of the ``accepted_errors``.
+
+        Such an error usually means that an earlier attempt succeeded. The result is then True.
+        """
+        errors = [""]
+
+        def try_call() -> Any:
+            assert self.running, f"{self.name} has exited"
+            try:
+                return self.call(rpc, **fields)
+            except RpcFailedError as error:
+                errors[0] = str(error)
+                return any(text in error.reply.details for text in accepted_errors)
+
+        try:
+            return wait_for(try_call, f"response to {rpc.path} from {self.name}", interval=0.2)
+        except AssertionError as error:
+            error.add_note(f"last error: {errors[0]}")
+            raise
+
+    def is_leader(self) -> bool:
+        status = self.call_with_retry(STATUS)
+        return bool(status.leader == status.header.member_id)
+
+    def read_all_records(self) -> None:
+        """Make the member read all records by requesting a hash, and ignore errors.
+
+        Uses the peer endpoint, which also works on learners.
+        """
+        connection = HTTPConnection(self.peer_url.partition("://")[2], timeout=10)
+        with closing(connection), suppress(OSError, HTTPException):
+            connection.request("GET", "/members/hashkv", b"{}")
+            connection.getresponse().read()

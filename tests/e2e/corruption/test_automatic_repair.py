@@ -1,0 +1,337 @@
+"""Tests that members repair corrupt or lost data from peers, and that a single member reports data
+it cannot recover."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from socket import create_connection
+from typing import Any
+
+import pytest
+
+from kvorum.client import Client as KvorumClient
+from kvorum.common.errors import Code, CorruptRecord, CorruptResponseValue
+from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_rev_key
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from tests.e2e.corruption.corruption_helpers import (
+    KEY_COUNT,
+    assert_same_data,
+    flip_bit_in_database,
+    flush_key_index,
+    make_value,
+    put_test_keys,
+    start_member_with_lost_record,
+)
+from tests.harness.grpc_client import (
+    DELETE_RANGE,
+    HASH_KV,
+    MEMBER_LIST,
+    PUT,
+    RANGE,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
+)
+from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import call_member, start_cluster
+from tests.harness.random_seeds import make_rng
+from tests.harness.wal_corruption import WalSegmentEditor
+
+
+def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    # Records newer than the key index are read at startup, and older ones on demand.
+    victim.stop()
+    assert flip_bit_in_database(victim, make_value(7))
+    assert flip_bit_in_database(victim, make_value(30))
+    # Corrupt a revision key, so that its record cannot be found.
+    assert flip_bit_in_database(victim, (20).to_bytes(8, "big") + b"_" + bytes(8))
+    victim.start()
+    with GrpcClient(victim.endpoint) as client:
+        for number in range(KEY_COUNT):
+            [kv] = client.call(RANGE, key=b"k%03d" % number, serializable=True).kvs
+            assert kv.value == make_value(number)
+    assert_same_data(three_members)
+
+
+def test_watch_receives_repaired_records(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    call_member(victim, PUT, key=b"last")  # the last record is always read at startup
+    flush_key_index(victim)
+    victim.stop()
+    for number in range(1, KEY_COUNT, 2):
+        assert flip_bit_in_database(victim, make_value(number))
+    victim.start()
+    with KvorumClient(victim.endpoint) as db:
+        db.put("new", "")  # stays in memory, while the other keys are on disk
+        with db.watch(prefix="k", after=2) as changes:
+            entries = [changes.wait(10).entry for _ in range(1, KEY_COUNT)]
+    assert [entry.value for entry in entries if entry] == [
+        make_value(number) for number in range(1, KEY_COUNT)
+    ]
+    assert b"\nkvorum_damaged_records_repaired_total 30\n" in victim.http_get("/metrics")[1]
+    doctor = [KVORUM_BINARY.with_name("kvorumctl"), f"--endpoints={victim.endpoint}", "doctor"]
+    output = subprocess.run(doctor, capture_output=True, text=True, check=False).stdout
+    assert "m2's disk damages data. 30 records were repaired" in " ".join(output.split()), output
+
+
+def zero_file(path: Path) -> None:
+    path.write_bytes(bytes(path.stat().st_size))
+
+
+def truncate_to_half(path: Path) -> None:
+    os.truncate(path, path.stat().st_size // 2)
+
+
+def flip_bit_in_each_page(path: Path) -> None:
+    """Flip a bit in each page after the meta pages, including LMDB's internal pages."""
+    data = bytearray(path.read_bytes())
+    for page in range(8192, len(data), 4096):
+        data[page + random.randrange(4096)] ^= 1 << random.randrange(8)
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    "corrupt", [Path.unlink, zero_file, truncate_to_half, flip_bit_in_each_page]
+)
+def test_lost_database_is_fetched_from_peer(
+    three_members: list[MemberProcess], corrupt: Callable[[Path], None]
+) -> None:
+    victim = three_members[2]
+    victim.stop()
+    with GrpcClient(three_members[0].endpoint) as client:
+        client.call(PUT, key=b"later", value=b"")  # so that the victim's log is also behind
+    corrupt(victim.database_path())
+    victim.start()
+    assert_same_data(three_members)
+    victim.stop()
+    victim.start()
+    assert_same_data(three_members)
+
+
+def corrupt_last_value(path: Path) -> None:
+    data = path.read_bytes()
+    assert make_value(KEY_COUNT - 1) in data
+    path.write_bytes(data.replace(make_value(KEY_COUNT - 1), b"!" + make_value(KEY_COUNT - 1)[1:]))
+
+
+def is_port_listening(port: int) -> bool:
+    with suppress(ConnectionRefusedError), closing(create_connection(("127.0.0.1", port))):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("corrupt", [truncate_to_half, corrupt_last_value])
+def test_repair_does_not_use_lagging_member(
+    members: MemberFactory, kvorum: Path, corrupt: Callable[[Path], None]
+) -> None:
+    lagging, other, victim = cluster = [
+        members(kvorum, name=f"m{number}", flags=["--snapshot-count=10"]) for number in range(3)
+    ]
+    start_cluster(cluster)
+    lagging.stop()
+    with GrpcClient(other.endpoint) as client:
+        put_test_keys(client)
+    with GrpcClient(victim.endpoint) as client:
+        client.call(RANGE, key=b"k")  # a linearizable read waits for all writes
+    victim.stop()
+    other.stop()
+    corrupt(victim.database_path())
+    lagging.spawn()
+    wait_for(lambda: is_port_listening(lagging.peer_port), "the lagging member")
+    victim.start()
+    other.start()
+    assert_same_data(cluster)
+
+
+def get_last_wal_segment(member: MemberProcess) -> Path:
+    return member.wal_files()[-1]
+
+
+def flip_bit_in_wal_entry(member: MemberProcess) -> None:
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.flip_bit(log.get_entry_frames()[30].end - 16)
+
+
+def delete_wal(member: MemberProcess) -> None:
+    for path in member.wal_files():
+        path.unlink()
+
+
+def truncate_wal(member: MemberProcess) -> None:
+    """Remove entries from the end of the WAL, as if they had never been written."""
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.truncate(log.get_entry_frames()[40].start)
+
+
+def change_wal_record_type(member: MemberProcess) -> None:
+    """Turn the last entry into a hard state. The checksum does not cover the record type."""
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    offset = log.get_entry_frames()[-1].start + 9
+    with log.path.open("r+b") as file:
+        file.seek(offset)
+        assert file.read(1) == b"\x02"
+        log.write(offset, b"\x03")
+
+
+def truncate_wal_and_delete_database(member: MemberProcess) -> None:
+    """Truncate the WAL and delete the database, so that only peers can detect the loss."""
+    truncate_wal(member)
+    member.database_path().unlink()
+
+
+def empty_wal_and_delete_database(member: MemberProcess) -> None:
+    """Remove all entries and the database, which looks like an interrupted first startup."""
+    log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
+    log.truncate(log.get_entry_frames()[0].start)
+    member.database_path().unlink()
+
+
+@pytest.mark.parametrize(
+    "corrupt", [truncate_wal_and_delete_database, empty_wal_and_delete_database]
+)
+def test_fetched_database_covers_lost_wal_entries(
+    three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
+) -> None:
+    victim = three_members[2]
+    victim.stop()
+    corrupt(victim)
+    victim.start()
+    assert_same_data(three_members)
+
+
+@pytest.mark.parametrize(
+    "corrupt", [flip_bit_in_wal_entry, delete_wal, truncate_wal, change_wal_record_type]
+)
+def test_member_with_lost_wal_rejoins(
+    three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
+) -> None:
+    """The member gets a new ID, because it may have forgotten votes and acknowledged entries."""
+    victim = three_members[2]
+    with GrpcClient(three_members[0].endpoint) as client:
+        old_ids = {member.ID for member in client.call(MEMBER_LIST).members}
+    victim.stop()
+    corrupt(victim)
+    victim.start()
+    with GrpcClient(three_members[0].endpoint) as client:
+
+        def has_three_voters() -> bool:
+            members = client.call(MEMBER_LIST).members
+            return len(members) == 3 and not any(member.isLearner for member in members)
+
+        wait_for(has_three_voters, "three voters")
+        assert len(old_ids & {member.ID for member in client.call(MEMBER_LIST).members}) == 2
+    assert_same_data(three_members)
+
+
+def test_single_member_rebuilds_database_from_wal(members: MemberFactory, kvorum: Path) -> None:
+    member = members(kvorum).start()
+    with GrpcClient(member.endpoint) as client:
+        put_test_keys(client)
+    member.stop()
+    flip_bit_in_each_page(member.database_path())
+    member.start()
+    assert_same_data([member])
+
+
+def test_single_member_reports_lost_record_and_serves_other_keys(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = start_member_with_lost_record(members(kvorum), 7)
+    with GrpcClient(member.endpoint) as client:
+        assert fails_with_data_loss(client, RANGE, key=b"k007")
+        # Other keys are still served, and a put is applied even if its prev_kv is lost.
+        assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == KEY_COUNT - 8
+        with pytest.raises(RpcFailedError, match=CorruptResponseValue.message):
+            client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
+        assert client.call(RANGE, key=b"k007").kvs[0].value == b"new"
+        assert client.call(DELETE_RANGE, key=b"k", range_end=b"l").deleted == KEY_COUNT
+
+
+def fails_with_data_loss(client: GrpcClient, rpc: RpcMethod, **fields: Any) -> bool:
+    reply = client.call_raw(rpc.path, rpc.request(**fields).SerializeToString())
+    return (reply.code, reply.details) == (Code.DATA_LOSS.name, CorruptRecord.message)
+
+
+def test_read_transaction_closes_when_database_receiver_disconnects(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = members(kvorum).start()
+    with GrpcClient(member.endpoint) as client:
+        for number in range(30):
+            response = client.call(PUT, key=b"%d" % number, value=os.urandom(1 << 20))
+
+    def get_open_readers_metric() -> bytes:
+        lines = member.http_get("/metrics")[1].splitlines()
+        return next(
+            line for line in lines if line.startswith(b"etcd_mvcc_db_open_read_transactions ")
+        )
+
+    idle = get_open_readers_metric()
+    with create_connection(("127.0.0.1", member.peer_port)) as receiver:
+        receiver.sendall(
+            b"GET /kvorum/database HTTP/1.1\r\nHost: localhost\r\nX-Etcd-Cluster-ID: %x\r\n\r\n"
+            % response.header.cluster_id
+        )
+        assert receiver.recv(100).startswith(b"HTTP/1.1 200")
+        wait_for(lambda: get_open_readers_metric() != idle, "a read transaction")
+    wait_for(lambda: get_open_readers_metric() == idle, "the end of the read transaction")
+
+
+def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -> None:
+    """Repair endpoints also reject requests without the cluster ID, such as those from a web
+    page."""
+    with GrpcClient(three_members[1].endpoint) as client:
+        member_id = client.call(MEMBER_LIST).header.member_id
+    body = json.dumps({"id": member_id, "peer_urls": [three_members[1].peer_url]})
+
+    def send_peer_request(method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
+        connection = HTTPConnection("127.0.0.1", three_members[0].peer_port, timeout=10)
+        with closing(connection):
+            connection.request(method, path, body if method == "POST" else None, headers)
+            reply = connection.getresponse()
+            return reply.status, reply.read()
+
+    with GrpcClient(three_members[0].endpoint) as client:
+        cluster_header = {"X-Etcd-Cluster-ID": f"{client.call(MEMBER_LIST).header.cluster_id:x}"}
+        assert send_peer_request("POST", "/kvorum/rejoin", {})[0] == 412
+        assert send_peer_request("GET", "/kvorum/database", {})[0] == 412
+        assert send_peer_request("POST", "/kvorum/records", {})[0] == 412
+        status, reason = send_peer_request("POST", "/kvorum/rejoin", cluster_header)
+        assert (status, b"is running" in reason) == (503, True)
+        assert len(client.call(MEMBER_LIST).members) == 3
+
+
+@pytest.mark.parametrize(
+    ("length", "revision"),
+    [(REV_KEY_LEN + 2, 30), (REV_KEY_LEN, 30 ^ 1 << 56), (REV_KEY_LEN, 30 ^ 16)],
+    ids=["longer", "out of order", "of another record"],
+)
+def test_record_with_corrupt_revision_is_repaired(
+    three_members: list[MemberProcess], length: int, revision: int
+) -> None:
+    """The record can never be found by its revision, so the entire database must be replaced."""
+    victim = three_members[2]
+    victim.stop()
+    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
+    flush_key_index(victim.start())
+    with victim.database_path().open("r+b") as file:
+        # In LMDB, the length of a key directly precedes it.
+        node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + encode_rev_key(30, 0)
+        changed = length.to_bytes(2, sys.byteorder) + encode_rev_key(revision, 0)
+        for match in re.finditer(re.escape(node), file.read()):
+            os.pwrite(file.fileno(), changed, match.start())
+    with suppress(RpcFailedError):
+        call_member(victim, HASH_KV)
+    wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")
+    assert_same_data(three_members)

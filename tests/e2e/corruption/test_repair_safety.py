@@ -1,0 +1,808 @@
+"""Regression tests for combinations of corruption and other events in which a repair lost data or
+members."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from kvorum.common.types import LeaseID, MemberID
+from kvorum.config import ServerConfig
+from kvorum.member.backend import Backend, lmdb_pages
+from kvorum.member.membership import ClusterMember
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.repair import scrub_subprocess
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_rejoin
+from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
+from kvorum.pb import etcdserverpb as pb
+from tests.e2e.corruption.corruption_helpers import (
+    KEY_COUNT,
+    PAGE_BYTES,
+    assert_same_data,
+    find_pages_containing,
+    flip_bit_in_database,
+    flush_key_index,
+    make_cas_txn,
+    make_key,
+    make_value,
+    overwrite_database_bytes,
+    put_test_keys,
+    run_suggested_command,
+    start_member_with_lost_record,
+    start_populated_cluster,
+    wait_for_fatal_error,
+)
+from tests.harness.forkserver import run_cli_tool
+from tests.harness.grpc_client import (
+    AUTH_ENABLE,
+    COMPACT,
+    DELETE_RANGE,
+    MEMBER_ADD,
+    MEMBER_LIST,
+    MEMBER_PROMOTE,
+    MEMBER_REMOVE,
+    MEMBER_UPDATE,
+    MOVE_LEADER,
+    PUT,
+    RANGE,
+    STATUS,
+    TXN,
+    GrpcClient,
+    RpcFailedError,
+    make_rpc_method,
+)
+from tests.harness.lessor_helpers import FakeLessor
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+from tests.harness.process_cluster import (
+    call_member,
+    format_initial_cluster,
+    get_learner_flags,
+    join_cluster,
+    pause_members,
+    sort_leader_first,
+    start_cluster,
+    start_members,
+)
+from tests.harness.random_seeds import make_rng
+from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.wal_corruption import (
+    WalSegmentEditor,
+    copy_sparse_directory,
+    flip_bit_in_middle_entry,
+)
+
+USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
+    make_rpc_method("Auth", name, f"Auth{name}")
+    for name in ("UserAdd", "UserDelete", "UserList", "UserGrantRole")
+)
+
+
+def corrupt_wal(member: MemberProcess) -> None:
+    flip_bit_in_middle_entry(WalSegmentEditor(member.wal_files()[-1], make_rng()))
+
+
+def read_live_index_row(index: Path, name: bytes) -> bytes:
+    """Return a key and its value as they are stored in the index."""
+    with (
+        lmdb.open(str(index), subdir=False, readonly=True, lock=False, max_dbs=20) as env,
+        env.begin() as txn,
+    ):
+        rows = txn.cursor(env.open_db(b"live", txn, create=False))
+        return next(row_key + value for row_key, value in rows if row_key.endswith(name))
+
+
+def replace_bytes_in_file(path: Path, old: bytes, new: bytes) -> int:
+    """Overwrite each occurrence of ``old`` in a file that is in use. Return the count."""
+    assert len(old) == len(new)
+    with path.open("r+b") as file:
+        matches = list(re.finditer(re.escape(old), file.read()))
+        for match in matches:
+            os.pwrite(file.fileno(), new, match.start())
+    return len(matches)
+
+
+def start_and_grow_cluster(members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
+    """Start a single member, add two more, and return all three."""
+    cluster = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    for name in ("second", "third"):
+        cluster.append(join_cluster(members(kvorum, name=name), cluster))
+    assert_same_data(cluster)
+    return cluster
+
+
+# Applying entries
+
+
+def test_apply_waits_for_record_after_failed_repair(three_members: list[MemberProcess]) -> None:
+    leader, other, follower = sort_leader_first(three_members)
+    flush_key_index(follower)
+    assert flip_bit_in_database(follower, make_value(2))
+    with pause_members(leader, other), pytest.raises(RpcFailedError):
+        call_member(follower, RANGE, key=make_key(2), serializable=True, timeout=1)
+    assert call_member(other, TXN, **make_cas_txn(2, b"new")).succeeded
+    assert_same_data(three_members)
+    assert call_member(follower, RANGE, key=make_key(2)).kvs[0].value == b"new"
+
+
+def test_single_member_applies_txn_on_corrupt_record_like_wal_replay(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    flush_key_index(member)
+    assert flip_bit_in_database(member, make_value(2))
+    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):  # outcome unknown, not rejected
+        call_member(member, TXN, **make_cas_txn(2, b"new"))
+    assert_same_data([member])
+    assert call_member(member, RANGE, key=make_key(2)).kvs[0].value == b"new"
+
+
+def test_single_member_exits_if_txn_needs_lost_record(members: MemberFactory, kvorum: Path) -> None:
+    member = start_member_with_lost_record(members(kvorum), 7)
+    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
+        call_member(member, TXN, **make_cas_txn(7, b"new"))
+    assert "these revisions: 9." in run_suggested_command(wait_for_fatal_error(member))
+    assert_same_data([member.start()], KEY_COUNT - 1)
+
+
+def test_two_members_repair_each_other(three_members: list[MemberProcess]) -> None:
+    *running, down = sort_leader_first(three_members)
+    down.stop()
+    flush_key_index(running[1])
+    assert_same_data(running)
+    for number in range(KEY_COUNT):
+        assert flip_bit_in_database(running[number % 2], make_value(number))
+    with GrpcClient(running[0].endpoint) as client, ThreadPoolExecutor(4) as pool:
+        results = pool.map(lambda n: client.call(TXN, **make_cas_txn(n, b"new")), range(KEY_COUNT))
+        assert all(result.succeeded for result in results)
+    assert_same_data(running)
+    assert not any("starting again" in member.log_text() for member in running)
+
+
+def test_starting_member_fetches_records_from_corrupt_peer(
+    three_members: list[MemberProcess],
+) -> None:
+    """Both databases are corrupt, but each member has the record that the other lacks."""
+    running, starting, down = three_members
+    assert_same_data(three_members)
+    for member in (starting, down):
+        member.stop()
+    for number, member in enumerate((running, starting)):
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
+    starting.start()
+    assert "its database is damaged, too" in starting.log_text()
+    assert_same_data([running, starting])
+
+
+def test_error_explains_how_to_copy_records_to_waiting_member(
+    three_members: list[MemberProcess],
+) -> None:
+    """The running member does not have the last record, and cannot get it without a quorum."""
+    starting, other, running = sort_leader_first(three_members)
+    assert_same_data(three_members)
+    flush_key_index(running)
+    running.stop()
+    call_member(starting, PUT, key=make_key(KEY_COUNT), value=make_value(KEY_COUNT))
+    other.stop()
+    starting.stop()
+    for number, member in ((0, running), (KEY_COUNT, starting)):
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
+    running.spawn()
+    starting.spawn()
+    message = wait_for_fatal_error(starting).replace("DIRECTORY", str(running.data_dir))
+    running.kill()
+    run_suggested_command(message.replace("COPY", str(starting.database_path())))
+    start_members(three_members)
+    assert_same_data(three_members, KEY_COUNT + 1)
+
+
+def test_leader_repairs_many_records_without_losing_leadership(
+    three_members: list[MemberProcess],
+) -> None:
+    leader = sort_leader_first(three_members)[0]
+    puts = [pb.PutRequest(key=b"many-%04d" % n, value=b"one-of-many") for n in range(1000)]
+    with GrpcClient(leader.endpoint) as client:
+        replies = client.call_concurrently(PUT.path, [put.SerializeToString() for put in puts])
+        assert all(reply.ok for reply in replies)
+        flush_key_index(leader)
+        term = client.call(STATUS).raftTerm
+        assert flip_bit_in_database(leader, b"one-of-many") >= len(puts)
+        kvs = client.call(RANGE, key=b"many-", range_end=b"many.").kvs
+        assert [kv.value for kv in kvs] == [put.value for put in puts]
+        assert client.call(STATUS).raftTerm == term
+    assert "starting again" not in leader.log_text()
+
+
+def test_member_suggests_replacement_if_only_etcd_peers_have_record(
+    members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
+) -> None:
+    cluster = [
+        members(binary, name=f"m{n}") for n, binary in enumerate([etcd35.etcd] * 2 + [kvorum])
+    ]
+    victim = start_populated_cluster(cluster)[2]
+    flush_key_index(victim)
+    victim.stop()
+    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
+    assert flip_bit_in_database(victim, make_value(7))
+    with pytest.raises(RpcFailedError):
+        call_member(victim.start(), RANGE, key=make_key(7))
+    assert "member remove" in wait_for_fatal_error(victim)
+
+
+# Sources for a replacement database
+
+
+def test_restored_member_does_not_rebuild_database_from_wal(
+    members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
+    [source], member = start_populated_cluster([members(kvorum)]), members(kvorum)
+    backup = str(tmp_path / "backup.db")
+    save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
+    restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
+    assert run_cli_tool(save, {}).code == run_cli_tool(restore, {}).code == 0
+    member.start().stop()
+    member.database_path().unlink()
+    member.spawn()
+    run_suggested_command(wait_for_fatal_error(member).replace("BACKUP", backup))
+    assert_same_data([member.start()])
+
+
+def test_wal_is_not_replayed_with_different_max_learners(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = start_populated_cluster([members(kvorum)], "--max-learners=2")
+    member.stop()
+    member.database_path().unlink()
+    member.flags.append("--max-learners=1")
+    member.spawn()
+    assert "restore a backup" in wait_for_fatal_error(member)
+    member.flags.pop()
+    assert_same_data([member.start()])
+
+
+def test_corrupt_peer_database_is_not_installed(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    assert_same_data(three_members)
+    victim.stop()
+    victim.database_path().unlink()
+    manifest = DataDirManifest(victim.data_dir / "member")
+    first = (manifest.data.peer_urls or [])[0]
+    [source] = [member for member in three_members if member.peer_url == first]
+    manifest.update(log_is_complete=False)
+    flush_key_index(source)
+    assert flip_bit_in_database(source, make_value(30))
+    victim.start()
+    assert "its database is damaged, too" in victim.log_text()
+    assert_same_data(three_members)
+
+
+def test_outdated_database_is_replaced(members: MemberFactory, kvorum: Path) -> None:
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    start_cluster(cluster, "--snapshot-count=20")
+    victim = cluster[2]
+    victim.stop()
+    older = victim.database_path().read_bytes()
+    with GrpcClient(victim.start().endpoint) as client:
+        put_test_keys(client)
+    victim.stop()
+    victim.database_path().write_bytes(older)
+    victim.start()
+    assert_same_data(cluster)
+
+
+def test_zeroed_page_is_repaired_on_next_start(members: MemberFactory, kvorum: Path) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    member.stop()
+    for offset in find_pages_containing(member, make_value(30)):
+        overwrite_database_bytes(member, offset, bytes(PAGE_BYTES))
+    assert_same_data([member.start()])
+
+
+# Tables
+
+
+def test_missing_table_does_not_disable_authentication(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    call_member(victim, USER_ADD, name="root", password="password")
+    call_member(victim, USER_GRANT, user="root", role="root")
+    call_member(victim, AUTH_ENABLE)
+    victim.stop()
+    assert flip_bit_in_database(victim, b"\x04\x00auth")  # the length-prefixed table name
+    with pytest.raises(RpcFailedError, match="user name is empty"):
+        call_member(victim.start(), RANGE, key=make_key(0))
+
+
+def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    for name in ("stays-here", "has-left"):
+        call_member(victim, USER_ADD, name=name, password="password")
+    flush_key_index(victim)
+    *_, older = (
+        page
+        for page in find_pages_containing(victim, b"has-left").values()
+        if b"stays-here" in page
+    )
+    call_member(victim, USER_DELETE, name="has-left")
+    victim.stop()
+    for offset in find_pages_containing(victim, b"stays-here"):
+        overwrite_database_bytes(victim, offset + 8, older[8:])  # a page starts with its number
+    assert call_member(victim.start(), USER_LIST).users == ["stays-here"]
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_stale_index_does_not_resurrect_deleted_key(
+    members: MemberFactory, kvorum: Path, has_log: bool
+) -> None:
+    """With an older row in the index, a compaction deletes the tombstone and keeps the put."""
+    [member] = start_populated_cluster([members(kvorum)], "--self-check-interval=0")
+    index = member.database_path().with_name("index.mdb")
+
+    def write_and_compact() -> None:
+        call_member(
+            member,
+            COMPACT,
+            revision=call_member(member, PUT, key=b"a").header.revision,
+            physical=True,
+        )
+
+    call_member(member, PUT, key=make_key(7), value=b"older")
+    write_and_compact()
+    with pause_members(member):
+        older = read_live_index_row(index, make_key(7))
+    call_member(member, PUT, key=make_key(7), value=b"deleted")
+    write_and_compact()
+    with pause_members(member):
+        assert replace_bytes_in_file(index, read_live_index_row(index, make_key(7)), older)
+    call_member(member, DELETE_RANGE, key=make_key(7))
+    write_and_compact()
+    member.stop()
+    if has_log:
+        assert_same_data([member.start()], KEY_COUNT - 1)
+    else:
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        member.spawn()
+        message = wait_for_fatal_error(member)
+        assert "deleted keys may have come back" in message
+        run_suggested_command(message)
+        assert call_member(member.start(), RANGE, key=make_key(8)).count == 1
+
+
+def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
+    path, versions = tmp_path / "kvorum.mdb", []
+    with closing(Backend(path)) as backend:
+        store = Store(backend, FakeLessor(5))
+        store.restore()
+        for size in range(10):
+            store.put(b"key", bytes(size % 3 * 3 * PAGE_BYTES), LeaseID(0))
+            backend.commit_now()
+            with closing(lmdb_pages._PageReader(path)) as file:
+                offset = file.free_list[1] * PAGE_BYTES
+            versions.append(path.read_bytes()[offset + 8 : offset + PAGE_BYTES])
+    scrub = [sys.executable, "-m", scrub_subprocess.__name__, str(path), "urgent"]
+    assert subprocess.run(scrub, check=False).returncode == 0
+    with path.open("r+b") as database_file:
+        os.pwrite(database_file.fileno(), versions[0], offset + 8)
+    assert "free pages" in subprocess.run(scrub, check=False, capture_output=True, text=True).stderr
+
+
+def test_migration_to_etcd_rejects_database_marked_corrupt(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = members(kvorum).start()
+    member.stop()
+    DataDirManifest(member.data_dir / "member").update(fault=StorageFault.DIVERGED)
+    migrate = ["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"]
+    assert "found damage" in run_cli_tool(migrate, {}).stderr
+    assert member.database_path().exists()
+
+
+# Directories
+
+
+@pytest.mark.parametrize("leftover_flags", [[], ["--force-new-cluster"]], ids=["normal", "forced"])
+def test_rolled_back_leader_does_not_lose_committed_entries(
+    members: MemberFactory, kvorum: Path, leftover_flags: list[str]
+) -> None:
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    for member in cluster:
+        member.flags += leftover_flags
+        member.initial_cluster = format_initial_cluster(cluster)
+    start_members(cluster[:2])
+    leader, lagging = sort_leader_first(cluster[:2])
+    # The member that will have the writes must not win an election by chance.
+    up_to_date = cluster[2]
+    up_to_date.flags.append("--election-timeout=5000")
+    with GrpcClient(up_to_date.start().endpoint) as client:
+        put_test_keys(client)
+    with pause_members(leader):
+        copy_sparse_directory(leader.data_dir, leader.directory / "older")
+    lagging.stop()
+    for number in range(KEY_COUNT, KEY_COUNT + 30):
+        call_member(leader, PUT, key=make_key(number))
+    leader.kill()
+    copy_sparse_directory(leader.directory / "older", leader.data_dir)
+    leader.spawn()
+    lagging.start()
+    assert_same_data(cluster, KEY_COUNT + 30)
+
+
+@pytest.mark.parametrize("steps", range(3))
+def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: int) -> None:
+    """A rebuild first moves the original database away, then fills a new one."""
+    database, manifest = tmp_path / "kvorum.mdb", DataDirManifest(tmp_path)
+    database.write_text("original")
+    manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=StorageFault.SUSPECT)
+    if steps:
+        database.replace(tmp_path / "kvorum.mdb.damaged")
+        database.write_text("partial" if steps == 2 else "")
+    undo_unfinished_rebuild(database, tmp_path / "wal", manifest)
+    if steps == 1:
+        assert manifest.data.is_rebuilding  # startup is about to fill the new database
+    else:
+        assert (database.read_text(), manifest.data.fault) == ("original", StorageFault.SUSPECT)
+
+
+def test_rebuild_finishes_without_peers(three_members: list[MemberProcess]) -> None:
+    for member in three_members:
+        member.stop()
+    victim = three_members[0]
+    victim.database_path().unlink()
+    victim.spawn()
+    wait_for(lambda: "rebuilding the damaged database" in victim.log_text(), "the rebuild")
+    wait_for(
+        lambda: not DataDirManifest(victim.data_dir / "member").data.is_rebuilding,
+        "the end of the rebuild",
+    )
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_force_new_cluster_member_does_not_repair_from_old_cluster(
+    three_members: list[MemberProcess], has_manifest: bool
+) -> None:
+    forced, *former = three_members
+    for member in three_members:
+        member.stop()
+    forced.flags.append("--force-new-cluster")
+    call_member(forced.start(), PUT, key=make_key(KEY_COUNT))
+    forced.stop()
+    start_members(former)
+    with GrpcClient(former[0].endpoint) as client:
+        put_test_keys(client)
+    forced.database_path().unlink()
+    if has_manifest:
+        assert_same_data([forced.start()], KEY_COUNT + 1)
+    else:
+        (forced.data_dir / "member" / "manifest").unlink()
+        forced.spawn()
+        assert "it lists a member that has been removed" in wait_for_fatal_error(forced)
+
+
+def test_running_old_member_does_not_corrupt_restored_member(
+    three_members: list[MemberProcess], tmp_path: Path
+) -> None:
+    former, *others = sort_leader_first(three_members)
+    backup = str(tmp_path / "backup.db")
+    run_suggested_command(f"`kvorumctl --endpoints={former.endpoint} snapshot save {backup}`")
+
+    def restore_member(member: MemberProcess) -> None:
+        member.stop()
+        shutil.rmtree(member.data_dir)
+        run_suggested_command(
+            f"`kvorumutl snapshot restore {backup} --data-dir={member.data_dir}"
+            f" --name={member.name} --initial-advertise-peer-urls={member.peer_url}"
+            f" --initial-cluster={format_initial_cluster(three_members)}`"
+        )
+
+    restore_member(others[0])
+    others[0].spawn()
+    assert "stop all former members" in wait_for_fatal_error(others[0])
+    for member in (former, others[1]):
+        restore_member(member)
+    start_members(three_members)
+    assert_same_data(three_members)
+
+
+def test_member_joining_after_salvage_gets_same_data(members: MemberFactory, kvorum: Path) -> None:
+    first = start_member_with_lost_record(members(kvorum, name="first"), 7)
+    first.stop()
+    run_suggested_command(f"`kvorumutl salvage --data-dir={first.data_dir}`")
+    assert_same_data(
+        [first.start(), join_cluster(members(kvorum, name="second"), [first])], KEY_COUNT - 1
+    )
+
+
+def test_member_exits_if_database_file_is_replaced(members: MemberFactory, kvorum: Path) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    with pause_members(member):
+        shutil.copy(member.database_path(), member.directory / "older")
+    (member.directory / "older").replace(member.database_path())
+    assert member.wait_exit(timeout=60) == 1
+    assert_same_data([member.start()])
+
+
+def test_unfinished_restore_does_not_bootstrap_empty_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    (member.data_dir / "lost+found").mkdir()
+    member.stop()
+    corrupt_wal(member)
+    member.spawn()
+    move, restore = re.findall("`([^`]+)`", wait_for_fatal_error(member))[0].split(" && ")
+    run_suggested_command(f"`{move}`")
+    member.spawn()
+    assert "a restore has not finished" in wait_for_fatal_error(member)
+    run_suggested_command(f"`{restore}`")
+    assert_same_data([member.start()])
+
+
+def test_recovery_advice_prefers_learner_to_backup(members: MemberFactory, kvorum: Path) -> None:
+    [voter] = start_populated_cluster([members(kvorum, name="voter")])
+    join_cluster(members(kvorum, name="learner"), [voter], is_learner=True)
+    voter.stop()
+    voter.database_path().unlink()
+    corrupt_wal(voter)
+    voter.spawn()
+    assert "restart learner once with --force-new-cluster" in wait_for_fatal_error(voter)
+
+
+def test_replaced_member_does_not_reuse_original_id(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    victim.stop()
+    corrupt_wal(victim)
+    (victim.data_dir / "member.damaged-1700000000").mkdir()  # from an earlier restore
+    victim.start().stop()
+    shutil.rmtree(victim.data_dir)
+    victim.spawn()
+    assert "has been replaced by" in wait_for_fatal_error(victim)
+    victim.flags.append("--initial-cluster-state=existing")
+    victim.start()
+    assert_same_data(three_members)
+
+
+def test_member_rejects_copy_of_peer_data_dir(three_members: list[MemberProcess]) -> None:
+    _, owner, other = three_members
+    other.stop()
+    with pause_members(owner):
+        copy_sparse_directory(owner.data_dir, other.data_dir)
+    other.spawn()
+    assert f"belongs to {owner.name}" in wait_for_fatal_error(other)
+    shutil.rmtree(other.data_dir)
+    other.flags.append("--initial-cluster-state=existing")
+    other.start()
+    assert_same_data(three_members)
+
+
+def test_single_member_with_truncated_wal_suggests_recovery(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
+    member.stop()
+    [log] = member.wal_files()
+    os.truncate(log, log.read_bytes().rindex(make_value(KEY_COUNT - 1)))
+    member.spawn()
+    run_suggested_command(wait_for_fatal_error(member))
+    assert_same_data([member.start()])
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_separate_wal_dir_is_not_renamed(
+    members: MemberFactory, kvorum: Path, tmp_path: Path, size: int
+) -> None:
+    """A separate WAL directory is usually a mount point, which cannot be renamed."""
+    cluster = [members(kvorum, name=f"m{number}") for number in range(size)]
+    victim, wal = cluster[0], tmp_path / "wal"
+    victim.flags.append(f"--wal-dir={wal}")
+    assert_same_data(start_populated_cluster(cluster))
+    victim.stop()
+    inode, [segment] = wal.stat().st_ino, wal.glob("*.wal")
+    flip_bit_in_middle_entry(WalSegmentEditor(segment, make_rng()))
+    if size == 1:
+        victim.spawn()
+        run_suggested_command(wait_for_fatal_error(victim))
+    victim.start()
+    assert_same_data(cluster)
+    assert wal.stat().st_ino == inode
+    assert len(list(wal.glob("damaged-*/*.wal"))) == 1
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_recovery_is_suggested_if_all_members_have_corrupt_records(
+    three_members: list[MemberProcess], has_copy: bool
+) -> None:
+    assert_same_data(three_members)
+    for number, member in enumerate(three_members):
+        member.stop()
+        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip_bit_in_database(member, make_value(number))
+    first = three_members[0]
+    first.spawn()
+    message = wait_for_fatal_error(first)
+    if has_copy:
+        run_suggested_command(message.replace("COPY", str(three_members[1].database_path())))
+        start_members(three_members)
+        assert_same_data(three_members)
+    else:
+        run_suggested_command(message.partition("permanently lost")[2])
+        assert_same_data([first.start()], KEY_COUNT - 1)
+
+
+def test_salvage_rejects_the_records_of_another_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member, other = start_member_with_lost_record(members(kvorum), 0), members(kvorum).start()
+    call_member(other, PUT, key=make_key(0), value=b"the same revision")
+    member.stop()
+    other.stop()
+    flags = [f"--data-dir={member.data_dir}", f"--from={other.database_path()}"]
+    assert "no intact copy" in run_cli_tool(["kvorumutl", "salvage", *flags], {}).stderr
+
+
+# Membership
+
+
+def test_rejoining_voter_and_learner_keep_their_roles(
+    three_members: list[MemberProcess], members: MemberFactory, kvorum: Path
+) -> None:
+    """The learner occupies the only learner slot, so the voter cannot rejoin as a learner."""
+    learner = join_cluster(members(kvorum, name="learner"), three_members, is_learner=True)
+    before = get_learner_flags(three_members[0])
+    for victim in (learner, three_members[2]):
+        ids = {member.ID for member in call_member(three_members[0], MEMBER_LIST).members}
+        victim.stop()
+        corrupt_wal(victim)
+        victim.spawn()
+
+        def has_rejoined(ids: set[int] = ids) -> bool:
+            listed = call_member(three_members[0], MEMBER_LIST).members
+            return any(member.name and member.ID not in ids for member in listed)
+
+        wait_for(has_rejoined, f"the return of {victim.name}", interval=0.1)
+        assert get_learner_flags(three_members[0]) == before
+    assert_same_data(three_members)
+
+
+def test_initial_member_finds_peers_that_joined_later(members: MemberFactory, kvorum: Path) -> None:
+    cluster = start_and_grow_cluster(members, kvorum)
+    cluster[0].stop()
+    corrupt_wal(cluster[0])
+    cluster[0].start()
+    assert_same_data(cluster)
+
+
+def test_initial_member_without_data_dir_does_not_remain_separate_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = start_and_grow_cluster(members, kvorum)
+    first = cluster[0]
+    first.kill()
+    shutil.rmtree(first.data_dir)
+    first.spawn()
+    run_suggested_command(wait_for_fatal_error(first))
+    first.start()
+    assert_same_data(cluster)
+
+
+def test_initial_member_detects_rollback_after_removing_peer(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [first] = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    mistyped = call_member(
+        first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True
+    ).member
+    call_member(first, MEMBER_REMOVE, ID=mistyped.ID)
+    with pause_members(first):
+        copy_sparse_directory(first.data_dir, first.directory / "older")
+    second = join_cluster(members(kvorum, name="second"), [first])
+    first.kill()
+    copy_sparse_directory(first.directory / "older", first.data_dir)
+    first.spawn()
+    assert "lost or rolled back" in wait_for_fatal_error(first)
+    starts = first.log_text().count("ready to serve client requests")
+    first.spawn()
+    assert "lost or rolled back" in wait_for_fatal_error(first)
+    assert first.log_text().count("ready to serve client requests") == starts
+    second.kill()
+    assert_same_data([first.start()])  # stopping its peers lets it start alone, as advised
+
+
+def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [first] = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    second = join_cluster(members(kvorum, name="second"), [first], is_learner=True)
+    first.stop()
+    first.start()  # so that the database lists the learner
+    with pause_members(first):
+        copy_sparse_directory(first.data_dir, first.directory / "older")
+    id = call_member(second, STATUS).header.member_id
+
+    def try_promote() -> bool:
+        with suppress(RpcFailedError):  # until the learner has caught up
+            return bool(call_member(first, MEMBER_PROMOTE, ID=id))
+        return False
+
+    wait_for(try_promote, "the promotion")
+    third = join_cluster(members(kvorum, name="third"), [first, second])
+    call_member(first, PUT, key=make_key(KEY_COUNT))
+    first.kill()
+    copy_sparse_directory(first.directory / "older", first.data_dir)
+    assert_same_data([first.start(), second, third], KEY_COUNT + 1)
+
+
+def test_member_accepts_leader_added_while_it_was_down(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
+    leader, follower, offline = sort_leader_first(
+        start_populated_cluster(cluster, "--strict-reconfig-check=false")
+    )
+    offline.stop()
+    new = members(kvorum, name="new")
+    call_member(leader, MEMBER_ADD, peerURLs=[new.peer_url])
+    new.initial_cluster = format_initial_cluster((*cluster, new))
+    new.flags.append("--initial-cluster-state=existing")
+    id = call_member(new.start(), STATUS).header.member_id
+    call_member(sort_leader_first([leader, follower, new])[0], MOVE_LEADER, targetID=id)
+    offline.spawn()
+    offline.wait_ready(timeout=15)
+
+
+def test_member_with_updated_url_is_not_added_twice(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    id = call_member(victim, STATUS).header.member_id
+    url = victim.peer_url.replace("127.0.0.1", "localhost")
+    call_member(victim, MEMBER_UPDATE, ID=id, peerURLs=[url])
+    victim.stop()
+    corrupt_wal(victim)
+    victim.spawn()
+    flag = f"--initial-advertise-peer-urls={url}"
+    assert flag in wait_for_fatal_error(victim)
+    victim.flags += [flag, f"--initial-cluster={victim.name}={url}"]
+    victim.start()
+    assert len(call_member(victim, MEMBER_LIST).members) == 3
+    assert_same_data(three_members)
+
+
+def test_initial_member_without_manifest_does_not_assume_it_is_alone(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = start_and_grow_cluster(members, kvorum)
+    first = cluster[0]
+    first.stop()
+    DataDirManifest(first.data_dir / "member").path.unlink()
+    corrupt_wal(first)
+    first.spawn()
+    assert "list them in --initial-cluster" in wait_for_fatal_error(first)
+    first.flags.append(f"--initial-cluster={cluster[-1].initial_cluster}")
+    first.start()
+    assert_same_data(cluster)
+
+
+def test_interrupted_rejoin_keeps_original_files(tmp_path: Path) -> None:
+    config = ServerConfig(data_dir=str(tmp_path))
+    local, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
+    for content in ("original", "second attempt", "third attempt"):
+        (tmp_path / "member" / "wal").mkdir(parents=True)
+        (tmp_path / "member" / "wal" / f"{0:016x}-{0:016x}.wal").touch()
+        (tmp_path / "member" / "file").write_text(content)
+        prepare_to_rejoin(config, ClusterView(other.peer_urls[0], 7, [local, other], local))
+    assert (tmp_path / "member.damaged" / "file").read_text() == "original"

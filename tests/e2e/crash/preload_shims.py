@@ -1,0 +1,41 @@
+"""Builds LD_PRELOAD libraries that intercept a server's system calls."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from tests.harness.member_process import MemberProcess
+from tests.harness.prerequisites import skip_unless
+
+WAL_SYNC_MODES: Final = {
+    "aio": {},
+    "aio-queue-full": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EAGAIN)},
+    "aio-rejected": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EINVAL)},
+    "aio-missing": {"REFUSE_SHIM_CALL": "io_setup", "REFUSE_SHIM_ERRNO": str(errno.ENOSYS)},
+}
+"""The environment for each way of syncing the WAL: kernel AIO, or a thread after one of three AIO
+errors."""
+
+
+def build_shims(directory: Path, *names: str) -> str:
+    """Compile shims into ``directory``, and return the value for LD_PRELOAD."""
+    compiler = shutil.which("cc") or shutil.which("gcc")
+    skip_unless(compiler is not None, "no C compiler for the shim")
+    libraries = []
+    for name in names:
+        library = directory / f"{name}.so"
+        source = Path(__file__).with_name(f"{name}.c")
+        flags = ["-shared", "-fPIC", "-O1", "-pthread", "-o", str(library)]
+        subprocess.run([str(compiler), *flags, str(source), "-ldl"], check=True)
+        libraries.append(str(library))
+    return ":".join(libraries)
+
+
+def assert_wal_sync_mode(member: MemberProcess, sync_mode: str) -> None:
+    """Assert that the member logged the expected WAL sync mode. Requires log level info."""
+    uses_thread = "syncing the write-ahead log in a separate thread" in member.log_text()
+    assert uses_thread == (sync_mode in ("aio-rejected", "aio-missing")), member.log_text()

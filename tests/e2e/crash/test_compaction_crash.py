@@ -1,0 +1,108 @@
+"""Tests that a compaction interrupted by a crash is redone, with the same result as without the
+crash."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+from kvorum.common import failpoint
+from kvorum.common.types import LeaseID
+from kvorum.member.backend import Backend
+from kvorum.member.mvcc.store import Store
+from tests.harness.compaction_runner import run_compaction
+
+NO_LEASE = LeaseID(0)
+FAILPOINT_EXIT_CODE = 2
+COMPACT_REVISION = 60
+
+
+async def open_store(path: Path) -> Store:
+    store = Store(Backend(path, loop=asyncio.get_running_loop(), batch_interval=3600))
+    store.restore()
+    return store
+
+
+def populate_store(store: Store) -> None:
+    for i in range(80):
+        store.put(b"%d" % (i % 7), b"%d" % i, NO_LEASE)
+        if i % 9 == 0:
+            txn = store.begin_write()
+            txn.delete_range(b"%d" % (i % 7), b"")
+            txn.end()
+
+
+async def capture_visible_state(store: Store) -> list[object]:
+    """Return the KV hash and the keys at every revision that clients can still read."""
+    kv_hash, _ = await store.hash_kv(store.rev)
+    revs = range(COMPACT_REVISION, store.rev + 1)
+    return [kv_hash, *(store.range_kvs(b"\x00", b"\x00", rev=rev).kvs for rev in revs)]
+
+
+async def compute_state_without_crash(path: Path) -> list[object]:
+    store = await open_store(path)
+    populate_store(store)
+    await run_compaction(store.compact(COMPACT_REVISION), sleep=0)
+    result = await capture_visible_state(store)
+    result.append(list(store.backend.scan("key")))
+    store.backend.close()
+    return result
+
+
+COMPACTION_FAILPOINTS = {
+    "compactBeforeCommitScheduledCompact": False,
+    "compactAfterCommitScheduledCompact": False,
+    "compactAfterAcquiredBatchTxLock": True,
+    "compactBeforeCommitBatch": True,
+    "compactAfterCommitBatch": True,
+    "compactBeforeSetFinishedCompact": True,
+    "compactAfterSetFinishedCompact": True,
+}
+"""Whether the scheduled compact revision is on disk at each failpoint.
+
+At the second failpoint, etcd has already committed it. Kvorum's commit is still pending, which is
+safe because the request is in the Raft log.
+"""
+
+
+@pytest.mark.parametrize("name", COMPACTION_FAILPOINTS)
+def test_compaction_completes_after_crash(tmp_path: Path, name: str) -> None:
+    async def crash_during_compaction() -> None:
+        store = await open_store(tmp_path / "kvorum.mdb")
+        populate_store(store)
+        await store.backend.commit()
+        failpoint.enable(name, "2*off->panic" if "Batch" in name else "panic")
+        await run_compaction(store.compact(COMPACT_REVISION), batch_limit=10, sleep=0)
+
+    pid = os.fork()
+    if pid == 0:
+        try:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+            asyncio.run(crash_during_compaction())
+        finally:
+            os._exit(99)
+    _, status = os.waitpid(pid, 0)
+    assert os.waitstatus_to_exitcode(status) == FAILPOINT_EXIT_CODE
+
+    async def recover_and_verify() -> None:
+        store = await open_store(tmp_path / "kvorum.mdb")
+        assert [job.rev for job in store.compactions] == [COMPACT_REVISION] * COMPACTION_FAILPOINTS[
+            name
+        ]
+        job = (
+            store.compactions[0] if COMPACTION_FAILPOINTS[name] else store.compact(COMPACT_REVISION)
+        )
+        (tmp_path / "other").mkdir()
+        expected = await compute_state_without_crash(tmp_path / "other" / "kvorum.mdb")
+        store.hashes.clear()
+        assert await capture_visible_state(store) == expected[:-1]
+        await run_compaction(job, sleep=0)
+        store.hashes.clear()
+        assert await capture_visible_state(store) == expected[:-1]
+        assert list(store.backend.scan("key")) == expected[-1]
+        store.backend.close()
+
+    asyncio.run(recover_and_verify())

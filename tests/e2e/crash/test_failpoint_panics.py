@@ -1,0 +1,174 @@
+"""Panics the server at each failpoint under load, and checks that no write is lost or partially
+applied."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.crash.client_history import HistoryRecorder
+from tests.e2e.crash.crash_runner import CrashRunner
+from tests.e2e.crash.workload import (
+    ClientState,
+    ClientWorker,
+    WorkloadEpoch,
+    compact_old_revisions,
+    make_client_states,
+)
+from tests.harness.failpoint_client import FailpointClient
+from tests.harness.grpc_client import LEASE_TTL, GrpcClient
+from tests.harness.member_process import MemberFactory
+from tests.harness.prerequisites import require_prerequisite, skip_unless
+
+MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60"]
+FAILPOINT_TIMEOUT_SECONDS = 60.0
+
+# Failpoints, grouped by the activity that reaches them.
+WORKLOAD_FAILPOINTS = [
+    "raftBeforeSave",
+    "raftAfterSave",
+    "raftBeforeLeaderSend",
+    "raftBeforeAdvance",
+    "raftBeforeSaveSnap",
+    "raftAfterSaveSnap",
+    "raftAfterWALRelease",
+    "raftBeforeWALSaveSnaphot",
+    "walBeforeSync",
+    "walAfterSync",
+    "beforeCommit",
+    "afterCommit",
+    "beforeStartDBTxn",
+    "afterStartDBTxn",
+    "beforeWritebackBuf",
+    "afterWritebackBuf",
+    "commitBeforePreCommitHook",
+    "commitAfterPreCommitHook",
+    "beforeApplyOneEntryNormal",
+    "beforeSendWatchResponse",
+    "beforeLookupWhenLeaseTimeToLive",
+    "beforeRangeStreamChunk",
+]
+COMPACTION_FAILPOINTS = [
+    "compactBeforeSetFinishedCompact",
+    "compactAfterSetFinishedCompact",
+    "compactBeforeCommitBatch",
+    "compactAfterCommitBatch",
+    "compactAfterAcquiredBatchTxLock",
+    "compactBeforeCommitScheduledCompact",
+    "compactAfterCommitScheduledCompact",
+]
+DEFRAG_FAILPOINTS = ["defragBeforeCopy", "defragBeforeRename"]
+STARTUP_FAILPOINTS = ["beforeApplyOneConfChange", "beforePublishing"]
+
+# A single member never reaches the failpoints for followers, received snapshots or forwarded lease
+# requests. Failpoints that return an error instead of crashing are also excluded.
+EXCLUDED_FAILPOINTS = {
+    "raftBeforeFollowerSend",
+    "raftDropHeartbeat",
+    "raftBeforeApplySnap",
+    "raftAfterApplySnap",
+    "applyBeforeOpenSnapshot",
+    "applyAfterOpenSnapshot",
+    "afterIsMemberExist",
+    "beforeCheckpointInLeaseRenew",
+    "beforeLookupWhenForwardLeaseTimeToLive",
+    "beforeServeHTTPLeaseRenew",
+    "defragOpenFileError",
+    "defragdbFail",
+}
+DEFAULT_FAILPOINTS = {
+    "raftBeforeSave",
+    "commitAfterPreCommitHook",
+    "compactBeforeSetFinishedCompact",
+}
+
+
+def skip_if_long_only(name: str, config: pytest.Config) -> None:
+    if name not in DEFAULT_FAILPOINTS and not config.getoption("long"):
+        pytest.skip("only runs with --long")
+
+
+@pytest.mark.parametrize("name", [*WORKLOAD_FAILPOINTS, *COMPACTION_FAILPOINTS, *DEFRAG_FAILPOINTS])
+def test_panic_under_load_loses_no_data(
+    members: MemberFactory, kvorum: Path, seed: int, name: str, pytestconfig: pytest.Config
+) -> None:
+    skip_if_long_only(name, pytestconfig)
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
+    member.start()
+    skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
+    runner = CrashRunner(member, seed, make_clients_for_failpoint(name, seed))
+    if name in COMPACTION_FAILPOINTS:
+        runner.run_crash_cycle(runner.kill_at_random_time)  # so that there is something to compact
+    # Start the compactor only after setting the failpoint, or there may be nothing left to compact.
+    compactor = runner.client_states.pop("compact1", None)
+
+    def panic_at_failpoint(epoch: WorkloadEpoch) -> None:
+        assert epoch.recorder.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
+        failpoints.set(name, "panic")
+        if compactor is not None:
+            worker = ClientWorker(epoch, compactor, compact_old_revisions)
+            epoch.workers.append(worker)
+            worker.thread.start()
+        trigger_failpoint(name, member.endpoint)
+        assert member.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
+        assert "panic" in member.log_text(), "the log does not mention the panic"
+
+    runner.run_crash_cycle(panic_at_failpoint)
+
+
+def make_clients_for_failpoint(name: str, seed: int) -> dict[str, ClientState]:
+    client_states = make_client_states(seed, compacting=name in COMPACTION_FAILPOINTS)
+    if name in DEFRAG_FAILPOINTS:
+        client_states["defrag1"] = ClientState("defrag1", random.Random(seed))
+    return client_states
+
+
+def trigger_failpoint(name: str, endpoint: str) -> None:
+    """Send the request that reaches a failpoint, if the workload does not send it."""
+    with GrpcClient(endpoint) as client:
+        if name == "beforeLookupWhenLeaseTimeToLive":
+            client.call_raw(
+                LEASE_TTL.path, LEASE_TTL.request(ID=1).SerializeToString(), timeout=5.0
+            )
+        elif name == "beforeRangeStreamChunk":
+            client.call_raw("/etcdserverpb.KV/RangeStream", b"\x0a\x01\0\x12\x01\0", timeout=5.0)
+
+
+@pytest.mark.parametrize("name", STARTUP_FAILPOINTS)
+def test_panic_during_first_start_leaves_usable_data_dir(
+    members: MemberFactory, kvorum: Path, seed: int, name: str, pytestconfig: pytest.Config
+) -> None:
+    skip_if_long_only(name, pytestconfig)
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
+    member.start()
+    skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
+    member.stop()
+    fresh = members(kvorum, flags=MEMBER_FLAGS)
+    fresh.spawn({"GOFAIL_FAILPOINTS": f"{get_full_failpoint_name(failpoints, name)}=panic"})
+    try:
+        assert fresh.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
+    except subprocess.TimeoutExpired:
+        pytest.fail(f"{name} never fired")
+    runner = CrashRunner(fresh.start(), seed)
+    runner.verify_history(HistoryRecorder())
+    runner.run_crash_cycle(runner.kill_at_random_time)
+
+
+def get_full_failpoint_name(failpoints: FailpointClient, name: str) -> str:
+    return failpoints.names.get(name, name)
+
+
+def test_every_failpoint_is_tested_or_excluded(members: MemberFactory, kvorum: Path) -> None:
+    """A new failpoint must be added to one of the lists in this module."""
+    member = members(kvorum, flags=MEMBER_FLAGS)
+    failpoints = FailpointClient(member)
+    member.start()
+    available = failpoints.fetch_names()
+    require_prerequisite(bool(available), "the server has no failpoints")
+    tested = {*WORKLOAD_FAILPOINTS, *COMPACTION_FAILPOINTS, *DEFRAG_FAILPOINTS, *STARTUP_FAILPOINTS}
+    assert available <= tested | EXCLUDED_FAILPOINTS

@@ -1,0 +1,291 @@
+"""Tests that the server repairs torn WAL writes, but refuses to start with other WAL corruption.
+
+The same corruption is applied to a real etcd's WAL, which has the same format. Either both servers
+start or both refuse to. A server that starts must serve a prefix of the original history and
+persist new writes.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from kvorum.pb import etcdserverpb as pb
+from tests.e2e.crash.client_history import StoreEvent, WatchHistory
+from tests.e2e.crash.history_checks import StoreModel, replay_events
+from tests.e2e.crash.workload import WatchRecorder
+from tests.harness.grpc_client import DELETE_RANGE, PUT, RANGE, TXN, GrpcClient
+from tests.harness.member_process import (
+    FAST_ELECTION_FLAGS,
+    MemberExitedError,
+    MemberFactory,
+    MemberProcess,
+)
+from tests.harness.polling import WaitTimeoutError
+from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.wal_corruption import (
+    WAL_CORRUPTIONS,
+    WalCorruption,
+    WalSegmentEditor,
+    copy_sparse_directory,
+)
+
+DEFAULT_CORRUPTIONS = {
+    "torn record",
+    "torn in the middle",
+    "wrong crc at the end",
+    "flip in the middle",
+    "cut between records",
+}
+WRITE_COUNT = 150
+
+# `WAL_ONLY_FLAGS` prevents database commits, so that the writes exist only in the WAL.
+MEMBER_FLAGS = ["--log-level=warn", *FAST_ELECTION_FLAGS]
+WAL_ONLY_FLAGS = [*MEMBER_FLAGS, "--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
+
+
+@dataclass(slots=True)
+class DataDirTemplate:
+    """A killed server's directory, which tests copy, and the events that it contains."""
+
+    binary: Path
+    directory: Path
+    events: list[StoreEvent]
+
+
+@dataclass(slots=True)
+class StartupResult:
+    """The result of starting a server with a corrupt WAL."""
+
+    state: str  # serves, refuses or hangs
+    log: str
+    exit_code: int | None = None
+    event_count: int = 0
+    violation: str = ""
+
+
+def make_data_dir_template(
+    members: MemberFactory, binary: Path, flags: list[str]
+) -> DataDirTemplate:
+    member = members(binary, flags=flags).start()
+    with GrpcClient(member.endpoint) as client:
+        revision = write_mixed_requests(client, WRITE_COUNT)
+    events = read_event_log(member.endpoint, revision)
+    member.kill()
+    return DataDirTemplate(binary, member.directory, events)
+
+
+def write_mixed_requests(client: GrpcClient, count: int) -> int:
+    """Send puts, deletions and transactions of various sizes. Return the last revision."""
+    for number in range(count):
+        key = b"key%02d" % (number % 30)
+        if number % 10 == 7:
+            reply = client.call(DELETE_RANGE, key=key)
+        elif number % 10 == 8:
+            puts = [pb.PutRequest(key=b"txn%d" % n, value=b"%d" % number) for n in range(3)]
+            ops = [pb.RequestOp(request_put=put) for put in puts]
+            reply = client.call(TXN, success=ops)
+        else:
+            reply = client.call(PUT, key=key, value=b"value %d " % number * (number % 13 + 1))
+    return reply.header.revision
+
+
+def read_event_log(endpoint: str, revision: int) -> list[StoreEvent]:
+    history = WatchHistory("log", b"\0", b"\xff" * 4, 1)
+    if revision == 1:
+        return []
+    watcher = WatchRecorder(endpoint, history)
+    watcher.wait_for_revision(revision, 20.0)
+    watcher.close()
+    return history.events
+
+
+class DataDirTemplateCache:
+    """Lazily creates one template for each binary and set of flags."""
+
+    def __init__(self, members: MemberFactory) -> None:
+        self._members = members
+        self._templates: dict[tuple[Path, bool], DataDirTemplate] = {}
+
+    def get(self, binary: Path, *, wal_only: bool) -> DataDirTemplate:
+        key = (binary, wal_only)
+        if key not in self._templates:
+            flags = WAL_ONLY_FLAGS if wal_only else MEMBER_FLAGS
+            self._templates[key] = make_data_dir_template(self._members, binary, flags)
+        return self._templates[key]
+
+
+@pytest.fixture(scope="module")
+def data_dir_templates(module_members: MemberFactory) -> DataDirTemplateCache:
+    return DataDirTemplateCache(module_members)
+
+
+def make_member_with_corrupt_wal(
+    members: MemberFactory, template: DataDirTemplate, corruption: WalCorruption, seed: int
+) -> MemberProcess:
+    """Return a member whose data directory is a copy of the template with a corrupt WAL."""
+    member = members(template.binary, flags=MEMBER_FLAGS)
+    copy_sparse_directory(template.directory / "data", member.data_dir)
+    corruption.apply(WalSegmentEditor(member.wal_files()[-1], random.Random(seed)))
+    return member
+
+
+def start_and_check_member(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
+    try:
+        member.start(timeout=12.0)
+    except MemberExitedError:
+        return StartupResult("refuses", member.log_text(), member.exit_code)
+    except WaitTimeoutError:
+        member.kill()
+        return StartupResult(
+            "hangs", member.log_text(), violation="the server neither started nor exited"
+        )
+    return check_served_history(member, template)
+
+
+def check_served_history(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
+    """Check that the member serves a prefix of the original history and persists new writes."""
+    with GrpcClient(member.endpoint) as client:
+        revision = client.call(RANGE, key=b"x").header.revision
+    events = read_event_log(member.endpoint, revision)
+    result = StartupResult("serves", member.log_text(), event_count=len(events))
+    if events != template.events[: len(events)]:
+        result.violation = "the server has a different history"
+        return result
+    result.violation = check_new_writes_survive_restart(member, events)
+    return result
+
+
+def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEvent]) -> str:
+    """Write keys, restart the member, and check the writes. Return an error message, or "" on
+    success."""
+    with GrpcClient(member.endpoint) as client:
+        for number in range(8):
+            reply = client.call_raw(
+                PUT.path, pb.PutRequest(key=b"on%d" % number).SerializeToString(), timeout=5.0
+            )
+            if not reply.ok:
+                return f"the server rejected a write: {reply.code} {reply.details}"
+        if member.binary.name == "etcd":
+            # Before 3.5.5, a single member may acknowledge its last entry before it is in the log
+            # (etcd#14370). Let that be an entry that changes nothing.
+            client.call(DELETE_RANGE, key=b"missing")
+    member.kill()
+    try:
+        member.start()
+    except MemberExitedError as error:
+        return f"the server failed to restart: {error}"
+    with GrpcClient(member.endpoint) as client:
+        revision = client.call(RANGE, key=b"x").header.revision
+    after = read_event_log(member.endpoint, revision)
+    if after[: len(before)] != before or len(after) != len(before) + 8:
+        return f"{len(after)} events after 8 writes on top of {len(before)}"
+    return "; ".join(replay_events(StoreModel(), after))
+
+
+def skip_if_long_only(corruption: WalCorruption, config: pytest.Config) -> None:
+    if corruption.name not in DEFAULT_CORRUPTIONS and not config.getoption("long"):
+        pytest.skip("only runs with --long")
+
+
+@pytest.mark.parametrize(
+    "corruption", WAL_CORRUPTIONS, ids=lambda corruption: corruption.name.replace(" ", "-")
+)
+def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
+    members: MemberFactory,
+    data_dir_templates: DataDirTemplateCache,
+    etcd35: EtcdBinaries,
+    kvorum: Path,
+    corruption: WalCorruption,
+    seed: int,
+    pytestconfig: pytest.Config,
+) -> None:
+    skip_if_long_only(corruption, pytestconfig)
+    results = []
+    for binary in (etcd35.etcd, kvorum):
+        template = data_dir_templates.get(binary, wal_only=True)
+        results.append(
+            start_and_check_member(
+                make_member_with_corrupt_wal(members, template, corruption, seed), template
+            )
+        )
+    etcd_result, kvorum_result = results
+    print(
+        f"etcd: {describe_startup_result(etcd_result)}\nKvorum: {describe_startup_result(kvorum_result)}"
+    )
+    assert kvorum_result.violation == ""
+    assert kvorum_result.state in get_allowed_startup_states(etcd_result, corruption)
+    check_startup_result(kvorum_result, corruption, data_dir_templates.get(kvorum, wal_only=True))
+
+
+def get_allowed_startup_states(etcd_result: StartupResult, corruption: WalCorruption) -> set[str]:
+    """Return the states allowed for Kvorum: the same as etcd's, but refusing where etcd hangs."""
+    if corruption.name == "junk length word":
+        return {"serves", "refuses"}  # etcd 3.6+ treats a length past EOF as a torn write
+    return {"refuses"} if etcd_result.state == "hangs" else {etcd_result.state}
+
+
+def check_startup_result(
+    result: StartupResult, corruption: WalCorruption, template: DataDirTemplate
+) -> None:
+    if result.state == "serves":
+        if corruption.preserves_data:
+            assert result.event_count == len(template.events), "acknowledged writes were lost"
+        return
+    assert result.exit_code not in (0, None)
+    assert '"level":"fatal"' in result.log or '"level":"panic"' in result.log, result.log
+    assert "Traceback" not in result.log, result.log
+
+
+def describe_startup_result(result: StartupResult) -> str:
+    if result.state == "serves":
+        return f"serves {result.event_count} events {result.violation}"
+    lines = result.log.strip().splitlines() or [""]
+    return f"{result.state}, exit code {result.exit_code}: {lines[-1][:300]}"
+
+
+@pytest.mark.parametrize(
+    "corruption", WAL_CORRUPTIONS, ids=lambda corruption: corruption.name.replace(" ", "-")
+)
+def test_wal_older_than_database_is_never_trusted(
+    members: MemberFactory,
+    data_dir_templates: DataDirTemplateCache,
+    kvorum: Path,
+    corruption: WalCorruption,
+    seed: int,
+    pytestconfig: pytest.Config,
+) -> None:
+    """The database has entries that the WAL has lost. If the server starts, it must not skip new
+    writes."""
+    skip_if_long_only(corruption, pytestconfig)
+    template = data_dir_templates.get(kvorum, wal_only=False)
+    result = start_and_check_member(
+        make_member_with_corrupt_wal(members, template, corruption, seed), template
+    )
+    print(f"--seed {seed}: {describe_startup_result(result)}")
+    assert result.violation == ""
+    check_startup_result(result, corruption, template)
+
+
+def test_history_check_detects_wrong_history(
+    members: MemberFactory, data_dir_templates: DataDirTemplateCache, etcd35: EtcdBinaries
+) -> None:
+    """An intact server fails the check if the expected history is altered."""
+    template = data_dir_templates.get(etcd35.etcd, wal_only=True)
+    wrong_events = list(template.events)
+    wrong_events[20] = wrong_events[20]._replace(value=b"never written")
+    wrong_template = DataDirTemplate(template.binary, template.directory, wrong_events)
+    noop = WalCorruption("nothing", lambda log: None, preserves_data=True)
+    result = start_and_check_member(
+        make_member_with_corrupt_wal(members, template, noop, 1), wrong_template
+    )
+    assert "different history" in result.violation
+    assert (
+        start_and_check_member(
+            make_member_with_corrupt_wal(members, template, noop, 1), template
+        ).violation
+        == ""
+    )

@@ -1,0 +1,82 @@
+"""Check that every example in the documentation behaves as described.
+
+See tests/harness/doc_example_runner.py for how examples are run.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvorum.testing import Factory
+from tests.harness.doc_example_runner import (
+    EXAMPLE_PATTERN,
+    DocExampleRunner,
+    extract_doc_examples,
+    make_free_port_env,
+)
+from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summary
+
+DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+TESTED_ELSEWHERE: Final = {
+    "backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
+    "README.md": "only `make run` and build commands",
+    "kvorumctl.md": "tests/integration/cli/ctl covers it",
+    "operating.md": "covered by tests/e2e/docs/test_operating_guide.py",
+}
+
+
+@pytest.mark.parametrize("page", DOC_PAGES, ids=lambda page: page.name)
+def test_all_code_is_in_tested_blocks(page: Path) -> None:
+    prose = EXAMPLE_PATTERN.sub("", page.read_text())
+    assert "```" not in prose
+    assert "\n\n    " not in prose or page.name in TESTED_ELSEWHERE
+
+
+def test_navigation_lists_every_page() -> None:
+    """The site generator skips pages that have no navigation entry."""
+    entries = re.findall(r"^ +- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    pages = {str(page.relative_to(ROOT / "docs")) for page in DOC_PAGES[1:]}
+    assert pages <= set(entries)
+
+
+def test_docs_include_every_example_script() -> None:
+    pages = "".join(page.read_text() for page in DOC_PAGES)
+    scripts = [f"examples/{path.name}" for path in ROOT.glob("examples/*.py")]
+    assert [name for name in scripts if f'--8<-- "{name}"' not in pages] == []
+
+
+# The PyTorch page is tested by `make torch`.
+RUNNABLE_PAGES: Final = [
+    page for page in DOC_PAGES if extract_doc_examples(page) and page.name != "pytorch.md"
+]
+
+
+@pytest.mark.parametrize("page", RUNNABLE_PAGES, ids=lambda page: page.name)
+def test_examples_behave_as_documented(
+    page: Path, kvorum_factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Run a page's examples in an empty directory, with an empty server as the default endpoint."""
+    project = TempUserProject(tmp_path)
+    with kvorum_factory.member() as member:
+        env = {"ETCDCTL_ENDPOINTS": member.endpoint}
+        if any(example.text == "kvorum\n" for example in extract_doc_examples(page)):
+            env = make_free_port_env()
+        monkeypatch.chdir(project.directory)
+        for name, value in env.items():
+            monkeypatch.setenv(name, value)
+        connect = f'connect-to = "localhost:2379:{env["ETCDCTL_ENDPOINTS"]}"\n'
+        (tmp_path / ".curlrc").write_text(connect)
+        env |= {"CURL_HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
+        runner = DocExampleRunner(project.directory, project.environment | env)
+        try:
+            runner.run_page(page)
+        finally:
+            runner.close()
+    if runner.test_count:
+        assert (
+            parse_pytest_summary(output := project.run_pytest()) == f"{runner.test_count} passed"
+        ), output

@@ -1,0 +1,86 @@
+"""Check that docs/operating.md describes ``kvorum up`` correctly."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import kvorum
+import kvorum.cli.up
+from tests.harness.member_process import KVORUM_BINARY
+from tests.harness.simulated_hosts import SimulatedHostFactory
+from tests.harness.user_project import ROOT
+
+OPERATING_DOC: Final = (ROOT / "docs/operating.md").read_text()
+OS_ERROR_MESSAGES: Final = [
+    os.strerror(error).lower() for error in (errno.ENOSPC, errno.ECONNREFUSED)
+]
+
+
+def get_doc_section(title: str) -> str:
+    return OPERATING_DOC.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+QUICKSTART_SECTION: Final = get_doc_section("A cluster in a minute")
+
+
+def read_sources(directory: Path) -> str:
+    """Return all Python source under `directory`, joining string literals that span lines."""
+    sources = "".join(path.read_text() for path in directory.rglob("*.py"))
+    return re.sub(r'"\s*\n\s*f?"', "", sources)
+
+
+def parse_first_column(text: str) -> list[str]:
+    """Return the first column of the Markdown tables in `text`."""
+    return re.findall(r"^\| `([^`]+)` \|", text, re.MULTILINE)
+
+
+def test_troubleshooting_messages_exist_in_source() -> None:
+    sources = read_sources(Path(kvorum.cli.up.__file__).parent)
+    documented = parse_first_column(QUICKSTART_SECTION.partition("### Troubleshoot")[2])
+    assert len(documented) > 10
+    assert [text for text in documented if text not in sources] == []
+
+
+def test_documented_failure_messages_exist_in_source() -> None:
+    sources = read_sources(Path(kvorum.__file__).parent)
+    documented = parse_first_column(get_doc_section("When something fails"))
+    assert len(documented) > 5
+    found = [text for text in documented if text in sources or text.lower() in OS_ERROR_MESSAGES]
+    assert found == documented
+
+
+def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
+    """Substitute the test member's address, and supply a password when prompted."""
+    first = machines("n1")
+    first.up()
+    commands = re.findall(r"^    (.+)$", QUICKSTART_SECTION, re.MULTILINE)
+    assert commands[0] == "kvorum up"
+    client_commands = [
+        shlex.split(command) for command in commands if not command.startswith("kvorum up")
+    ]
+    for program, *args in client_commands:
+        args = [
+            arg.replace("10.0.0.1:2379", first.address).replace(
+                "authority.pem", first.member_dir.ca_cert_file
+            )
+            for arg in args
+        ]
+        result = subprocess.run(
+            [str(KVORUM_BINARY.with_name("kvorumctl")), *args],
+            env={"KVORUM_DIR": first.member_dir.path} if program == "kvorumctl" else {},
+            input="secret\nsecret\n",
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+        is_missing = args[-1] == "n3" and "the cluster has no member n3" in result.stderr
+        assert result.returncode == 0 or is_missing, (args, result.stderr)
+    with first.make_client() as client:
+        assert client.get("web/a", default="").text == "b"

@@ -1,0 +1,45 @@
+"""Runs physical compaction without a server."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from kvorum.member.backend import SortedRevisions
+from kvorum.member.mvcc.compaction import COMPACTION_BATCH_LIMIT, Compaction
+from kvorum.member.mvcc.index import disk_index
+from kvorum.member.mvcc.store import Store
+
+
+async def run_compaction(job: Compaction, **settings: Any) -> None:
+    """Run all compaction phases. ``settings`` is passed to `Compaction.hash_and_delete`."""
+    await job.wait_for_reads()
+    await job.find_superseded()
+    await job.hash_and_delete(**settings)
+
+
+def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIMIT) -> None:
+    """Compact synchronously, skipping the hash. For backends that have no event loop."""
+    store = job._store
+    store.index_manager.flush_blocking()
+    if not job.abandoned:
+        revisions = SortedRevisions(store.backend.path.parent)
+        start: bytes | None = None if store.index.disk is None else b""
+        while start is not None:
+            start = store.index_manager._find_superseded_batch(revisions, start, job.rev, job.rev)
+        revisions.sort(iter)
+        job.set_superseded(revisions)
+    while not job.delete_batch(batch_limit):
+        pass
+
+
+def prune_index_sync(store: Store, rev: int) -> None:
+    """Run the equivalent of `IndexFileManager.prune_compacted` in the calling thread."""
+    index, file = store.index, store.backend.index_file
+    for name in disk_index.PRUNED_TABLES:
+        start: bytes | None = b""
+        while start is not None:
+            prune = partial(disk_index.prune_compacted_rows, name=name, start=start, main=rev)
+            start = file.write(prune)
+            index.disk = disk_index.DiskIndex(file.refresh_view())
+    index.compact_long_keys(rev)

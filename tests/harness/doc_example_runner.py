@@ -1,0 +1,258 @@
+"""Runs the examples on a documentation page in an empty directory, as a reader would.
+
+- ``python`` starting with ``# name.py``: saved under that name. A ``conftest.py`` applies to the
+  next test.
+- ``python`` with ``def test_`` and no filename: saved for pytest, which runs at the end.
+- Other ``python``: run in a namespace shared with earlier examples. Top-level ``await`` works.
+- ``sh``: run to completion.
+- ``sh title="Terminal 2"``: run in the background in that terminal. ``^C`` interrupts it.
+- ``text`` or ``json``: compared with the output of the last example, or of the named terminal.
+- A table with a ``new code`` column: the code in that column is run row by row.
+- ``--8<-- "examples/..."``: skipped, because those programs have their own tests.
+
+Any other block is an error, because it would go untested.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Mapping
+from contextlib import redirect_stdout, suppress
+from functools import cache
+from inspect import iscoroutine
+from io import StringIO
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from tests.harness.free_ports import free_port
+from tests.harness.polling import WaitTimeoutError, wait_for
+from tests.harness.user_project import ROOT
+
+EXAMPLE_PATTERN: Final = re.compile(
+    r'^```(?P<language>\w*)(?: title="(?P<terminal>[^"\n]*)")?\n(?P<text>(?:.*\n)*?)```$'
+    r"|^\|.*\| new code \|\n\|[- |]*\n(?P<rows>(?:\|.*\n)+)",
+    re.MULTILINE,
+)
+FILENAME_PATTERN: Final = re.compile(r"# (\w+\.\w+)\n")
+INCLUDE_PATTERN: Final = re.compile(r'--8<-- "(.*)"\n')
+INLINE_CODE_PATTERN: Final = re.compile(r"`([^`]+)`")
+INSTALL_COMMAND_PATTERN: Final = re.compile(
+    r"^(python3 -m venv|\. \.venv/|pip install).*\n", re.MULTILINE
+)
+"""Installation commands. These are skipped unless ``run_installs`` is set."""
+VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
+"""Output that varies between runs: durations and member IDs."""
+PROXY_PORT_PATTERN: Final = re.compile(r":2379\d\b")
+"""Each of these ports is replaced with a free one."""
+COMMAND_TIMEOUT_SECONDS: Final = 60.0
+INSTALL_TIMEOUT_SECONDS: Final = 400.0
+
+
+class DocExample(NamedTuple):
+    """A code block, or the code in one row of a comparison table."""
+
+    language: str
+    terminal: str
+    text: str
+    line: int
+
+
+def extract_doc_examples(page: Path) -> list[DocExample]:
+    """Return all examples on the page, in order."""
+    text = page.read_text()
+    examples = []
+    for match in EXAMPLE_PATTERN.finditer(text):
+        line = text.count("\n", 0, match.start()) + 1
+        if match["rows"]:
+            rows = match["rows"].splitlines()
+            code = ("\n".join(INLINE_CODE_PATTERN.findall(row.split(" | ")[-1])) for row in rows)
+            examples += [
+                DocExample("python", "", snippet, line + 2 + i)
+                for i, snippet in enumerate(code)
+                if snippet
+            ]
+        else:
+            examples.append(
+                DocExample(match["language"], match["terminal"] or "", match["text"], line)
+            )
+    return examples
+
+
+class BackgroundShellCommand:
+    """A command running in the background in one of the page's named terminals."""
+
+    def __init__(self, command: str, directory: Path, environment: Mapping[str, str]) -> None:
+        self._read_offset = 0
+        self._output_path = directory / ".output"
+        with self._output_path.open("w") as output:  # a pipe could fill up
+            self._process = subprocess.Popen(
+                ["sh", "-c", command],
+                cwd=directory,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        self._output_path = self._output_path.rename(directory / f".output{self._process.pid}")
+
+    def expect_output(self, expected: str) -> None:
+        """Wait for new output, and check that it equals ``expected``."""
+
+        def read_new_output() -> str:
+            return self._output_path.read_text()[self._read_offset :]
+
+        with suppress(WaitTimeoutError):  # the assertion below gives a better message
+            wait_for(
+                lambda: len(read_new_output()) >= len(expected),
+                expected,
+                timeout=COMMAND_TIMEOUT_SECONDS,
+            )
+        assert read_new_output() == expected
+        self._read_offset += len(expected)
+
+    def interrupt(self) -> None:
+        """Send Ctrl-C and wait for the command to exit."""
+        self._signal_and_wait(signal.SIGINT)
+
+    def close(self) -> None:
+        self._signal_and_wait(signal.SIGKILL)
+
+    def _signal_and_wait(self, signum: signal.Signals) -> None:
+        if self._process.poll() is None:
+            os.killpg(self._process.pid, signum)
+            self._process.wait(COMMAND_TIMEOUT_SECONDS)
+
+
+class DocExampleRunner:
+    """Runs the examples on a page. Subprocesses are started with ``environment``."""
+
+    def __init__(
+        self, directory: Path, environment: Mapping[str, str], *, run_installs: bool = False
+    ) -> None:
+        self.test_count = 0
+        """Number of test functions saved for pytest."""
+        self._directory = directory
+        self._environment = environment
+        self._run_installs = run_installs
+        self._globals: dict[str, Any] = {"__name__": "__main__"}
+        self._last_output = ""
+        self._terminals: dict[str, BackgroundShellCommand] = {}
+        self._current_terminal = ""
+        """The terminal of the last command, if it has a name."""
+        self._loop = asyncio.Runner()
+
+    def close(self) -> None:
+        for terminal in self._terminals.values():
+            terminal.close()
+        for value in self._globals.values():
+            if hasattr(value, "namespace") and not isinstance(value, type):
+                result = value.close()  # a client that the example left open
+                if iscoroutine(result):
+                    self._loop.run(result)
+        self._loop.close()
+
+    def run_page(self, page: Path) -> None:
+        remap_port = cache(lambda _: f":{free_port()}")
+        for example in extract_doc_examples(page):
+            text = PROXY_PORT_PATTERN.sub(lambda match: remap_port(match[0]), example.text)
+            location = f"{page.name}, line {example.line}"
+            try:
+                self._run_example(example._replace(text=text), location)
+            except Exception as error:
+                error.add_note(f"{location}:\n{example.text}")
+                raise
+
+    def _run_example(self, example: DocExample, location: str) -> None:
+        text = example.text
+        if included := INCLUDE_PATTERN.fullmatch(text):
+            assert ROOT.joinpath(included[1]).exists()
+        elif example.language in ("text", "json"):
+            self._check_output(example)
+        elif example.language == "sh":
+            command = text if self._run_installs else INSTALL_COMMAND_PATTERN.sub("", text)
+            self._run_shell(command, example.terminal)
+        elif filename_match := FILENAME_PATTERN.match(text):
+            directory = (
+                self._make_next_test_dir()
+                if filename_match[1] == "conftest.py"
+                else self._directory
+            )
+            (directory / filename_match[1]).write_text(text)
+        elif example.language == "python" and "def test_" in text:
+            self._save_test(text)
+        elif example.language == "python":
+            self._run_python(text, "\n" * example.line, location)
+        else:
+            raise AssertionError("unsupported type of code block")
+
+    def _check_output(self, example: DocExample) -> None:
+        if terminal := example.terminal or self._current_terminal:
+            self._terminals[terminal].expect_output(example.text)
+        else:
+            printed, expected = (
+                VOLATILE_OUTPUT_PATTERN.sub("", text).rstrip("\n")
+                for text in (self._last_output, example.text)
+            )
+            assert printed == expected
+
+    def _run_shell(self, command: str, name: str) -> None:
+        self._current_terminal = name
+        if command == "^C\n":
+            self._terminals[name].interrupt()
+        elif name and command:
+            if name in self._terminals:
+                self._terminals[name].interrupt()
+            self._terminals[name] = BackgroundShellCommand(
+                command, self._directory, self._environment
+            )
+        elif command:
+            result = subprocess.run(
+                ["sh", "-c", command],
+                cwd=self._directory,
+                env=self._environment,
+                capture_output=True,
+                text=True,
+                timeout=INSTALL_TIMEOUT_SECONDS if self._run_installs else COMMAND_TIMEOUT_SECONDS,
+                check=False,
+            )
+            assert result.stdout or not result.returncode, result.stderr
+            self._last_output = result.stdout
+
+    def _run_python(self, text: str, padding: str, location: str) -> None:
+        self._current_terminal = ""
+        code = compile(padding + text, location, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        with redirect_stdout(StringIO()) as printed:
+            result = eval(code, self._globals)
+            if iscoroutine(result):
+                self._loop.run(result)
+        self._last_output = printed.getvalue()
+
+    def _save_test(self, text: str) -> None:
+        (self._make_next_test_dir() / f"test_example_{self.test_count}.py").write_text(text)
+        self.test_count += text.count("def test_")
+
+    def _make_next_test_dir(self) -> Path:
+        """Create a separate directory for the next test and any ``conftest.py`` that precedes
+        it."""
+        directory = self._directory / f"tests_{self.test_count}"
+        directory.mkdir(exist_ok=True)
+        return directory
+
+
+def make_free_port_env() -> dict[str, str]:
+    """Return environment variables that replace etcd's default ports with free ones."""
+    client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    return {
+        "ETCD_LISTEN_CLIENT_URLS": f"http://{client}",
+        "ETCD_ADVERTISE_CLIENT_URLS": f"http://{client}",
+        "ETCD_LISTEN_PEER_URLS": f"http://{peer}",
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{peer}",
+        "ETCD_INITIAL_CLUSTER": f"default=http://{peer}",
+        "ETCDCTL_ENDPOINTS": client,
+    }

@@ -1,0 +1,114 @@
+"""Runs a member in the test's process and event loop, and connects a client to it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from kvorum.common.errors import Code, EtcdError
+from kvorum.config import ServerConfig, make_config, parse_urls
+from kvorum.embed import Member
+from kvorum.http2.client.calls import StreamCall
+from kvorum.http2.core import RpcError
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.async_grpc_client import CALL_TIMEOUT_SECONDS, GrpcChannel
+from tests.harness.async_runner import async_test as async_test  # re-exported for convenience
+from tests.harness.async_runner import poll_until
+from tests.harness.free_ports import free_port
+
+
+def make_member_config(directory: Path, **settings: Any) -> ServerConfig:
+    """Return a member configuration with free ports and fsync disabled."""
+    client, peer = (parse_urls(f"http://127.0.0.1:{free_port()}") for _ in range(2))
+    defaults: dict[str, Any] = {
+        "data_dir": str(directory / "data"),
+        "name": "m",
+        "listen_client_urls": client,
+        "advertise_client_urls": settings.get("listen_client_urls", client),
+        "listen_peer_urls": peer,
+        "initial_advertise_peer_urls": peer,
+        "unsafe_no_fsync": True,
+    }
+    return make_config(**(defaults | settings))
+
+
+class MemberClient(GrpcChannel):
+    """A connection to the member described by ``config``. ``token`` is sent with every call."""
+
+    def __init__(self, config: ServerConfig, token: str | None = None) -> None:
+        self._config = config
+        metadata = [] if token is None else [("token", token)]
+        super().__init__("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
+
+    def new_connection(self, token: str | None = None) -> MemberClient:
+        """Return a new client for the same member."""
+        return MemberClient(self._config, token)
+
+
+def to_grpc_status(error: type[EtcdError]) -> tuple[Code, str]:
+    """Return the gRPC code and message of an etcd error."""
+    return error.code, error.message
+
+
+def make_inprocess_member(config: ServerConfig) -> Member:
+    """Create a member that uses no subprocesses."""
+    member = Member(config)
+    member.runs_sidecar_inline = True
+    return member
+
+
+async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberClient]:
+    """Start a member and return it with a client. The caller must stop the member."""
+    member = make_inprocess_member(config)
+    await member.start()
+    return member, MemberClient(config)
+
+
+@asynccontextmanager
+async def run_member_with_config(
+    config: ServerConfig,
+) -> AsyncIterator[tuple[Member, MemberClient]]:
+    """Run a member, and yield it with a client once the cluster version is set."""
+    # Avoid ``async with``: it would raise on exit in tests that make the member fail on purpose.
+    member, client = await start_member_and_client(config)
+    try:
+        await poll_until(lambda: member.server.state.cluster.version)
+        yield member, client
+    finally:
+        await client.close()
+        await member.stop()
+
+
+@asynccontextmanager
+async def run_embedded_member(
+    directory: Path, **settings: Any
+) -> AsyncIterator[tuple[Member, MemberClient]]:
+    """Run a member with its data in ``directory``, and yield it with a client."""
+    async with run_member_with_config(make_member_config(directory, **settings)) as pair:
+        yield pair
+
+
+async def read_stream_message(stream: StreamCall, message_type: Any) -> Any:
+    """Return the next message, or None at the end of the stream."""
+    async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
+        message = await stream.recv()
+    return None if message is None else message_type.FromString(message)
+
+
+async def wait_for_stream_end(stream: StreamCall) -> tuple[Code, str]:
+    """Discard the remaining messages and return the stream's final status."""
+    try:
+        async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
+            while await stream.recv() is not None:
+                pass
+    except RpcError as error:
+        return Code(error.code), error.message
+    return Code.OK, ""
+
+
+def txn_op(kind: str, **fields: Any) -> pb.RequestOp:
+    """Build a transaction operation, for example ``txn_op("put", key=b"k")``."""
+    return pb.RequestOp(**{f"request_{kind}": fields})

@@ -1,0 +1,48 @@
+"""Sets and clears a server's failpoints through its GOFAIL_HTTP listener."""
+
+from __future__ import annotations
+
+import http.client
+
+from tests.harness.free_ports import free_port
+from tests.harness.member_process import MemberProcess
+
+
+class FailpointClient:
+    """Controls one member's failpoints. Must be created before the member starts.
+
+    Call `fetch_names` first, because servers may prefix failpoint names with a package path.
+    """
+
+    def __init__(self, member: MemberProcess) -> None:
+        self.port = free_port()
+        self.names: dict[str, str] = {}  # short name -> full name
+        member.env["GOFAIL_HTTP"] = f"127.0.0.1:{self.port}"
+
+    def _send_request(self, method: str, path: str, body: str = "") -> tuple[int, str]:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=10.0)
+        try:
+            connection.request(method, path, body)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        finally:
+            connection.close()
+
+    def fetch_names(self) -> set[str]:
+        """Return the server's failpoint names, or an empty set if it has no listener."""
+        try:
+            status, text = self._send_request("GET", "/")
+        except OSError:
+            return set()
+        assert status == 200, text
+        full_names = (line.partition("=")[0] for line in text.splitlines() if line)
+        self.names = {name.rpartition("/")[2]: name for name in full_names}
+        return set(self.names)
+
+    def set(self, name: str, term: str) -> None:
+        status, text = self._send_request("PUT", f"/{self.names[name]}", term)
+        assert status == 204, f"{name}={term}: {status} {text}"
+
+    def clear(self, name: str) -> None:
+        status, text = self._send_request("DELETE", f"/{self.names[name]}")
+        assert status == 204, f"{name}: {status} {text}"

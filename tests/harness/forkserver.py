@@ -1,0 +1,344 @@
+"""Starts test processes by forking, to avoid the cost of imports.
+
+Starting a member takes 0.45 s of CPU time, but only 0.07 s without imports. A fork server imports
+everything once, then forks for each member and each kvorumctl or kvorumutl command. The child
+handles flags, environment variables and signals just like a normally started process.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import functools
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from pkgutil import iter_modules
+from typing import IO, Any, Final, NamedTuple, NoReturn
+
+TIMEOUT_SECONDS: Final = 60.0
+_TOOL_PACKAGES: Final = {
+    "kvorumctl": "kvorum.cli.ctl",
+    "kvorumutl": "kvorum.cli.utl",
+}
+_LAZY_MODULES: Final = (
+    "kvorum.member.api.rpc.auth",
+    "kvorum.member.api.rpc.cluster",
+    "kvorum.member.api.rpc.election",
+    "kvorum.member.api.rpc.lock",
+    "kvorum.member.api.rpc.maintenance",
+    "kvorum.member.api.rpc.snapshot",
+    "kvorum.client",
+    "kvorum.net.tls.acceptor",
+    "kvorum.member.bootstrap.restart",
+    "kvorum.bolt.layout",
+    "kvorum.sidecar.__main__",
+    "yaml",
+)
+"""Modules that a member imports lazily."""
+_PR_SET_CHILD_SUBREAPER: Final = 36  # see prctl(2)
+
+
+def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> None:
+    """Return as soon as the process has exited, or after ``timeout`` seconds."""
+    if process.poll() is not None:
+        return
+    if not hasattr(os, "pidfd_open"):  # missing in conda's Python
+        deadline = time.monotonic() + timeout
+        while process.poll() is None and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return
+    pidfd = os.pidfd_open(process.pid)
+    try:
+        select.select([pidfd], [], [], timeout)
+    finally:
+        os.close(pidfd)
+
+
+class ForkedProcess:
+    """A forked child process with an interface like `subprocess.Popen`."""
+
+    def __init__(self, pid: int, args: Sequence[str]) -> None:
+        self.pid = pid
+        self.args = args
+        self.returncode: int | None = None
+        self.peak_memory_mib = 0
+        """Peak resident memory. Set once the process has exited."""
+
+    def poll(self) -> int | None:
+        if self.returncode is None:
+            pid, status, usage = os.wait4(self.pid, os.WNOHANG)
+            if pid:
+                self.returncode = os.waitstatus_to_exitcode(status)
+                self.peak_memory_mib = usage.ru_maxrss >> 10
+        return self.returncode
+
+    def wait(self, timeout: float = TIMEOUT_SECONDS) -> int:
+        """Wait for the process and return its exit code. Raises subprocess.TimeoutExpired."""
+        wait_for_exit(self, timeout)
+        code = self.poll()
+        if code is None:
+            raise subprocess.TimeoutExpired(list(self.args), timeout)
+        return code
+
+    def send_signal(self, signum: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signum)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class ForkServer:
+    """A process that preloads Kvorum and forks on request. It exits with the test process."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._control, child_end = socket.socketpair()
+        self._control.settimeout(TIMEOUT_SECONDS)
+        with child_end:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", __file__, str(child_end.fileno())],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[child_end.fileno()],
+                # Ctrl-C must not kill members before the tests are torn down.
+                start_new_session=True,
+            )
+
+    def spawn(
+        self,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        stdout: IO[bytes],
+        *,
+        stderr: IO[bytes] | None = None,
+        stdin: int | None = None,
+        cwd: Path | None = None,
+    ) -> ForkedProcess:
+        """Start a Kvorum command or ``python -c``. ``stderr`` defaults to ``stdout``."""
+        request = json.dumps([command, dict(env), str(cwd or Path.cwd())]).encode()
+        with self._lock, _adopt_orphans():
+            fds = [stdout.fileno(), (stderr or stdout).fileno()]
+            if stdin is not None:
+                fds.append(stdin)
+            socket.send_fds(self._control, [request], fds)
+            response = self._control.recv(100)
+        assert response, "the fork server has exited"
+        return ForkedProcess(int(response), command)
+
+    def close(self) -> None:
+        self._control.close()
+        self._process.wait(TIMEOUT_SECONDS)
+
+
+@functools.cache
+def get_fork_server() -> ForkServer:
+    """Return this process's fork server, starting it on first use."""
+    server = ForkServer()
+    atexit.register(server.close)
+    return server
+
+
+class ProcessResult(NamedTuple):
+    """The result of a process that has exited."""
+
+    code: int
+    stdout: str
+    stderr: str
+    peak_memory_mib: int
+    """Peak resident memory."""
+
+
+def run_cli_tool(
+    command: Sequence[str], env: Mapping[str, str], *, cwd: Path | None = None
+) -> ProcessResult:
+    """Run a kvorumctl or kvorumutl command. Raises subprocess.TimeoutExpired."""
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        tool = get_fork_server().spawn(command, env, stdout, stderr=stderr, cwd=cwd)
+        try:
+            code = tool.wait()
+        finally:
+            tool.kill()
+        outputs = []
+        for file in (stdout, stderr):
+            file.seek(0)
+            outputs.append(file.read().decode("utf-8", "replace"))
+        return ProcessResult(code, *outputs, tool.peak_memory_mib)
+
+
+@contextmanager
+def _adopt_orphans() -> Iterator[None]:
+    """Temporarily make this process the parent of any orphaned descendants."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+
+def _serve_fork_requests(control: socket.socket) -> None:
+    """Run the fork server: preload modules, then fork a child for each request."""
+    from kvorum.common.fast_imports import preload_btrees
+
+    preload_btrees()
+    import kvorum.cli.server.member_runner
+    import kvorum.cli.up.main  # noqa: F401 - preloaded for the children
+
+    _use_min_bcrypt_cost()
+    _warm_up_member()
+    assert threading.active_count() == 1, "cannot fork while other threads are running"
+    while True:
+        request, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
+        if not request:  # the test process has exited, possibly leaving members running
+            os.killpg(0, signal.SIGKILL)
+        command, env, cwd = json.loads(request)
+        main = load_entry_point(Path(command[0]).name)
+        read_fd, write_fd = os.pipe()
+        intermediate_pid = os.fork()
+        if not intermediate_pid:
+            pid = os.fork()
+            if not pid:
+                control.close()
+                os.closerange(read_fd, write_fd + 1)
+                os.chdir(cwd)
+                _run_forked_child(main, fds, command, env)
+            os.write(write_fd, b"%d" % pid)
+            os._exit(0)
+        os.waitpid(intermediate_pid, 0)  # the test process has now adopted the member
+        control.send(os.read(read_fd, 100))
+        for fd in (*fds, read_fd, write_fd):
+            os.close(fd)
+
+
+def _use_min_bcrypt_cost() -> None:
+    """Hash passwords with the minimum bcrypt cost, regardless of ``--bcrypt-cost``.
+
+    At the default cost, each login takes 60 ms of CPU time, about as much as starting a member.
+    """
+    import bcrypt
+
+    gensalt = bcrypt.gensalt
+    bcrypt.gensalt = lambda cost, prefix: gensalt(4, prefix)
+
+
+def _warm_up_member() -> None:
+    """Run a member briefly to trigger lazy imports and fill caches.
+
+    This saves a quarter of the remaining startup time of each forked member.
+    """
+    for name in _LAZY_MODULES:
+        import_module(name)
+    from kvorum import embed
+
+    any_port_url = "http://127.0.0.1:0"
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        embed.run(data_dir=directory, listen_client_urls=any_port_url, log_level="error"),
+    ):
+        pass
+    gc.collect()
+    gc.freeze()
+
+
+@functools.cache
+def load_entry_point(program: str) -> Callable[[], int]:
+    """Return a program's main function, and preload the modules of its subcommands."""
+    if program.startswith("python"):
+        return _exec_code_from_argv
+    if program == "env":  # the fuzzer injects its mutations into a new interpreter
+        return lambda: os.execvp(program, sys.argv)
+    package = _TOOL_PACKAGES.get(program)
+    if package is None:
+        return import_module("kvorum.cli.server.main").main  # type: ignore[no-any-return]
+    for module in iter_modules(import_module(package).__path__, f"{package}."):
+        import_module(module.name)
+    return import_module(f"{package}.main").main  # type: ignore[no-any-return]
+
+
+def _fork_sidecar() -> None:
+    """Fork the member's first sidecar before any threads exist. It idles until it is needed.
+
+    The sidecar's imports would otherwise cost four times as much as starting a forked member.
+    Restarted sidecars, and those of members that were not forked, start normally.
+    """
+    from kvorum.common import worker_processes
+    from kvorum.member.server.sidecar.supervisor import SIDECAR_MODULE
+    from kvorum.sidecar.__main__ import main
+
+    parent_end, child_end = socket.socketpair()
+    if not (pid := os.fork()):
+        parent_end.close()
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        environ, fds, _, _ = socket.recv_fds(child_end, 1 << 20, 1)
+        if fds:
+            os.environ.clear()
+            os.environ.update(json.loads(environ))  # `kvorum up` adds the archive's credentials
+            main(str(fds[0]))
+        os._exit(0)
+    child_end.close()
+    real_start = worker_processes.start_worker_process
+
+    def start_subprocess(module: str, *arguments: str, **options: Any) -> Any:
+        if module != SIDECAR_MODULE:
+            return real_start(module, *arguments, **options)
+        worker_processes.start_worker_process = real_start
+        with parent_end:
+            socket.send_fds(
+                parent_end, [json.dumps(dict(os.environ)).encode()], options["pass_fds"]
+            )
+        return ForkedProcess(pid, [module])
+
+    worker_processes.start_worker_process = start_subprocess
+
+
+def _exec_code_from_argv() -> int:
+    _, option, code, *arguments = sys.argv
+    assert option == "-c"
+    sys.argv = [option, *arguments]
+    exec(code, {"__name__": "__main__"})
+    return 0
+
+
+def _run_forked_child(
+    main: Callable[[], int], fds: list[int], command: list[str], env: dict[str, str]
+) -> NoReturn:
+    """Run the program in the forked child, and exit without returning to the fork server's loop."""
+    code = 1
+    try:
+        for target_fd, fd in zip((1, 2, 0), fds, strict=False):
+            os.dup2(fd, target_fd)
+            os.close(fd)
+        os.environ.clear()
+        os.environ.update(env)
+        sys.argv = command
+        if Path(command[0]).name == "kvorum":
+            _fork_sidecar()
+        code = main()
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)
+
+
+if __name__ == "__main__":
+    os.set_blocking(int(sys.argv[1]), True)  # gevent creates non-blocking sockets
+    _serve_fork_requests(socket.socket(fileno=int(sys.argv[1])))

@@ -1,0 +1,18 @@
+"""Gives tests access to the sidecar of an in-process member."""
+
+from __future__ import annotations
+
+from kvorum.embed import Member
+from kvorum.sidecar.in_process import InProcessSidecarLauncher
+from kvorum.sidecar.insight.service import InsightService
+
+
+async def get_sidecar_insight(member: Member) -> InsightService:
+    """Return the sidecar's `InsightService` once it has processed all pending reports."""
+    sidecar = member.server.sidecar
+    if not isinstance(sidecar.launch, InProcessSidecarLauncher):
+        # Normally created on demand.
+        sidecar.launch = InProcessSidecarLauncher(member.server.state.store)
+    await sidecar.call("compacting", 0)  # returns only after all earlier reports are processed
+    assert isinstance(sidecar.launch, InProcessSidecarLauncher)
+    return sidecar.launch.handlers.insight

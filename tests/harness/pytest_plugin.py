@@ -1,0 +1,226 @@
+"""The options and hooks of the test suite.
+
+pytest loads this before Kvorum's own plugin, so it can still decide how Kvorum is imported.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+import signal
+import sys
+from collections import deque
+from collections.abc import Generator
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.harness import client_portability, random_seeds
+
+FIXTURE_MARKERS: Final = {
+    "reference": "etcd",
+    "new_etcd": "etcd",
+    "browser": "browser",
+    "network": "root",
+}
+NON_QUICK_MARKERS: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
+COMPILED_PACKAGE_TESTS: Final = tuple(
+    f"tests/{kind}/{name}/" for kind in ("unit", "integration") for name in ("common", "member")
+)
+MAX_WORKERS: Final = 12
+MAX_LOG_FILES: Final = 10
+MAX_LOG_LINES: Final = 30
+
+_START_TIME_KEY: Final = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    add = parser.getgroup("kvorum").addoption
+    add("--seed", type=int, help="seed for all randomized tests")
+    add("--long", action="store_true", help="also run the variants that are too slow for CI")
+    add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
+    add("--reference", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
+    add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
+    add("--diff-steps", type=int, help="requests in the differential test")
+    add("--diff-keep-going", action="store_true", help="collect several mismatches")
+    add("--diff-shrink", action="store_true", help="shrink a failing sequence")
+    add("--crash-cycles", type=int, help="kills in the crash test")
+    add("--chaos-seconds", type=float, help="duration of the chaos test")
+    add("--fault-seconds", type=float, default=3, help="duration of the client's fault tests")
+    add("--upgrade-wheels", nargs=2, metavar="DIR", help="wheels of an old and a new release")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Use several workers per core, because tests (especially slow ones) spend much time waiting.
+
+    Use no workers for a single file, or if output capture is disabled.
+    """
+    is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
+    if is_single_file or config.getoption("capture") == "no":
+        return 0
+    per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return min(MAX_WORKERS, per_core * cores)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.seed is not None:
+        os.environ[random_seeds.SEED_ENV_VAR] = str(config.option.seed)
+    config.option.seed = random_seeds.get_session_seed()
+    config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
+    _configure_hypothesis(examples=20 if _is_quick_run(config) else 50)
+    # A shell's background jobs ignore SIGINT, and the programs under test would inherit that.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(config, "workerinput"):
+        # Linux divides CPU time between sessions first ("The autogroup feature" in sched(7)), and
+        # members run in their own sessions. Without this, all workers would share one session's CPU
+        # time.
+        os.setsid()
+        _kill_process_group_on_exit()
+
+
+def _is_quick_run(config: pytest.Config) -> bool:
+    markers = config.option.markexpr
+    return markers == "quick" or not (config.option.file_or_dir or markers)
+
+
+def _configure_hypothesis(examples: int) -> None:
+    from hypothesis import settings
+
+    # No deadline, because other tests run at the same time.
+    settings.register_profile("kvorum", deadline=None, max_examples=examples, print_blob=True)
+    settings.load_profile("kvorum")
+
+
+def _kill_process_group_on_exit() -> None:
+    """Kill leftover servers on exit. On Ctrl-C, xdist kills workers before fixture teardown."""
+    reader, _open_until_exit = os.pipe()
+    command = ["/bin/sh", "-c", "read _; kill -KILL 0"]
+    os.posix_spawn(command[0], command, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
+    os.close(reader)
+
+
+def pytest_sessionstart() -> None:
+    """Check that the installed, compiled wheels are in use when `make release` requires them."""
+    from kvorum import compiled_modules
+
+    if not os.environ.get("INSTALLED"):
+        return
+    if not Path(compiled_modules.__file__).is_relative_to(sys.prefix):
+        raise pytest.UsageError(
+            f"INSTALLED is set, but the tests imported {compiled_modules.__file__}"
+        )
+    if not (compiled_modules.is_compiled() or os.environ["KVORUM_NO_EXTENSIONS"]):
+        raise pytest.UsageError(
+            "INSTALLED is set, but the wheel is not compiled: see step `compile`"
+        )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exclude collected tests from garbage collection, since they live for the whole session."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def reset_gc_freeze() -> None:
+    """Undo a test's ``gc.freeze()``, but keep the collected tests frozen.
+
+    Otherwise, each full collection would pause later tests for longer than their election timeouts.
+    """
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
+    only_quick = _is_quick_run(config)
+    quick_paths = tuple(config.getini("testpaths"))
+    selected: list[pytest.Item] = []
+    deselected: list[pytest.Item] = []
+    for item in items:
+        for fixture in FIXTURE_MARKERS.keys() & _get_fixture_names(item):
+            item.add_marker(FIXTURE_MARKERS[fixture])
+        if item.get_closest_marker("long") and not config.getoption("long"):
+            item.add_marker(pytest.mark.skip(reason="needs --long"))
+        marks = {mark.name for mark in item.iter_markers()}
+        is_quick = item.nodeid.startswith(quick_paths) and not marks & NON_QUICK_MARKERS
+        if is_quick:
+            item.add_marker("quick")
+        if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
+            item.add_marker("compiled_package")
+        lacks_sources = "interpreted_only" in marks and not os.environ["KVORUM_NO_EXTENSIONS"]
+        is_excluded = lacks_sources or (only_quick and not is_quick)
+        (deselected if is_excluded else selected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+def _get_fixture_names(item: pytest.Item) -> list[str]:
+    """Return a test's fixture names, plus string parameters it may pass to ``getfixturevalue``."""
+    params = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    return [
+        *getattr(item, "fixturenames", ()),
+        *(param for param in params if isinstance(param, str)),
+    ]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    random.seed(f"{random_seeds.get_session_seed()} {item.nodeid}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Show the seed of a failed test, and the logs that were written while it ran."""
+    report = yield
+    started_at = item.stash.setdefault(_START_TIME_KEY, call.start)
+    if report.failed:
+        for path in _find_logs_since(item.config._tmp_path_factory.getbasetemp(), started_at):
+            with path.open(errors="replace") as log:
+                lines = [line.rstrip()[:500] for line in deque(log, MAX_LOG_LINES)]
+            report.sections.append((str(path), "\n".join(lines)))
+        command = f"pytest '{item.nodeid}' --seed {random_seeds.get_session_seed()}"
+        if _is_quick_run(item.config):
+            command += " -m quick"  # use the same number of Hypothesis examples
+        prefix = "" if os.environ["KVORUM_NO_EXTENSIONS"] else "KVORUM_NO_EXTENSIONS= "
+        report.sections.append(("to repeat this test", prefix + command))
+    return report
+
+
+def _find_logs_since(directory: Path, started_at: float) -> list[Path]:
+    logs = [
+        Path(parent, name)
+        for parent, _, names in os.walk(directory)
+        for name in names
+        if name == "log" or name.endswith(".log")
+    ]
+    recent = (log for log in logs if log.is_file() and log.stat().st_mtime >= started_at)
+    return sorted(recent)[:MAX_LOG_FILES]
+
+
+# Test the sources, even if they have been compiled. An empty value selects the compiled modules.
+os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
+# If any channel is open, grpcio would restart its threads in each child that a test forks, and
+# abort once the child closes their files. No child uses grpcio.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+pytest.register_assert_rewrite("tests.harness.doc_example_runner")
+if client_portability.PORTABLE_MODE:
+    import_module(
+        "kvorum.testing.pytest_plugin"
+    )  # its fixtures start servers, so they must see Linux
+    client_portability.hide_nonportable_apis()

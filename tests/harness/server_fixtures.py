@@ -1,0 +1,56 @@
+"""Fixtures: one server of each kind that the client supports, shared by the tests of a module.
+
+With session scope, each worker would keep one set per conftest.py that imports them: up to 60 idle
+servers until the end of the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.server_binaries import EtcdBinaries
+
+# With shorter intervals, each idle server uses 2% of a CPU. With longer ones, the minimum lease TTL
+# would exceed the TTLs that the tests request.
+_SERVER_FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
+
+
+@pytest.fixture(scope="module")
+def shared_server_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemberFactory]:
+    directory = tmp_path_factory.mktemp("stores")
+    factory = MemberFactory(directory)
+    yield factory
+    factory.close()
+
+
+@pytest.fixture(scope="module")
+def shared_server_kvorum(shared_server_factory: MemberFactory, kvorum: Path) -> MemberProcess:
+    return shared_server_factory(kvorum, flags=_SERVER_FLAGS).start()
+
+
+@pytest.fixture(scope="module")
+def shared_server_etcd35(
+    shared_server_factory: MemberFactory, etcd35: EtcdBinaries
+) -> MemberProcess:
+    return shared_server_factory(etcd35.etcd, flags=_SERVER_FLAGS).start()
+
+
+@pytest.fixture(scope="module")
+def shared_server_etcd37(
+    shared_server_factory: MemberFactory, etcd37_binary: Path
+) -> MemberProcess:
+    return shared_server_factory(etcd37_binary, flags=_SERVER_FLAGS).start()
+
+
+_ETCD_PARAMS = [pytest.param(name, marks=pytest.mark.etcd) for name in ("etcd35", "etcd37")]
+
+
+@pytest.fixture(params=["kvorum", *_ETCD_PARAMS])
+def store(request: pytest.FixtureRequest) -> MemberProcess:
+    """Run the test against Kvorum, etcd 3.5 and etcd 3.7."""
+    member: MemberProcess = request.getfixturevalue(f"shared_server_{request.param}")
+    return member

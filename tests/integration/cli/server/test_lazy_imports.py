@@ -1,0 +1,92 @@
+"""A member imports rarely used modules only on demand, because imports dominate startup time."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import grpc
+
+from kvorum.pb import etcdserverpb as pb
+
+MEMBER_SCRIPT = """
+import sys
+
+from kvorum.common.fast_imports import import_trees
+
+import_trees()
+
+import asyncio
+
+from kvorum.config import make_config
+from kvorum.embed.member import Member
+
+ANY = "http://127.0.0.1:0"
+
+
+async def main():
+    config = make_config(data_dir=sys.argv[1], listen_client_urls=ANY, listen_peer_urls=ANY)
+    async with Member(config) as member:
+        print(member.client_url, flush=True)
+        await asyncio.to_thread(sys.stdin.readline)
+        print(*sys.modules)
+
+
+asyncio.run(main())
+"""
+
+LAZY_MODULES = (
+    "bcrypt",
+    "cryptography",
+    "dns",
+    "encodings.idna",
+    "html",
+    "http",
+    "jwt",
+    "kvorum.member.api.gateway.gateway",
+    "kvorum.member.api.http.pprof_handlers",
+    "kvorum.member.api.profiles",
+    "kvorum.member.api.rpc.auth",
+    "kvorum.member.api.rpc.cluster",
+    "kvorum.member.api.rpc.election",
+    "kvorum.member.api.rpc.insight",
+    "kvorum.member.api.rpc.lock",
+    "kvorum.member.api.rpc.maintenance",
+    "kvorum.member.api.rpc.lock_queue",
+    "kvorum.member.api.rpc.snapshot",
+    "kvorum.member.api.rpc.tracing",
+    "kvorum.sidecar.backup",
+    "kvorum.member.auth.jwt",
+    "kvorum.client",
+    "kvorum.sidecar.insight",
+    "kvorum.member.membership.v2store",
+    "kvorum.net.tls.acceptor",
+    "kvorum.member.server.snapshots.db_stream",
+    "kvorum.sidecar",
+    "kvorum.bolt.layout",
+    "kvorum.member.snap.bolt_tree_builder",
+    "obstore",
+    "opentelemetry",
+    "shutil",
+    "tempfile",
+    "yaml",
+)
+
+
+def test_puts_and_gets_import_no_rarely_used_modules(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", MEMBER_SCRIPT, str(tmp_path / "data")]
+    with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as member:
+        assert member.stdin is not None
+        assert member.stdout is not None
+        address = member.stdout.readline().strip().removeprefix("http://")
+        with grpc.insecure_channel(address) as channel:
+            put = channel.unary_unary("/etcdserverpb.KV/Put")
+            put(pb.PutRequest(key=b"a").SerializeToString())
+            get = channel.unary_unary("/etcdserverpb.KV/Range")
+            assert b"a" in get(pb.RangeRequest(key=b"a").SerializeToString())
+        member.stdin.write("\n")
+        member.stdin.flush()
+        loaded = set(member.stdout.readline().split())
+    assert "kvorum.member.api.rpc.kv" in loaded
+    assert loaded.isdisjoint(LAZY_MODULES), loaded & set(LAZY_MODULES)

@@ -1,0 +1,121 @@
+"""Connection errors name the server and the cause, in both the blocking and async clients."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import os
+import signal
+import socket
+import socketserver
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from kvorum import AsyncClient, Client, LeaseLost, Unavailable
+from kvorum.testing import Factory
+from tests.harness.client_portability import PORTABLE_MODE
+from tests.harness.gevent_support import GEVENT_ACTIVE
+from tests.harness.member_process import MemberProcess
+
+
+class BadRequestHandler(socketserver.BaseRequestHandler):
+    def handle(self) -> None:
+        self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        self.request.recv(4096)
+
+
+@pytest.fixture
+def http_endpoint() -> Iterator[str]:
+    with socketserver.TCPServer(("127.0.0.1", 0), BadRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.02]).start()
+        yield f"127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+def iter_connection_errors(db: Client) -> Iterator[str]:
+    """Yield the error messages from a blocking connection and an async one, which locks use."""
+    for call in (db.revision, db.lock("a").acquire):
+        with pytest.raises(Unavailable) as caught:
+            call()
+        yield str(caught.value)
+
+
+def test_error_identifies_non_etcd_server(http_endpoint: str) -> None:
+    with Client(http_endpoint, timeout=1) as db:
+        for message in iter_connection_errors(db):
+            assert message.startswith(
+                f"cannot connect to http://{http_endpoint}: not an etcd server"
+            )
+
+
+def test_error_identifies_unresponsive_server(kvorum_factory: Factory) -> None:
+    with kvorum_factory.member() as member, Client(member.endpoint, timeout=30) as db:
+        with db.lease():  # open both a blocking and an async connection
+            db.revision()
+        member.pause()
+        with Client(member.endpoint) as fresh_client:
+            for client in (db, fresh_client):
+                for message in iter_connection_errors(client.with_options(timeout=0.3)):
+                    assert message.endswith(f"{member.url}: no response in time")
+        member.resume()
+
+
+def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) -> None:
+    def send_ctrl_c() -> None:
+        if PORTABLE_MODE:  # like Ctrl-C on Windows, this does not interrupt system calls
+            _thread.interrupt_main()
+        elif GEVENT_ACTIVE:  # signal from another process, or only this greenlet is interrupted
+            subprocess.run(["sh", "-c", f"sleep 0.1; kill -INT {os.getpid()}"], check=True)
+        else:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    with kvorum_factory.member() as member, Client(member.endpoint, timeout=60) as db:
+        db.put("a", "")
+        member.pause()
+        started_at = time.monotonic()
+        threading.Timer(0.3, send_ctrl_c).start()
+        with pytest.raises(KeyboardInterrupt):
+            db.put("a", "")
+        assert time.monotonic() - started_at < 20
+
+
+def test_unresponsive_address_leaves_time_for_next_address(
+    shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This happens on Windows with ``localhost`` when the server does not listen on IPv6."""
+    # Linux ignores further attempts to connect while a listener's queue is full.
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        addresses = [listener.getsockname(), ("127.0.0.1", shared_server_kvorum.client_port)]
+        with socket.create_connection(addresses[0]), Client("both:1", timeout=10) as db:
+            addrinfo = [
+                (socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in addresses
+            ]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addrinfo)
+            assert db.revision()
+
+
+def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> None:
+    with Client("127.0.0.1:1", timeout=60) as db:
+        started_at = time.monotonic()
+        with pytest.raises(Unavailable, match=r"cannot connect to http://127\.0\.0\.1:1: "):
+            db.lock("a", timeout=0).acquire()
+        assert time.monotonic() - started_at < 1.9  # less than one connect timeout
+    with kvorum_factory.member() as member, Client("127.0.0.1:1", member.endpoint) as db:
+        assert db.lock("a", timeout=0).acquire().held
+
+
+def test_lock_that_expired_during_suspend_raises_on_exit(
+    kvorum_factory: Factory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Simulate a machine suspend: the lease has expired, but no timer has fired yet."""
+
+    async def hold_lock_past_expiry(endpoint: str) -> None:
+        async with AsyncClient(endpoint) as db, db.lock("a", ttl=60):
+            monkeypatch.setattr("kvorum.client.aio.leased_resources.boottime", lambda: float("inf"))
+
+    with kvorum_factory.member() as member, pytest.raises(LeaseLost):
+        asyncio.run(hold_lock_past_expiry(member.endpoint))

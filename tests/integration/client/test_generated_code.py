@@ -1,0 +1,15 @@
+"""The blocking client is generated from the async client."""
+
+from __future__ import annotations
+
+import runpy
+
+from tests.harness.user_project import ROOT
+
+GENERATOR_PATH = ROOT / "scripts/gen_blocking_client.py"
+
+
+def test_generated_blocking_client_is_up_to_date() -> None:
+    """Run `make blocking` after changing the async client."""
+    for path, text in runpy.run_path(str(GENERATOR_PATH))["written"]().items():
+        assert path.read_text() == text, path

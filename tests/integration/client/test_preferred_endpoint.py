@@ -1,0 +1,24 @@
+"""A client from `embed.join` prefers its application's local member."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvorum.client import Client, Error
+from kvorum.client.rpc_methods import PUT
+from kvorum.client.session import RetryState
+from kvorum.common.errors import Code
+from kvorum.http2.core.grpc_headers import RpcError
+
+
+def test_preferred_endpoint_is_retried_between_failovers() -> None:
+    with Client(["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]) as db:
+        session = db._view.session
+        session.set_endpoints([endpoint.url for endpoint in session.endpoints])
+        ports = []
+        for _ in range(3):
+            ports.append(session.endpoint.url.port)
+            timeout_error = RpcError(Code.DEADLINE_EXCEEDED, "no response in time")
+            with pytest.raises(Error):
+                next(RetryState(session, None, None).handle_failure(timeout_error, PUT, 0.0))
+        assert ports == [1, 2, 1]

@@ -1,0 +1,28 @@
+"""Test how `embed.join` kills a hung member process."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from kvorum.embed import cluster_join
+from kvorum.embed.join_ipc import JoinOptions, get_pid_namespace
+
+
+@pytest.mark.parametrize("is_visible", [True, False])
+def test_process_is_killed_only_in_same_pid_namespace(
+    monkeypatch: pytest.MonkeyPatch, is_visible: bool
+) -> None:
+    """In another container, the same PID belongs to an unrelated process."""
+    signals: list[tuple[int, int]] = []
+    monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
+    monkeypatch.setattr(cluster_join, "STOP_TIMEOUT_SECONDS", 0)
+    supervisor = cluster_join._MemberSupervisor(
+        JoinOptions._make([None] * len(JoinOptions._fields))
+    )
+    supervisor._handle_report("process", [7, get_pid_namespace() if is_visible else "pid:[1]"])
+    supervisor._handle_report("stopping", None)
+    supervisor.kill_if_overdue()
+    assert signals == [(7, signal.SIGKILL)] * is_visible

@@ -1,0 +1,562 @@
+"""Test a member's lifecycle: starting, stopping, restarting and fatal errors."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.common import errors, failpoint
+from kvorum.common.errors import Code
+from kvorum.common.types import Index
+from kvorum.config import ServerConfig, parse_urls
+from kvorum.embed import Member
+from kvorum.http2.core import RpcError
+from kvorum.http2.server import HttpResponse
+from kvorum.member.api import listeners
+from kvorum.member.backend import CommitError, CorruptIndexFileError, DatabaseLockedError
+from kvorum.member.server.disk.aio_fsync import AioFileSyncer
+from kvorum.member.server.errors import BadDataDirectoryError, StartError
+from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
+from kvorum.member.server.server import Server
+from kvorum.member.wal.errors import WALWriteError
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.async_grpc_client import GrpcChannel
+from tests.harness.embedded_member import (
+    MemberClient,
+    async_test,
+    make_member_config,
+    read_stream_message,
+    run_embedded_member,
+    run_member_with_config,
+    start_member_and_client,
+    to_grpc_status,
+    txn_op,
+    wait_for_stream_end,
+)
+from tests.harness.grpc_client import (
+    ALARM,
+    COMPACT,
+    DELETE_RANGE,
+    HASH_KV,
+    KEEP_ALIVE_PATH,
+    LEASE_GRANT,
+    LEASE_LEASES,
+    LEASE_TTL,
+    MEMBER_LIST,
+    PUT,
+    RANGE,
+    STATUS,
+    TXN,
+    WATCH_PATH,
+)
+
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
+
+
+def glob_files(directory: str, pattern: str) -> list[Path]:
+    return list(Path(directory).glob(pattern))
+
+
+# Restarts
+
+
+@async_test
+async def test_restart_preserves_all_state(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path, snapshot_count=50)
+    async with run_member_with_config(config) as (member, client):
+        await client.call(LEASE_GRANT, ID=7, TTL=1000)
+        for number in range(300):
+            await client.put(b"k%02d" % (number % 30), b"%d" % number, lease=7 * (number % 2))
+            if number % 100 == 99:
+                await commit_and_wait_for_snapshot(member)
+        await client.call(DELETE_RANGE, key=b"k05", range_end=b"k10")
+        await client.call(TXN, success=[txn_op("put", key=b"t1"), txn_op("put", key=b"t2")])
+        await client.call(COMPACT, revision=200, physical=True)
+        await client.call(ALARM, action=pb.AlarmRequest.ACTIVATE, memberID=5, alarm=pb.CORRUPT)
+        before = await read_visible_state(client)
+    for _ in range(2):
+        async with run_member_with_config(config) as (_, client):
+            assert await read_visible_state(client) == before
+    assert len(glob_files(config.snap_dir, "*.snap")) >= 3
+
+
+@async_test
+async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None:
+    """Either a read or a put detects the corruption, and the next start rebuilds the index."""
+    config = make_member_config(tmp_path)
+    index = Path(config.snap_dir) / "index.mdb"
+    for rpc, version in ((RANGE, 2), (PUT, 5)):
+        async with run_member_with_config(config) as (_, client):
+            await client.put(b"key")
+            revision = await client.put(b"key")
+            await client.call(COMPACT, revision=revision, physical=True)  # flushes the index
+        async with run_member_with_config(config) as (member, client):
+            data = index.read_bytes()
+            assert b"key" + bytes(6) in data
+            # Startup would verify an index this small, so corrupt it while the member is running.
+            with index.open("r+b") as file:
+                file.write(data.replace(b"key" + bytes(6), b"key" + bytes(5) + b"\1"))
+            assert (await client.expect_error(rpc, key=b"key"))[0] is not Code.OK
+            failure = await member.wait_fatal()
+            assert isinstance(failure, CorruptIndexFileError)
+            assert not index.exists()
+        async with run_member_with_config(config) as (_, client):
+            # The failed put reached the WAL, so the restart has applied it.
+            assert (await client.call(RANGE, key=b"key")).kvs[0].version == version
+
+
+async def commit_and_wait_for_snapshot(member: Member) -> None:
+    """Commit the database and wait until the snapshot that this triggers is durable."""
+    server, loop = member.server, asyncio.get_running_loop()
+    await server.state.backend.commit()
+    async with asyncio.timeout(10):
+        for _ in range(4):  # the snapshot file, its WAL record, and the steps before and after
+            done: asyncio.Future[Any] = loop.create_future()
+            server.consensus.writer.submit(lambda: None, done.set_result)
+            await done
+
+
+async def read_visible_state(client: MemberClient) -> list[Any]:
+    """Return all state that is visible to a client, except Raft terms and indexes."""
+    old = await client.call(RANGE, **ALL_KEYS, revision=250)
+    current = await client.call(RANGE, **ALL_KEYS)
+    lease = await client.call(LEASE_TTL, ID=7, keys=True)
+    hashes = [await client.call(HASH_KV, revision=r) for r in (0, 200, 222)]
+    return [
+        current.header.revision,
+        list(current.kvs),
+        list(old.kvs),
+        await client.expect_error(RANGE, **ALL_KEYS, revision=199),
+        [x.ID for x in (await client.call(LEASE_LEASES)).leases],
+        (lease.grantedTTL, list(lease.keys)),
+        list((await client.call(ALARM)).alarms),
+        list((await client.call(MEMBER_LIST)).members),
+        # Skip the hash at the compaction revision, which is only cached in memory.
+        [hashes[0].hash, hashes[2].hash],
+        (await client.call(STATUS)).storageVersion,
+    ]
+
+
+@async_test
+async def test_acknowledged_writes_survive_stop_under_load(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path, unsafe_no_fsync=False)
+    acknowledged: set[bytes] = set()
+
+    async def write_keys(client: MemberClient, name: bytes) -> None:
+        for number in range(10_000):
+            key = b"%b%d" % (name, number)
+            await client.put(key, bytes(100))
+            acknowledged.add(key)
+
+    member = Member(config)
+    await member.start()
+    clients = [MemberClient(config) for _ in range(4)]
+    writers = [
+        asyncio.ensure_future(write_keys(client, b"w%d-%d-" % (i, j)))
+        for i, client in enumerate(clients)
+        for j in range(8)
+    ]
+    async with asyncio.timeout(20):
+        while len(acknowledged) < 500:
+            await asyncio.wait(writers, timeout=0.01)
+    await member.stop()
+    results = await asyncio.gather(*writers, return_exceptions=True)
+    assert all("UNAVAILABLE" in str(error) for error in results), results
+    for client in clients:
+        await client.close()
+    async with run_member_with_config(config) as (_, client):
+        response = await client.call(RANGE, **ALL_KEYS, keys_only=True)
+        present = {kv.key for kv in response.kvs}
+    assert acknowledged <= present
+    assert len(present - acknowledged) <= len(writers)  # writes that were in flight
+
+
+@async_test
+async def test_member_object_can_be_restarted(tmp_path: Path) -> None:
+    member = Member(make_member_config(tmp_path))
+    for round_ in range(3):
+        await member.start()
+        client = MemberClient(member.config)
+        assert await client.put(b"k") == round_ + 2
+        await client.close()
+        await member.stop()
+        await member.stop()  # a second stop is a no-op
+
+
+# Stopping
+
+
+@async_test
+async def test_open_streams_end_when_member_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listeners, "DRAIN_TIMEOUT_SECONDS", 0.1)
+    config = make_member_config(tmp_path)
+    member, client = await start_member_and_client(config)
+    watch, keep_alive = (
+        await client.open_stream(WATCH_PATH),
+        await client.open_stream(KEEP_ALIVE_PATH),
+    )
+    create = pb.WatchCreateRequest(**ALL_KEYS)
+    await watch.send(pb.WatchRequest(create_request=create).SerializeToString())
+    assert (await read_stream_message(watch, pb.WatchResponse)).created
+    async with asyncio.timeout(5):
+        await member.stop()
+    for stream in (watch, keep_alive):
+        assert (await wait_for_stream_end(stream))[0] is Code.UNAVAILABLE
+    await client.close()
+
+
+@async_test
+async def test_pending_requests_fail_when_member_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Requests whose entries cannot be written in time fail with "server stopped"."""
+    monkeypatch.setattr(listeners, "DRAIN_TIMEOUT_SECONDS", 0.05)
+    config = make_member_config(tmp_path)
+    member, client = await start_member_and_client(config)
+    await client.put(b"k")
+    failpoint.enable("walBeforeSync", "1*sleep(400)")
+    try:
+        pending = [
+            asyncio.ensure_future(client.expect_error(PUT, key=b"x%d" % i)) for i in range(5)
+        ]
+        pending.append(
+            asyncio.ensure_future(client.expect_error(COMPACT, revision=2, physical=True))
+        )
+        await client.call(RANGE, key=b"k", serializable=True)  # ensures that the requests arrived
+        await member.stop()
+    finally:
+        failpoint.disable("walBeforeSync")
+    responses = await asyncio.gather(*pending)
+    assert responses[:5] == [to_grpc_status(errors.Stopped)] * 5
+    assert responses[5][0] is Code.UNAVAILABLE
+    await client.close()
+    async with run_member_with_config(config) as (_, client):
+        assert await client.put(b"after") >= 3
+
+
+@async_test
+async def test_stop_drains_in_flight_requests(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path)
+    member, client = await start_member_and_client(config)
+    await client.put(b"k")
+    failpoint.enable("walBeforeSync", "1*sleep(100)")
+    try:
+        late = asyncio.ensure_future(client.put(b"late"))
+        await client.call(RANGE, key=b"k", serializable=True)
+        await member.stop()
+        assert await late == 3
+    finally:
+        failpoint.disable("walBeforeSync")
+    await client.close()
+
+
+# Startup failures
+
+
+async def assert_start_fails(config: ServerConfig, error_type: type[Exception]) -> str:
+    """Return the startup error message. Start twice, to check that nothing was left open."""
+    messages = []
+    for _ in range(2):
+        with pytest.raises(error_type) as caught:
+            await Member(config).start()
+        messages.append(str(caught.value))
+    assert messages[0] == messages[1]
+    return messages[0]
+
+
+@async_test
+async def test_start_fails_if_address_is_in_use(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path)
+    with socket.create_server(("127.0.0.1", config.listen_client_urls[0].port)):
+        text = await assert_start_fails(config, StartError)
+    assert text == f"listen {config.listen_client_urls[0]}: Address already in use"
+    assert glob_files(config.data_dir, "*") == []  # the port is bound before any file is created
+    async with run_member_with_config(config) as (_, client):
+        assert await client.put(b"k") == 2
+
+
+@async_test
+async def test_start_fails_if_data_dir_is_unusable(tmp_path: Path) -> None:
+    config = make_member_config(tmp_path, data_dir="/dev/null")
+    assert "cannot create /dev/null" in await assert_start_fails(config, BadDataDirectoryError)
+    await assert_port_is_free(config)
+
+
+async def assert_port_is_free(config: ServerConfig) -> None:
+    """Check that nothing is listening on the client port."""
+    with socket.create_server(("127.0.0.1", config.listen_client_urls[0].port)):
+        pass
+
+
+@async_test
+async def test_start_fails_if_data_dir_is_locked(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
+        await assert_start_fails(make_member_config(tmp_path), DatabaseLockedError)
+        assert await client.put(b"k") == 2
+
+
+@async_test
+async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
+    """The bad record is only found after the WAL and database are open, while the server is being
+    built. The WAL has all the entries needed to rebuild the database."""
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (member, client):
+        await client.put(b"k")
+        member.server.state.backend.put("lease", b"odd", b"\xff\xff")
+    async with run_member_with_config(config) as (_, client):
+        assert await client.put(b"k") == 3
+
+
+@async_test
+@pytest.mark.interpreted_only
+async def test_start_fails_if_entry_cannot_be_replayed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error occurs during WAL replay, when the threads are already running."""
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (member, client):
+        await client.put(b"k")
+        # Discard later writes.
+        monkeypatch.setattr(member.server.state.backend, "take_pending_writes", list)
+        await client.put(b"replayed")
+
+    def failing_put(*_: Any) -> None:
+        raise RuntimeError("cannot be applied")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("kvorum.member.mvcc.store.Store.put", failing_put)
+        assert await assert_start_fails(config, RuntimeError) == "cannot be applied"
+    async with run_member_with_config(config) as (_, client):
+        assert await client.put(b"k") == 4
+
+
+@async_test
+async def test_lost_publish_request_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = MemberAttributePublisher._propose_attributes
+    lost = []
+
+    def drop_first_publish(self: MemberAttributePublisher) -> None:
+        if lost:
+            original(self)
+        else:
+            lost.append(self.name)
+            self._on_publish_done(errors.Timeout.message)
+
+    monkeypatch.setattr(MemberAttributePublisher, "_propose_attributes", drop_first_publish)
+    async with run_embedded_member(tmp_path) as (_, client):
+        assert lost
+        assert (await client.call(MEMBER_LIST)).members[0].name == "m"
+
+
+# Fatal errors
+
+
+@async_test
+async def test_wal_sync_failure_stops_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Disable `AioFileSyncer` so that the failing sync runs in the WAL thread."""
+    monkeypatch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
+    config = make_member_config(tmp_path, unsafe_no_fsync=False)
+    member, client = await start_member_and_client(config)
+    await client.put(b"before")
+
+    def failing_sync(fd: int) -> None:
+        raise OSError(5, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("kvorum.member.wal.log.sync_data", failing_sync)
+        pending = [
+            asyncio.ensure_future(client.expect_error(PUT, key=b"k%d" % i)) for i in range(10)
+        ]
+        async with asyncio.timeout(10):
+            failure = await member.wait_fatal()
+        assert isinstance(failure, WALWriteError)
+        assert "Input/output error" in str(failure)
+        assert await asyncio.gather(*pending) == [to_grpc_status(errors.Stopped)] * 10
+    for rpc in (PUT, DELETE_RANGE, RANGE):
+        assert await client.expect_error(rpc, key=b"k") == to_grpc_status(errors.Stopped)
+    await client.close()
+    await member.stop()  # does not raise, because the failure was already reported
+    async with run_member_with_config(config) as (_, client):
+        assert (await client.call(RANGE, key=b"before")).count == 1
+
+
+@async_test
+async def test_database_write_failure_stops_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_member_config(tmp_path)
+    member, client = await start_member_and_client(config)
+
+    def failing_write(*_: Any) -> None:
+        raise OSError(28, "No space left on device")
+
+    assert await client.put(b"k") == 2
+    monkeypatch.setattr(member.server.state.backend.database, "write", failing_write)
+    with suppress(RpcError):  # the response races with the failure
+        await client.put(b"l")
+    async with asyncio.timeout(10):
+        failure = await member.wait_fatal()
+    assert isinstance(failure, CommitError)
+    assert "No space left on device" in str(failure)
+    assert await client.expect_error(PUT, key=b"x") == to_grpc_status(errors.Stopped)
+    await client.close()
+    await member.stop()
+    await assert_port_is_free(config)
+    async with run_member_with_config(config) as (_, client):
+        assert (await client.call(RANGE, key=b"k")).count == 1
+
+
+@async_test
+async def test_stop_raises_if_final_commit_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_member_config(tmp_path, backend_batch_interval=60.0)
+    member, client = await start_member_and_client(config)
+    await client.put(b"k")
+    await client.close()
+
+    def failing_write(*_: Any) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(member.server.state.backend.database, "write", failing_write)
+    with pytest.raises(CommitError, match="No space left on device"):
+        await member.stop()
+    await assert_port_is_free(config)
+    async with run_member_with_config(config) as (_, client):  # the write is recovered from the WAL
+        assert (await client.call(RANGE, key=b"k")).count == 1
+
+
+@async_test
+@pytest.mark.interpreted_only
+async def test_exception_during_apply_stops_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+
+        def failing_put(*_: Any) -> int:
+            raise RuntimeError("a bug")
+
+        monkeypatch.setattr(member.server.state.store, "put", failing_put)
+        assert await client.expect_error(PUT, key=b"k") == to_grpc_status(errors.Stopped)
+        async with asyncio.timeout(10):
+            assert str(await member.wait_fatal()) == "a bug"
+
+
+# Snapshots and database commits
+
+
+@async_test
+async def test_exception_in_peer_handler_does_not_stop_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing_handler(request: object) -> HttpResponse:
+        raise RuntimeError("a bug")
+
+    monkeypatch.setattr(Server, "get_peer_routes", lambda server: {"/members": failing_handler})
+    config = make_member_config(tmp_path)
+    async with run_member_with_config(config) as (member, client):
+        assert await get_http_status(config.listen_peer_urls[0].port, "/members") == 500
+        await client.put(b"k")
+        assert not member.server.failure.done()
+
+
+@async_test
+async def test_snapshot_never_gets_ahead_of_committed_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Defragmentation reports a new file size while the next commit is in progress. That must not
+    trigger a snapshot, because startup rejects a database that is behind the snapshot."""
+    async with run_embedded_member(tmp_path, backend_batch_interval=60.0) as (member, client):
+        server, backend = member.server, member.server.state.backend
+        seen: list[Index] = []
+        monkeypatch.setattr(
+            server.maintenance.snapshots,
+            "on_backend_commit",
+            lambda index, term, state: seen.append(index),
+        )
+        await client.put(b"a")
+        await backend.commit()
+        on_disk = server.consensus.applier.index
+        assert seen == [on_disk]
+        await backend._committer.pause()
+        await client.put(b"b")
+        pending = asyncio.ensure_future(backend.commit())
+        await asyncio.sleep(0)
+        backend._committer.resume()  # the commit begins
+        backend.on_commit()
+        assert seen == [on_disk]
+        await pending
+        assert seen == [on_disk, on_disk + 1]
+
+
+@async_test
+async def test_snapshots_limit_entries_loaded_on_restart(tmp_path: Path) -> None:
+    # The long batch interval ensures that only the test triggers commits, and thus snapshots.
+    config = make_member_config(
+        tmp_path, snapshot_count=100, snapshot_catchup_entries=10, backend_batch_interval=60.0
+    )
+    async with run_member_with_config(config) as (member, client):
+        for number in range(1000):
+            await client.put(b"k%d" % (number % 10))
+            if number % 250 == 249:
+                await commit_and_wait_for_snapshot(member)
+    async with run_member_with_config(config) as (member, client):
+        storage = member.server.maintenance.snapshots.storage
+        assert storage.last_index() > 1000
+        # Up to `snapshot_count` entries follow the last snapshot.
+        assert storage.last_index() - storage.first_index() <= 100
+        assert (await client.call(RANGE, **ALL_KEYS)).count == 10
+
+
+# Listeners
+
+
+@async_test
+async def test_two_members_in_one_process_are_independent(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path / "a") as (first, a):
+        async with run_embedded_member(tmp_path / "b", name="other") as (second, b):
+            assert first.server.id != second.server.id
+            await asyncio.gather(*(a.put(b"k%d" % i) for i in range(100)))
+            assert await b.put(b"k") == 2
+            assert (await a.call(RANGE, **ALL_KEYS)).count == 100
+            assert (await b.call(RANGE, **ALL_KEYS)).count == 1
+            assert first.telemetry.mvcc.puts.read() == 100
+            assert second.telemetry.mvcc.puts.read() == 1
+        assert await a.put(b"k") == 102  # stopping the second member does not affect the first
+        assert not first.server.failure.done()
+
+
+@async_test
+async def test_member_serves_on_unix_socket(tmp_path: Path) -> None:
+    path = str(tmp_path / "s")
+    config = make_member_config(tmp_path, listen_client_urls=parse_urls(f"unix://{path}"))
+    for _ in range(2):  # the socket file from the first run must not block the second
+        async with Member(config):
+            channel = GrpcChannel("localhost", 0, path=path)
+            message = await channel.unary(PUT.path, pb.PutRequest(key=b"k").SerializeToString())
+            assert pb.PutResponse.FromString(message).header.revision >= 2
+            await channel.close()
+
+
+async def get_http_status(port: int, path: str) -> int:
+    """Return the status of a GET request, or 0 if there is no valid response."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+    try:
+        async with asyncio.timeout(10):
+            line = await reader.readline()
+    finally:
+        writer.close()
+    words = line.split()
+    return int(words[1]) if len(words) > 1 and words[1].isdigit() else 0

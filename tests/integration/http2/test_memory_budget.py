@@ -1,0 +1,274 @@
+"""Tests for how the server's memory budget delays requests, rejects them and closes connections."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.common.errors import MemoryBudgetExhausted
+from kvorum.http2.core import frames
+from kvorum.http2.server import canceled_request_tracker, memory_trimmer
+from kvorum.http2.server.connection import ServerConnection
+from kvorum.http2.server.memory_budget import (
+    CONGESTION_CHARGED_BYTES,
+    GUARANTEED_BYTES,
+    MAX_PAUSE_SECONDS,
+    MIN_PROGRESS_BYTES,
+    STALL_SECONDS,
+    MemoryAccount,
+    MemoryBudget,
+)
+from kvorum.http2.server.server import ServerSocketProtocol
+from tests.harness.async_runner import async_test, poll_until
+from tests.integration.http2.connection_driver import Http2Driver, encode_grpc_message
+from tests.integration.http2.sample_server import run_sample_server
+from tests.integration.http2.test_http_requests import Http1Driver
+from tests.integration.http2.test_server_sockets import RawSocketClient
+
+MIB = 1 << 20
+HOLD_PATH = "/t.S/Hold"
+
+
+class BudgetHarness:
+    """A 64 MiB budget with a simulated clock. `closed` lists the connections that the budget
+    evicted."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.budget = MemoryBudget(64 * MIB, lambda: self.now)
+        self.closed: list[str] = []
+
+    def open_account(self, name: str, buffered: int = 0, *, is_peer: bool = False) -> MemoryAccount:
+        account = MemoryAccount(self.budget, lambda: self.closed.append(name), is_peer=is_peer)
+        account.report_usage(buffered, 0)
+        return account
+
+
+def test_connection_holding_most_memory_for_longest_is_evicted() -> None:
+    harness = BudgetHarness()
+    harness.open_account("idle")
+    harness.open_account("peer", 12 * MIB, is_peer=True)
+    harness.open_account("stalled", 10 * MIB)
+    busy = harness.open_account("busy", 20 * MIB)
+    harness.now = 10.0
+    busy.report_usage(20 * MIB, 0, MIN_PROGRESS_BYTES)
+    harness.now = 11.0
+    harness.open_account("new", 23 * MIB)
+    assert harness.closed == ["stalled"]
+    assert (harness.budget.used, harness.budget.evicted) == (55 * MIB, 1)
+
+
+@async_test
+async def test_memory_not_returned_to_os_reduces_buffer_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    harness, process_size = BudgetHarness(), Mock(return_value=0)
+    monkeypatch.setattr(memory_trimmer, "read_anonymous_memory_bytes", process_size)
+    sweep = memory_trimmer.MemoryTrimmer(harness.budget).trim_after_burst
+    streams = harness.open_account("streams")
+    streams.report_usage(0, 40 * MIB)
+    streams.close()
+    process_size.return_value = 32 * MIB
+    sweep()
+    harness.open_account("one large response", 48 * MIB).close()
+    assert harness.closed == []
+    for _ in range(40):
+        harness.open_account("incomplete request", MIB)
+    assert (harness.closed, harness.open_account("reader").can_buffer(MIB)) == ([], False)
+    harness.open_account("incomplete request", MIB)
+    assert harness.budget.buffered == 32 * MIB
+    process_size.return_value = 0
+    sweep()
+    harness.open_account("incomplete request", 32 * MIB)
+    assert harness.budget.buffered == 64 * MIB
+
+
+def test_peer_connection_is_evicted_if_it_uses_too_much() -> None:
+    harness = BudgetHarness()
+    harness.open_account("peer", 40 * MIB, is_peer=True)
+    harness.now = 1.0
+    harness.open_account("client", 30 * MIB)
+    assert harness.closed == ["peer"]
+
+
+@async_test
+async def test_large_response_waits_until_stalled_connections_are_closed() -> None:
+    harness, woken = BudgetHarness(), asyncio.Event()
+    for number in range(7):
+        harness.open_account(f"stalled {number}", (8 * MIB) - number)
+    waiting = harness.open_account("waiting")
+    assert waiting.can_buffer(GUARANTEED_BYTES)
+    assert not waiting.can_buffer(MIB)
+    waiting.wait_for_memory(MIB, woken.set)
+    harness.budget.run_periodic_checks()
+    await asyncio.sleep(0.01)
+    assert (harness.closed, woken.is_set()) == ([], False)
+    harness.now = STALL_SECONDS
+    harness.budget.run_periodic_checks()
+    await woken.wait()
+    assert harness.closed == ["stalled 0", "stalled 1", "stalled 2"]
+
+
+def test_stalled_connections_stay_open_without_waiters() -> None:
+    harness = BudgetHarness()
+    harness.open_account("stalled", 50 * MIB)
+    harness.now = 100.0
+    harness.budget.run_periodic_checks()
+    assert harness.closed == []
+
+
+def test_one_client_cannot_retain_entire_budget() -> None:
+    harness = BudgetHarness()
+    greedy = harness.open_account("greedy")
+    while greedy.retain(MIB):
+        pass
+    assert (greedy.retained, harness.closed) == (42 * MIB, [])
+    other = harness.open_account("other")
+    assert all(other.retain(MIB) for _ in range(10))
+    assert harness.closed == ["greedy"]
+
+
+def test_only_large_requests_are_delayed_and_only_temporarily() -> None:
+    harness = BudgetHarness()
+    budget = harness.budget
+    while budget.reserve(MIB):
+        pass
+    assert budget.requests == 32 * MIB
+    assert budget.delays_large_requests
+    assert budget.reserve(GUARANTEED_BYTES)
+    harness.now = MAX_PAUSE_SECONDS
+    budget.run_periodic_checks()
+    assert not budget.delays_large_requests
+
+
+def test_request_is_counted_after_decompression() -> None:
+    driver = Http2Driver(budget=MemoryBudget(16 * MIB))
+    message = b"\1" + encode_grpc_message(gzip.compress(bytes(2_000_000)))[1:]
+    driver.send(
+        driver.build_headers(1, HOLD_PATH, ("grpc-encoding", "gzip"))
+        + driver.build_data(1, message, end=True)
+    )
+    other = Http2Driver(budget=driver.conn.account.budget)
+    headers = other.build_headers(1, HOLD_PATH, ("grpc-encoding", "gzip"))
+    lines = other.send(headers + other.build_data(1, message[:-1], end=False))
+    lines += other.send(other.build_data(1, message[-1:], end=True))
+    assert (len(driver.calls), len(other.calls)) == (1, 0)
+    assert MemoryBudgetExhausted.message in "".join(lines)
+
+
+@pytest.mark.parametrize("is_freed", [True, False])
+def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
+    harness = BudgetHarness()
+    budget, driver = harness.budget, Http2Driver(budget=harness.budget)
+    driver.send(
+        driver.build_request(1, bytes(10_000), path=HOLD_PATH) + frames.encode_rst_stream(1, 8)
+    )
+    budget.run_periodic_checks()
+    assert budget.requests > 10_000
+    if is_freed:
+        driver.calls.clear()
+    else:
+        harness.now = canceled_request_tracker.MAX_TRACKING_SECONDS
+    budget.run_periodic_checks()
+    assert (budget.requests, budget.calls) == (0, 0)
+
+
+def test_partly_sent_response_counts_in_full() -> None:
+    """The unsent remainder is a view that keeps the entire message in memory."""
+    driver = Http2Driver()
+    driver.send(driver.build_request(1, path=HOLD_PATH))
+    driver.calls[0].reply(bytes(frames.DEFAULT_WINDOW))
+    driver.flush()
+    assert driver.conn.backlog == 5
+    assert driver.conn.backlog_memory > frames.DEFAULT_WINDOW
+    driver.send(frames.encode_window_update(0, 5) + frames.encode_window_update(1, 5))
+    assert driver.conn.backlog_memory == 0
+
+
+def test_calls_of_lost_connection_are_canceled_in_batches() -> None:
+    driver, steps = Http2Driver(), []
+    driver.conn.context.defer = steps.append
+    driver.send(b"".join(driver.build_headers(sid, "/t.S/Stream") for sid in range(1, 2000, 2)))
+    driver.send(driver.build_request(2001, path=HOLD_PATH))
+    driver.conn.on_connection_lost()
+    assert 0 < sum(call.done for call in driver.calls) < 100
+    assert driver.calls[-1].done  # unary calls end first, since they may be waiting for a lock
+    driver.calls[-2].send(b"too late")
+    while steps:
+        steps.pop()()
+    assert all(call.done for call in driver.calls)
+    assert driver.conn.backlog_memory == 0
+
+
+@pytest.mark.parametrize("size", [100, 50_000])
+def test_lost_connection_frees_its_requests(size: int) -> None:
+    """Requests are freed immediately, without waiting for the cyclic garbage collector."""
+    driver = Http1Driver()
+    driver.send(b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: 50000\r\n\r\n" + b"x" * size)
+    assert driver.conn.recv_backlog == size
+    driver.conn.on_connection_lost()
+    assert driver.conn.recv_backlog == 0
+
+
+@pytest.mark.parametrize(
+    "request_start",
+    [
+        b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: 50000\r\n\r\n",
+        b"POST /keep HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nc350\r\n",
+    ],
+)
+@async_test
+async def test_incomplete_requests_cannot_exhaust_memory(request_start: bytes) -> None:
+    async with run_sample_server() as sample:
+        budget = sample.server.budget = MemoryBudget(400_000)
+        clients = []
+        for _ in range(20):
+            client = await RawSocketClient.connect(sample.port)
+            client.writer.write(request_start + b"x" * 40_000)
+            clients.append(client)
+        await poll_until(lambda: budget.evicted >= 15)
+        assert budget.used <= 400_000
+        for client in clients:
+            client.writer.transport.abort()
+        await poll_until(lambda: not sample.server.connections)
+        assert budget.used == 0
+
+
+@async_test
+async def test_write_counts_until_its_last_byte_is_sent() -> None:
+    """A large write still counts after a small one, such as a PING ACK, is queued behind it."""
+    async with run_sample_server() as sample:
+        protocol, transport = ServerSocketProtocol(sample.server), Mock(asyncio.Transport)
+        transport.get_extra_info.return_value = None
+        transport.is_closing.return_value = False
+        transport.get_write_buffer_size.return_value = 0
+        protocol.transport = transport
+        protocol.data_received(frames.PREFACE + frames.encode_settings({}))
+        protocol.flush()
+        assert isinstance(protocol._core, ServerConnection)
+        for written, unsent, counted in (
+            (MIB, 10, MIB),
+            (17, 27, MIB + 17),
+            (0, 17, 17),
+            (0, 0, 0),
+        ):
+            transport.get_write_buffer_size.return_value = unsent
+            protocol._core.queue_frames(bytes(written))
+            protocol.flush()
+            assert sample.server.budget.buffered == counted
+
+
+def test_expensive_calls_congest_the_budget() -> None:
+    budget = MemoryBudget()
+    drivers = [Http2Driver(budget=budget) for _ in range(CONGESTION_CHARGED_BYTES // MIB + 1)]
+    for driver in drivers:
+        assert not budget.is_congested
+        driver.send(driver.build_request(1, path=HOLD_PATH))
+        driver.calls[0].charge_extra_cost(MIB)
+    assert all(driver.conn.should_pause_reading for driver in drivers)
+    for driver in drivers:
+        driver.calls[0].reply(b"")
+    assert budget.charged == 0

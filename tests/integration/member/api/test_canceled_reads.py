@@ -1,0 +1,168 @@
+"""Tests for reads that the client has canceled. See test_kv_rpcs.py for read results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import inf
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from google.protobuf.message import Message
+
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
+from kvorum.config import make_config
+from kvorum.http2.server import GrpcMethod
+from kvorum.member.api.rpc.kv import KVService
+from kvorum.member.api.rpc.unary import make_unary_method
+from kvorum.member.backend import Backend
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum.member.server.server import Server
+from kvorum.pb import etcdserverpb as pb
+
+pytestmark = pytest.mark.interpreted_only
+
+KEY_COUNT = 500
+RANGE_ALL_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0")
+COUNT_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+TXN_REQUEST = pb.TxnRequest(success=[pb.RequestOp(request_range=RANGE_ALL_REQUEST)])
+
+
+class ReadCountingStore:
+    """Wraps a store and counts the reads."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.read_count = 0
+
+    def __getattr__(self, name: str) -> Any:
+        self.read_count += name in ("range_kvs", "slices", "count")
+        return getattr(self.store, name)
+
+
+class FakeMember:
+    """A fake member with `KEY_COUNT` keys that queues linearizable reads for the test to run."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.store = ReadCountingStore(Store(backend))
+        for number in range(KEY_COUNT):
+            self.store.put(b"%04d" % number, b"", LeaseID(0))
+        self.waiting: list[Callable[[], None]] = []
+        server = SimpleNamespace(
+            state=SimpleNamespace(
+                store=self.store,
+                lessor=None,
+                header=ResponseHeaderEncoder(1, MemberID(2)),
+                quota=SimpleNamespace(has_headroom=True),
+                chunked_reads=None,
+                auth=SimpleNamespace(enabled=False),
+            ),
+            authn=SimpleNamespace(authenticator=SimpleNamespace(check_permission=lambda *_: None)),
+            reporter=SimpleNamespace(calls=None),
+            consensus=SimpleNamespace(
+                proposer=None,
+                reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0),
+            ),
+            telemetry=MemberMetrics(),
+            maintenance=SimpleNamespace(
+                slow_requests=SimpleNamespace(threshold=inf), no_space=None
+            ),
+            config=make_config(),
+            loop=SimpleNamespace(call_soon=self.waiting.append),
+        )
+        kv = KVService(cast(Server, server))
+        self.methods = {
+            "Range": make_unary_method(pb.RangeRequest, kv.range),
+            "Txn": make_unary_method(pb.TxnRequest, kv.txn),
+            "RangeStream": GrpcMethod(kv.range_stream, streaming=True),
+        }
+
+    def _queue_read(self, run: Callable[[Any, Any], None], request: object, caller: object) -> None:
+        self.waiting.append(lambda: run(request, caller))
+
+    def dispatch_request(self, name: str, request: Message, call: FakeCall) -> None:
+        """Pass the request to the handler of the named method."""
+        method = self.methods[name]
+        if method.streaming:
+            method.handler(call)
+            assert call.on_message is not None
+            call.on_message(request.SerializeToString())
+        else:
+            method.handler(call, request.SerializeToString())
+
+
+class FakeCall:
+    """A fake call that the client cancels after `max_messages` messages."""
+
+    principal = ANONYMOUS
+
+    def __init__(self, max_messages: int = KEY_COUNT) -> None:
+        self.conn = self
+        self.done = False
+        self.backlog = 0
+        self.remaining_messages = max_messages
+        self.on_message: Callable[[bytes], None] | None = None
+
+    def send(self, message: bytes) -> None:
+        assert not self.done
+        self.remaining_messages -= 1
+        self.done = not self.remaining_messages
+
+    def charge_extra_cost(self, cost: int) -> None:
+        pass
+
+    retain_memory = charge_extra_cost
+
+    def can_write(self, size: int) -> bool:
+        return not self.done
+
+    def finish(self) -> None:
+        self.done = True
+
+    def reply(self, message: bytes) -> None:
+        self.send(message)
+        self.finish()
+
+
+@pytest.fixture
+def member(tmp_path: Path) -> Iterator[FakeMember]:
+    backend = Backend(tmp_path / "kvorum.mdb")
+    yield FakeMember(backend)
+    backend.close()
+
+
+@pytest.mark.parametrize(
+    ("name", "request_"),
+    [
+        ("Range", RANGE_ALL_REQUEST),
+        ("Txn", TXN_REQUEST),
+        ("RangeStream", RANGE_ALL_REQUEST),
+        ("RangeStream", COUNT_REQUEST),
+    ],
+)
+def test_read_canceled_while_queued_is_not_executed(
+    member: FakeMember, name: str, request_: Message
+) -> None:
+    active, canceled = FakeCall(), FakeCall()
+    member.dispatch_request(name, request_, canceled)
+    canceled.done = True
+    member.dispatch_request(name, request_, active)
+    first, second = member.waiting
+    first()
+    assert member.store.read_count == 0
+    second()
+    while len(member.waiting) > 2:  # run the remaining stream chunks
+        member.waiting.pop()()
+    assert member.store.read_count > 0
+    assert active.done
+
+
+def test_canceled_stream_stops_reading(member: FakeMember) -> None:
+    request = pb.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
+    member.dispatch_request("RangeStream", request, FakeCall(max_messages=2))
+    while member.waiting:
+        member.waiting.pop()()
+    assert member.store.read_count == 2

@@ -1,0 +1,454 @@
+"""Tests for the validation of KV requests."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from itertools import product
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvorum.common import errors
+from kvorum.member.server.kv.request_limits import (
+    MAX_COMPARED_KEYS,
+    MAX_DELETED_KEYS,
+    MAX_PROCESSED_BYTES,
+    ComparedValuesTooLargeError,
+    IgnoreValueTooLargeError,
+    TooManyComparedKeysError,
+    TooManyDeletedKeysError,
+)
+from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.validate import (
+    KeyRangeSet,
+    check_txn_cost_limits,
+    validate_delete_request,
+    validate_put_request,
+    validate_range_request,
+    validate_txn_request,
+)
+from kvorum.pb import etcdserverpb as pb
+
+LARGE_OP_COUNT = 10_000
+
+
+def put_op(key: bytes = b"k", **fields: object) -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, **fields))  # type: ignore[arg-type]
+
+
+def range_op(key: bytes = b"k", **fields: object) -> pb.RequestOp:
+    return pb.RequestOp(request_range=pb.RangeRequest(key=key, **fields))  # type: ignore[arg-type]
+
+
+def delete_op(key: bytes = b"k", end: bytes = b"") -> pb.RequestOp:
+    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
+
+
+def validate_txn(request: pb.TxnRequest, max_ops: int) -> None:
+    validate_txn_request(flatten_txn(request), max_ops)
+
+
+def make_txn(
+    success: Iterable[pb.RequestOp] = (),
+    failure: Iterable[pb.RequestOp] = (),
+    compares: int = 0,
+) -> pb.TxnRequest:
+    compare = [pb.Compare(key=b"c")] * compares
+    return pb.TxnRequest(compare=compare, success=success, failure=failure)
+
+
+def txn_op(success: Iterable[pb.RequestOp] = (), failure: Iterable[pb.RequestOp] = ()) -> object:
+    return pb.RequestOp(request_txn=make_txn(success, failure))
+
+
+# Single requests
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({}, errors.EmptyKey),
+        ({"range_end": b"z", "sort_order": 9}, errors.EmptyKey),
+        ({"key": b"a", "sort_order": 3}, errors.InvalidSortOption),
+        ({"key": b"a", "sort_order": -1}, errors.InvalidSortOption),
+        ({"key": b"a", "sort_target": 5}, errors.InvalidSortOption),
+        ({"key": b"a", "sort_target": -1}, errors.InvalidSortOption),
+    ],
+)
+def test_invalid_ranges_are_rejected(
+    fields: dict[str, object], error: type[errors.EtcdError]
+) -> None:
+    with pytest.raises(error):
+        validate_range_request(pb.RangeRequest(**fields))  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"value": b"v"}, errors.EmptyKey),
+        ({"ignore_value": True, "value": b"v"}, errors.EmptyKey),
+        ({"key": b"k", "ignore_value": True, "value": b"v"}, errors.ValueProvided),
+        ({"key": b"k", "ignore_lease": True, "lease": 1}, errors.LeaseProvided),
+        (
+            {"key": b"k", "ignore_value": True, "value": b"v", "ignore_lease": True, "lease": 1},
+            errors.ValueProvided,
+        ),
+        ({"key": b"k"}, None),
+        ({"key": b"k", "value": b"v", "lease": -1}, None),
+        ({"key": b"k", "ignore_value": True, "ignore_lease": True}, None),
+        ({"key": b"k", "ignore_value": True, "lease": 1}, None),
+        ({"key": b"k", "ignore_lease": True, "value": b"v"}, None),
+    ],
+)
+def test_put_fields_are_validated(
+    fields: dict[str, object], error: type[errors.EtcdError] | None
+) -> None:
+    request = pb.PutRequest(**fields)  # type: ignore[arg-type]
+    if error is None:
+        validate_put_request(request)
+    else:
+        with pytest.raises(error):
+            validate_put_request(request)
+
+
+def test_delete_requires_only_key() -> None:
+    validate_delete_request(pb.DeleteRangeRequest(key=b"b", range_end=b"a"))
+    with pytest.raises(errors.EmptyKey):
+        validate_delete_request(pb.DeleteRangeRequest(range_end=b"z"))
+
+
+# Operations inside transactions
+
+
+@pytest.mark.parametrize("branch", ["success", "failure"])
+@pytest.mark.parametrize("depth", [0, 1, 5])
+@pytest.mark.parametrize(
+    ("invalid_op", "error"),
+    [
+        (range_op(b""), errors.EmptyKey),
+        (range_op(sort_order=7), errors.InvalidSortOption),
+        (put_op(b""), errors.EmptyKey),
+        (put_op(ignore_value=True, value=b"v"), errors.ValueProvided),
+        (put_op(ignore_lease=True, lease=2), errors.LeaseProvided),
+        (delete_op(b""), errors.EmptyKey),
+        (pb.RequestOp(), errors.KeyNotFound),
+    ],
+)
+def test_invalid_operation_is_rejected_in_any_branch_at_any_depth(
+    invalid_op: pb.RequestOp, error: type[errors.EtcdError], depth: int, branch: str
+) -> None:
+    request = pb.TxnRequest(**{branch: [put_op(b"good"), invalid_op]})  # type: ignore[arg-type]
+    for _ in range(depth):
+        request = pb.TxnRequest(**{branch: [pb.RequestOp(request_txn=request)]})  # type: ignore[arg-type]
+    with pytest.raises(error):
+        validate_txn(request, 128)
+
+
+def test_validation_order_matches_etcd() -> None:
+    """The order is: operation counts, compares, each operation in sequence, duplicate keys."""
+    duplicate_puts = [put_op(b"a"), put_op(b"a")]
+    with pytest.raises(errors.TooManyOps):
+        validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=duplicate_puts), 1)
+    with pytest.raises(errors.EmptyKey):
+        validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=[pb.RequestOp()]), 2)
+    with pytest.raises(errors.KeyNotFound):
+        validate_txn(make_txn([*duplicate_puts, pb.RequestOp(), put_op(b"")]), 9)
+    with pytest.raises(errors.EmptyKey):
+        validate_txn(make_txn(duplicate_puts, [delete_op(b"")]), 9)
+
+
+# Duplicate keys
+
+KEY_A, KEY_B, KEY_C = b"a", b"b", b"c"
+
+
+@pytest.mark.parametrize(
+    "ops",
+    [
+        [put_op(KEY_A), put_op(KEY_A)],
+        [put_op(KEY_A), delete_op(KEY_A)],
+        [delete_op(KEY_A), put_op(KEY_A)],
+        [put_op(KEY_B), delete_op(KEY_A, KEY_C)],
+        [txn_op([put_op(KEY_A)]), put_op(KEY_A)],
+        [put_op(KEY_A), txn_op((), [put_op(KEY_A)])],
+        [txn_op([put_op(KEY_A)]), txn_op((), [put_op(KEY_A)])],
+        [txn_op([delete_op(KEY_A)]), put_op(KEY_A)],
+        [txn_op((), [delete_op(KEY_A, KEY_C)]), put_op(KEY_B)],
+        [txn_op([put_op(KEY_A)]), delete_op(KEY_A)],
+        [txn_op([delete_op(KEY_A)]), txn_op([put_op(KEY_A)])],
+        [txn_op([txn_op([put_op(KEY_A)])]), txn_op((), [txn_op((), [put_op(KEY_A)])])],
+        [txn_op([put_op(KEY_A), put_op(KEY_A)])],
+        [txn_op((), [put_op(KEY_A), delete_op(KEY_A)])],
+        [txn_op([put_op(KEY_B)], [put_op(KEY_A), txn_op([put_op(KEY_A)])])],
+    ],
+)
+@pytest.mark.parametrize("branch", ["success", "failure"])
+def test_duplicate_keys_are_rejected(ops: list[pb.RequestOp], branch: str) -> None:
+    with pytest.raises(errors.DuplicateKey):
+        validate_txn(pb.TxnRequest(**{branch: ops}), 128)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    "ops",
+    [
+        [put_op(KEY_B), delete_op(KEY_A, b"\0")],
+        [txn_op([put_op(KEY_A)]), txn_op([delete_op(KEY_A)])],
+    ],
+)
+def test_overlaps_that_etcd_misses_are_accepted(ops: list[pb.RequestOp]) -> None:
+    """etcd misses overlaps with an open-ended range or a delete in a later nested transaction."""
+    validate_txn(make_txn(ops), 128)
+
+
+KEY_STRATEGY = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"\0ab"[c % 3] for c in key))
+RANGE_STRATEGY = st.tuples(KEY_STRATEGY, KEY_STRATEGY)
+ALL_KEYS = [bytes(key) for size in (1, 2, 3, 4) for key in product(b"\0ab", repeat=size)]
+
+
+@given(st.lists(RANGE_STRATEGY, max_size=12), st.lists(RANGE_STRATEGY, max_size=4))
+def test_key_ranges_match_reference_model(
+    first: list[tuple[bytes, bytes]], second: list[tuple[bytes, bytes]]
+) -> None:
+    ranges, other_ranges = KeyRangeSet(), KeyRangeSet()
+    for start, end in first:
+        ranges.add(start, end)
+    for start, end in second:
+        other_ranges.add(start, end)
+    assert [key in ranges for key in ALL_KEYS] == [is_covered(key, first) for key in ALL_KEYS]
+    ranges.update(other_ranges)
+    assert [key in ranges for key in ALL_KEYS] == [
+        is_covered(key, first + second) for key in ALL_KEYS
+    ]
+
+
+def is_covered(key: bytes, ranges: list[tuple[bytes, bytes]]) -> bool:
+    return any(start <= key < end for start, end in ranges)
+
+
+OP_STRATEGY = st.deferred(
+    lambda: st.one_of(
+        KEY_STRATEGY.map(put_op),
+        KEY_STRATEGY.map(range_op),
+        st.builds(delete_op, KEY_STRATEGY, st.one_of(st.just(b""), KEY_STRATEGY)),
+        st.builds(txn_op, st.lists(OP_STRATEGY, max_size=3), st.lists(OP_STRATEGY, max_size=3)),
+    )
+)
+
+
+class ModelDuplicateKeyError(Exception):
+    """Raised by the reference model when a key would be written twice."""
+
+
+@given(st.lists(OP_STRATEGY, max_size=5))
+def test_duplicate_detection_matches_reference_model(ops: list[pb.RequestOp]) -> None:
+    try:
+        compute_written_keys(ops)
+    except ModelDuplicateKeyError:
+        with pytest.raises(errors.DuplicateKey):
+            validate_txn(make_txn(ops), 128)
+    else:
+        validate_txn(make_txn(ops), 128)
+
+
+def compute_written_keys(ops: Iterable[pb.RequestOp]) -> tuple[set[bytes], set[bytes]]:
+    """Return the keys that `ops` put and delete, using a naive set-based reference model.
+
+    Deletes are processed first, then nested transactions in order, then puts. Each put is checked
+    against everything processed before it.
+    """
+    ops = list(ops)
+    puts: set[bytes] = set()
+    deleted: set[bytes] = set()
+    for op in ops:
+        if op.HasField("request_delete_range"):
+            deleted |= find_deleted_keys(op.request_delete_range)
+    for op in ops:
+        if op.HasField("request_txn"):
+            success, failure = map(
+                compute_written_keys, (op.request_txn.success, op.request_txn.failure)
+            )
+            nested_puts = success[0] | failure[0]
+            if nested_puts & (puts | deleted):
+                raise ModelDuplicateKeyError
+            puts |= nested_puts
+            deleted |= success[1] | failure[1]
+    for op in ops:
+        if op.HasField("request_put"):
+            if op.request_put.key in puts | deleted:
+                raise ModelDuplicateKeyError
+            puts.add(op.request_put.key)
+    return puts, deleted
+
+
+def find_deleted_keys(request: pb.DeleteRangeRequest) -> set[bytes]:
+    start, end = request.key, request.range_end
+    return {key for key in ALL_KEYS if (start <= key < end if end else key == start)}
+
+
+def test_validation_cost_is_not_quadratic() -> None:
+    """Comparing these interleaved ranges and puts pairwise would take minutes.
+
+    The test counts executed lines, so it only has an effect on interpreted code.
+    """
+    ops = [delete_op(b"%06d" % i, b"%06d5" % i) for i in range(LARGE_OP_COUNT)]
+    ops += [put_op(b"%06d7" % i) for i in range(LARGE_OP_COUNT)]
+    request, line_count = make_txn(ops), 0
+
+    def count_lines(_frame: object, event: str, _value: object) -> Any:
+        nonlocal line_count
+        line_count += event == "line"
+        return count_lines
+
+    previous_trace = sys.gettrace()
+    sys.settrace(count_lines)
+    try:
+        validate_txn(request, 2 * LARGE_OP_COUNT)
+    finally:
+        sys.settrace(previous_trace)
+    assert line_count < 100 * LARGE_OP_COUNT
+
+
+# Limits on the work done by a single transaction
+
+
+def fake_key_count(key: bytes, end: bytes) -> int:
+    """Return the number of keys in a range, which the test encodes in the start key."""
+    assert end
+    return int(key)
+
+
+def fake_record_size(key: bytes) -> int:
+    """Return the size of a record in bytes, which the test encodes in the key."""
+    return int(key)
+
+
+def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
+    """Return the count and size of the live keys. A range that ends in b"deleted" has none."""
+    return 0 if end == b"deleted" else int(key), 0
+
+
+def test_tombstones_of_single_range_do_not_count_toward_delete_limit() -> None:
+    live, deleted = (delete_op(b"%d" % MAX_DELETED_KEYS, end) for end in (b"z", b"deleted"))
+    check_txn_cost_limits(
+        flatten_txn(make_txn([live, deleted])), fake_key_count, fake_record_size, fake_live_size
+    )
+    with pytest.raises(TooManyDeletedKeysError):
+        check_txn_cost_limits(
+            flatten_txn(make_txn([deleted] * 3)), fake_key_count, fake_record_size, fake_live_size
+        )
+
+
+@pytest.mark.parametrize("depth", [0, 3])
+def test_deleted_keys_per_txn_are_limited(depth: int) -> None:
+    half = MAX_DELETED_KEYS // 2
+    fits = make_txn(
+        [delete_op(b"%d" % half, b"z"), delete_op(b"%d" % (half - 1), b"z"), delete_op(b"one")]
+    )
+    too_large = make_txn([delete_op(b"%d" % half, b"z")], [delete_op(b"%d" % (half + 1), b"z")])
+    for _ in range(depth):
+        fits, too_large = (
+            make_txn([pb.RequestOp(request_txn=fits)]),
+            make_txn([pb.RequestOp(request_txn=too_large)]),
+        )
+    check_txn_cost_limits(flatten_txn(fits), fake_key_count, fake_record_size, fake_live_size)
+    with pytest.raises(TooManyDeletedKeysError, match="100000"):
+        check_txn_cost_limits(
+            flatten_txn(too_large), fake_key_count, fake_record_size, fake_live_size
+        )
+
+
+def test_compared_keys_per_txn_are_limited() -> None:
+    compare = pb.Compare(key=b"%d" % MAX_COMPARED_KEYS, range_end=b"z")
+    check_txn_cost_limits(
+        flatten_txn(pb.TxnRequest(compare=[compare])),
+        fake_key_count,
+        fake_record_size,
+        fake_live_size,
+    )
+    with pytest.raises(TooManyComparedKeysError, match="10000"):
+        check_txn_cost_limits(
+            flatten_txn(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])),
+            fake_key_count,
+            fake_record_size,
+            fake_live_size,
+        )
+
+
+def test_compared_bytes_per_txn_are_limited() -> None:
+    """The cost is the size of the value in the request times the number of keys."""
+    key_count = 1000
+    max_value_bytes = MAX_PROCESSED_BYTES // key_count
+    for value, fits in ((bytes(max_value_bytes), True), (bytes(max_value_bytes + 1), False)):
+        compare = pb.Compare(
+            target=pb.Compare.VALUE, key=b"%d" % key_count, range_end=b"z", value=value
+        )
+        steps = flatten_txn(pb.TxnRequest(compare=[compare]))
+        if fits:
+            check_txn_cost_limits(steps, fake_key_count, fake_record_size, fake_live_size)
+        else:
+            with pytest.raises(ComparedValuesTooLargeError):
+                check_txn_cost_limits(steps, fake_key_count, fake_record_size, fake_live_size)
+
+
+def test_bytes_rewritten_by_ignore_value_puts_are_limited() -> None:
+    half = b"%d" % (MAX_PROCESSED_BYTES // 2)
+    puts = [
+        pb.RequestOp(request_put=pb.PutRequest(key=key, ignore_value=True))
+        for key in (half, half, b"1")
+    ]
+    check_txn_cost_limits(
+        flatten_txn(make_txn(puts[:2])), fake_key_count, fake_record_size, fake_live_size
+    )
+    with pytest.raises(IgnoreValueTooLargeError):
+        check_txn_cost_limits(
+            flatten_txn(make_txn(puts)), fake_key_count, fake_record_size, fake_live_size
+        )
+
+
+def test_compares_of_empty_ranges_count_toward_limit() -> None:
+    compare = pb.Compare(key=b"0", range_end=b"z")
+    with pytest.raises(TooManyComparedKeysError):
+        check_txn_cost_limits(
+            flatten_txn(pb.TxnRequest(compare=[compare] * (MAX_COMPARED_KEYS + 1))),
+            fake_key_count,
+            fake_record_size,
+            fake_live_size,
+        )
+
+
+def test_txn_flattening_stops_at_total_operation_limit() -> None:
+    """Each list is within its own limit, but the total exceeds the overall limit."""
+    inner = pb.RequestOp(request_txn=make_txn([range_op()] * 100))
+    middle = pb.RequestOp(request_txn=make_txn([inner] * 20))
+    request = make_txn([middle] * 5)
+    assert len(flatten_txn(request)) > 10_000
+    with pytest.raises(errors.TooManyOps):
+        flatten_txn(request, 10_000)
+
+
+class HugeUnreadableList:
+    """A huge operation list that fails the test if read, as each real access allocates an
+    object."""
+
+    def __len__(self) -> int:
+        return 1_000_000
+
+    def __getitem__(self, _: object) -> object:
+        pytest.fail("too many operations were copied")
+
+
+@pytest.mark.interpreted_only  # compiled code rejects the fake lists
+@pytest.mark.parametrize("field", ["success", "failure", "compare"])
+def test_oversized_operation_list_is_rejected_without_being_read(field: str) -> None:
+    lists: dict[str, Any] = {
+        "success": [],
+        "failure": [],
+        "compare": [],
+        field: HugeUnreadableList(),
+    }
+    with pytest.raises(errors.TooManyOps):
+        validate_txn_request(flatten_txn(SimpleNamespace(**lists), LARGE_OP_COUNT), 128)  # type: ignore[arg-type]

@@ -1,0 +1,339 @@
+"""Tests for cluster-wide coordination of leases, learner promotion, versions and alarms."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvorum.common import errors
+from kvorum.common.types import LeaseID
+from kvorum.member.membership import conf_changes, reconfig_checks
+from kvorum.member.raft.types import Entry, EntryType
+from kvorum.member.server.cluster import coordinator
+from kvorum.member.server.consensus.proposer import NullCaller
+from kvorum.member.server.errors import LogLossError
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import async_test
+from tests.harness.inprocess_cluster import (
+    InProcessCluster,
+    InProcessNode,
+    RequestFailedError,
+    run_inprocess_cluster,
+)
+from tests.unit.member.server.applier_harness import encode_v2_request
+
+LEASE_ID = LeaseID(7)
+
+
+async def grant_lease(node: InProcessNode, ttl: int, lease: LeaseID = LEASE_ID) -> None:
+    await node.propose("lease_grant", pb.LeaseGrantRequest(ID=lease, TTL=ttl))
+
+
+async def wait_for_primary_lessor(
+    cluster: InProcessCluster, *candidates: InProcessNode
+) -> InProcessNode:
+    """Wait until the leader's lessor is primary, and return the leader."""
+    leader = await cluster.wait_for_leader(*candidates)
+    await cluster.wait_until("a primary lessor", lambda: leader.server.state.lessor.primary)
+    return leader
+
+
+def has_lease(node: InProcessNode) -> bool:
+    return node.server.state.lessor.has_lease(LEASE_ID)
+
+
+# Leases
+
+
+@async_test
+async def test_lease_can_be_renewed_through_any_member(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        follower, other = cluster.get_followers(leader)
+        await grant_lease(follower, 60)
+        request = pb.PutRequest(key=b"k", lease=LEASE_ID)
+        await other.propose("put", request)
+        lease = leader.server.state.lessor.get(LEASE_ID)
+        assert lease is not None
+        for node in (leader, follower, other):
+            lease.expiry -= 30
+            assert await node.server.coordinator.leases.renew(LEASE_ID) == 60
+            response = await node.server.coordinator.leases.time_to_live(LEASE_ID, keys=True)
+            assert response.TTL in (59, 60)
+            assert (response.grantedTTL, list(response.keys)) == (60, [b"k"])
+            assert await node.server.coordinator.leases.renew(LeaseID(9)) == 0
+            assert (
+                await node.server.coordinator.leases.time_to_live(LeaseID(9), keys=True)
+            ).TTL == -1
+
+
+@pytest.mark.slow
+@async_test
+async def test_lease_survives_leader_change_and_then_expires(tmp_path: Path) -> None:
+    """The new leader resets the lease to its full TTL plus one election timeout."""
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        followers = cluster.get_followers(leader)
+        await grant_lease(followers[0], 3)
+        await followers[0].propose("put", pb.PutRequest(key=b"k", lease=LEASE_ID))
+        killed_at = asyncio.get_running_loop().time()
+        await leader.kill()
+        new_leader = await wait_for_primary_lessor(cluster, *followers)
+        remaining = new_leader.server.state.lessor.time_to_live(
+            LEASE_ID, new_leader.server.loop.time()
+        )
+        assert remaining is not None
+        lease = new_leader.server.state.lessor.get(LEASE_ID)
+        assert lease is not None
+        assert lease.expiry > killed_at + 3
+        for _ in range(9):
+            assert await followers[0].server.coordinator.leases.renew(LEASE_ID) == 3
+            await asyncio.sleep(0.4)
+        assert all(map(has_lease, followers))
+        await cluster.wait_until("lease expiry", lambda: not any(map(has_lease, followers)))
+        assert [node.get_local("k") for node in followers] == [None, None]
+
+
+@pytest.mark.slow
+@async_test
+async def test_deposed_leader_does_not_expire_leases(tmp_path: Path) -> None:
+    """The isolated leader sees no renewals, because they go to the new leader."""
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        old_leader = await wait_for_primary_lessor(cluster)
+        followers = cluster.get_followers(old_leader)
+        await grant_lease(old_leader, 3)
+        cluster.network.isolate(old_leader.id)
+        new_leader = await wait_for_primary_lessor(cluster, *followers)
+        for _ in range(16):
+            assert await new_leader.server.coordinator.leases.renew(LEASE_ID) == 3
+            await asyncio.sleep(0.25)
+        cluster.network.heal()
+        await cluster.wait_for_leader()
+        for _ in range(4):
+            assert await old_leader.server.coordinator.leases.renew(LEASE_ID) == 3
+            await asyncio.sleep(0.25)
+        assert all(map(has_lease, cluster.running_nodes))
+
+
+# Membership
+
+
+@pytest.fixture
+def short_health_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reconfig_checks, "HEALTH_INTERVAL_SECONDS", 0.05)
+
+
+async def retry_membership_change(
+    node: InProcessNode, method: str, *arguments: object, **options: object
+) -> object:
+    """Retry a membership change until the cluster is healthy and any learner is ready."""
+    while True:
+        try:
+            return await getattr(node.server.coordinator.members, method)(*arguments, **options)
+        except (errors.Unhealthy, errors.LearnerNotReady):
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.usefixtures("short_health_interval")
+@async_test
+async def test_learner_is_added_and_promoted_through_follower(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        follower = cluster.get_followers(leader)[0]
+        for number in range(50):
+            await leader.put(f"k{number}")
+        url = cluster.get_peer_url("d")
+        await retry_membership_change(follower, "add", [url], learner=True)
+        (learner_id,) = follower.server.state.cluster.learners()
+        # The followers can form a quorum without the leader's disk, so the leader may apply later.
+        await cluster.wait_until(
+            "learner added", lambda: bool(leader.server.state.cluster.learners())
+        )
+        with pytest.raises(errors.LearnerNotReady):
+            await follower.server.coordinator.members.promote(learner_id)
+        learner = await cluster.join("d")
+        assert learner.id == learner_id
+        await cluster.wait_until("learner catch-up", lambda: learner.get_local("k49") is not None)
+        assert learner.server.state.cluster.is_learner()
+        members = await retry_membership_change(follower, "promote", learner_id)
+        assert isinstance(members, list)
+        assert {m.id: m.is_learner for m in members}[learner_id] is False
+        await cluster.wait_until("promotion", lambda: not learner.server.state.cluster.is_learner())
+        await learner.put("k", "v")
+        await cluster.wait_for_same_state()
+        with pytest.raises(errors.MemberNotLearner):
+            await follower.server.coordinator.members.promote(learner_id)
+
+
+@pytest.mark.usefixtures("short_health_interval")
+@pytest.mark.parametrize("wiped", [False, True])
+@async_test
+async def test_stopped_or_wiped_learner_is_not_promoted(tmp_path: Path, wiped: bool) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        await retry_membership_change(leader, "add", [cluster.get_peer_url("d")], learner=True)
+        (learner_id,) = leader.server.state.cluster.learners()
+        learner = await cluster.join("d")
+        await leader.put("k", "v")
+        await cluster.wait_until("learner catch-up", lambda: learner.get_local("k") == "v")
+        await learner.kill()
+        progress = leader.server.consensus.raft.progress
+        await cluster.wait_until(
+            "inactive learner", lambda: not progress()[learner_id].recent_active
+        )
+        if wiped:
+            shutil.rmtree(learner.config.data_dir)
+            with pytest.raises(LogLossError, match="has run before"):
+                await learner.start()
+        with pytest.raises(errors.LearnerNotReady):
+            await leader.server.coordinator.members.promote(learner_id)
+        assert leader.server.state.cluster.learners()
+
+
+@pytest.mark.usefixtures("short_health_interval")
+@async_test
+async def test_membership_change_that_would_break_quorum_is_rejected(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        follower, stopped = cluster.get_followers(leader)
+        await cluster.wait_until(
+            "names", lambda: all(m.name for m in leader.server.state.cluster.sorted_members())
+        )
+        stopped_id, transport = stopped.id, leader.server.consensus.raft.transport
+        await stopped.stop()
+        await cluster.wait_until("disconnect", lambda: transport.active_since(stopped_id) is None)
+        members = leader.server.coordinator.members
+        with pytest.raises(errors.Unhealthy):
+            await members.add(["http://127.0.0.1:99"], learner=False)
+        with pytest.raises(errors.Unhealthy):
+            await members.remove(follower.id)
+        await retry_membership_change(leader, "remove", stopped_id)
+        assert sorted(leader.server.state.cluster.members) == sorted((leader.id, follower.id))
+
+
+# Versions
+
+
+@pytest.mark.parametrize("has_version", [False, True])
+@async_test
+async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: bool) -> None:
+    """Covers etcd 3.5 stopping before it sets a version, and Kvorum stopping just after raising
+    it."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_version:
+            patch.setattr(coordinator.ClusterVersionMonitor, "update_if_needed", lambda _: None)
+        async with run_inprocess_cluster(tmp_path, "a") as cluster:
+            node = await wait_for_primary_lessor(cluster)
+            await node.put("k")
+            assert bool(node.server.state.cluster.version) == has_version
+            request = encode_v2_request(f"/0/members/{node.id:x}/attributes", '{"name":"a"}')
+            node.server.coordinator.raft._node.propose([Entry(0, 0, EntryType.NORMAL, request)])
+            await node.put("k")
+            index = node.server.coordinator.snapshots.storage.last_index()
+            await node.stop()
+            patch.undo()
+            await node.start()
+            snapshots = node.server.coordinator.snapshots
+            await cluster.wait_until("a snapshot", lambda: snapshots.last_snapshot_index >= index)
+
+
+@async_test
+async def test_version_is_raised_only_when_all_members_are_reachable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        follower = cluster.get_followers(leader)[0]
+
+        def get_versions() -> set[tuple[str, str]]:
+            return {
+                (n.server.state.cluster.version, n.server.coordinator.storage_version())
+                for n in cluster.running_nodes
+            }
+
+        await cluster.wait_until("3.7", lambda: get_versions() == {("3.7.0", "3.7.0")})
+        await leader.server.coordinator.downgrades.enable("3.6")
+        await cluster.wait_until("3.6", lambda: get_versions() == {("3.6.0", "3.6.0")})
+        await follower.stop()
+        await cluster.wait_for_leader()
+        await cluster.running_nodes[0].server.coordinator.downgrades.cancel()
+        for _ in range(5):  # the version is not raised while a member is unreachable
+            await cluster.running_nodes[0].put("k")
+            await asyncio.sleep(0.05)
+        assert get_versions() == {("3.6.0", "3.6.0")}
+        await follower.start()
+        await cluster.wait_until("3.7 again", lambda: get_versions() == {("3.7.0", "3.7.0")})
+
+
+@async_test
+async def test_downgrade_persists_across_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    async with run_inprocess_cluster(tmp_path, names="a") as cluster:
+        node = await wait_for_primary_lessor(cluster)
+        await cluster.wait_until("a version", lambda: node.server.state.cluster.version == "3.7.0")
+        snapshot = node.server.maintenance.snapshots.last_snapshot_index
+        with pytest.raises(errors.InvalidDowngradeTargetVersion):
+            await node.server.coordinator.downgrades.enable("3.5")
+        assert await node.server.coordinator.downgrades.enable("3.6") == "3.7.0"
+        # The second error occurs if the cluster version is already 3.6.
+        with pytest.raises((errors.DowngradeInProcess, errors.InvalidDowngradeTargetVersion)):
+            await node.server.coordinator.downgrades.validate("3.6")
+        await cluster.wait_until(
+            "3.6", lambda: node.server.coordinator.storage_version() == "3.6.0"
+        )
+        await cluster.wait_until(
+            "a snapshot", lambda: node.server.maintenance.snapshots.last_snapshot_index > snapshot
+        )
+        await node.stop()
+        await node.start()
+        node = await wait_for_primary_lessor(cluster)
+        assert node.server.state.cluster.downgrade_target == "3.6.0"
+        assert (
+            node.server.state.cluster.version,
+            node.server.coordinator.storage_version(),
+        ) == (
+            "3.6.0",
+            "3.6.0",
+        )
+        with pytest.raises(errors.DowngradeInProcess):
+            await node.server.coordinator.downgrades.enable("3.5")
+        # The leader may raise the version again as soon as the cancellation is applied.
+        assert await node.server.coordinator.downgrades.cancel() in ("3.6.0", "3.7.0")
+        await cluster.wait_until(
+            "3.7", lambda: node.server.coordinator.storage_version() == "3.7.0"
+        )
+
+
+# Alarms
+
+
+@async_test
+async def test_alarm_blocks_writes_on_all_members_until_deactivated(tmp_path: Path) -> None:
+    """Alarms are cluster-wide state, so they outlast the removal of the member that raised them."""
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        full_node, other = cluster.get_followers(leader)
+        full_node.server.maintenance.no_space.raise_alarm_and_reject(NullCaller())
+        await cluster.wait_until(
+            "alarm", lambda: all(n.server.state.alarms.get() for n in cluster.running_nodes)
+        )
+        for node in cluster.running_nodes:
+            with pytest.raises(RequestFailedError, match="space exceeded"):
+                await node.put("k")
+        (alarm,) = leader.server.state.alarms.get()
+        assert (alarm.memberID, alarm.alarm) == (full_node.id, pb.NOSPACE)
+        await leader.propose_conf_change(conf_changes.make_remove_change(full_node.id))
+        with pytest.raises(RequestFailedError, match="space exceeded"):
+            await other.put("k")
+        fields = {"memberID": alarm.memberID, "alarm": alarm.alarm}
+        request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, **fields)
+        await other.propose("alarm", request)
+        await cluster.wait_for_same_state(leader, other)
+        for node in (leader, other):
+            await node.put("k")

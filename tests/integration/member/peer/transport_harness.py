@@ -1,0 +1,268 @@
+"""Minimal members on 127.0.0.1 that consist only of a peer transport and its listener."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Self
+
+from kvorum.common.log import DEBUG, LogCore, Logger
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.http2.core import Limits
+from kvorum.http2.server import GrpcServer
+from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.peer.http_handler import (
+    PEER_LIMITS,
+    PeerHttpHandler,
+    is_reverse_dial_upgrade,
+    should_stream_body,
+)
+from kvorum.member.peer.rafthttp import RaftHttpTransport
+from kvorum.member.peer.transport_context import TransportTiming
+from kvorum.member.peer.transport_interface import (
+    OutgoingSnapshot,
+    RemovedMemberError,
+    WrongRecipientError,
+)
+from kvorum.member.raft.types import Entry, Message, MsgType, Snapshot, SnapshotMetadata
+from tests.harness.async_runner import poll_until
+from tests.harness.free_ports import free_port
+
+CLUSTER_ID = 0xC1C1
+FAST_TIMING = TransportTiming(dial=1.0, idle=1.0, heartbeat=0.2, redial=0.02, probe=0.05)
+
+
+class FakeTransportHost:
+    """A transport host that only records the messages and callbacks it receives."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.received: list[Message] = []
+        self.removed: set[int] = set()
+        self.receive_error: type[Exception] | Exception | None = None
+        self.unreachable: list[int] = []
+        self.snapshots: list[tuple[Message, Path]] = []
+        self.snapshot_reports: list[tuple[int, bool]] = []
+        self.removal_notices = 0
+        self.database: Iterable[bytes] = ()
+        self.database_size = 0
+        self.serves_raw_copies = False
+        self.raw_copy_requests: list[bool] = []
+        self.index: bytes | None = None  # the key index to send
+        self.indexes: list[Path] = []  # received indexes; each precedes its database
+
+    def receive(self, message: Message) -> None:
+        if self.receive_error is not None:
+            raise self.receive_error
+        self.received.append(message)
+
+    async def receive_snapshot(self, message: Message, database: Path) -> None:
+        if self.receive_error is not None:
+            raise self.receive_error
+        self.snapshots.append((message, database))
+
+    async def receive_key_index(self, message: Message, index: Path) -> None:
+        if self.receive_error is not None:
+            raise self.receive_error
+        assert len(self.indexes) == len(self.snapshots)
+        self.indexes.append(index)
+
+    def snapshot_directory(self) -> Path:
+        return self.directory
+
+    @asynccontextmanager
+    async def open_snapshot(
+        self, message: Message, *, raw: bool = False
+    ) -> AsyncIterator[OutgoingSnapshot]:
+        async def iter_chunks() -> AsyncIterator[bytes]:
+            for chunk in self.database:
+                yield chunk
+
+        self.raw_copy_requests.append(raw)
+        is_raw_copy = raw and self.serves_raw_copies
+        yield OutgoingSnapshot(message, self.database_size, iter_chunks(), is_raw_copy)
+
+    @asynccontextmanager
+    async def open_key_index(self, message: Message) -> AsyncIterator[OutgoingSnapshot | None]:
+        async def iter_chunks(index: bytes) -> AsyncIterator[bytes]:
+            yield index
+
+        index = self.index
+        yield index and OutgoingSnapshot(message, len(index), iter_chunks(index), raw=True)
+
+    def history_id(self) -> HistoryID:
+        return HistoryID()
+
+    def is_removed(self, member: int) -> bool:
+        return member in self.removed
+
+    def report_sender(self, member: int, urls: Sequence[str]) -> None:
+        pass
+
+    def report_unreachable(self, member: int) -> None:
+        self.unreachable.append(member)
+
+    def report_snapshot(self, member: int, ok: bool) -> None:
+        self.snapshot_reports.append((member, ok))
+
+    def on_removed(self) -> None:
+        self.removal_notices += 1
+
+
+class RecordingLog(LogCore):
+    """A log that records each line as a (message, fields) pair."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.level = DEBUG
+        self.lines: list[tuple[str, dict[str, object]]] = []
+
+    def write(self, level: int, caller: str, msg: str, fields: Any) -> None:
+        self.lines.append((msg, dict(fields)))
+
+    def get_messages(self) -> list[str]:
+        return [message for message, _ in self.lines]
+
+
+class TransportNode:
+    """A transport, its fake host, and a listener that can be stopped and started again."""
+
+    def __init__(
+        self,
+        member: int,
+        directory: Path,
+        *,
+        cluster: int = CLUSTER_ID,
+        timing: TransportTiming = FAST_TIMING,
+        limits: Limits = PEER_LIMITS,
+        port: int | None = None,
+    ) -> None:
+        self.id = member
+        self.port = port or free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.host = FakeTransportHost(directory)
+        self.telemetry = MemberMetrics()
+        self.http = HttpClient()
+        self.log = RecordingLog()
+        self.errors: list[BaseException] = []
+        self.transport = RaftHttpTransport(
+            self.host,
+            local_id=member,
+            cluster_id=cluster,
+            urls=[self.url],
+            http=self.http,
+            telemetry=self.telemetry,
+            timing=timing,
+            logger=Logger(self.log),
+        )
+        self.service = PeerHttpHandler(self.transport)
+        self._limits = limits
+        self._server: GrpcServer | None = None
+
+    async def listen(self) -> None:
+        server = GrpcServer(
+            {},
+            self.service.handle,
+            self._limits,
+            report=lambda _, error: self.errors.append(error),
+            wants_body_stream=should_stream_body,
+            accepts_upgrade=is_reverse_dial_upgrade,
+        )
+        self.service.set_reverse_dial_listener(server)
+        await server.listen(socket.create_server(("127.0.0.1", self.port)))
+        self._server = server
+
+    def stop_listening(self) -> None:
+        """Stop listening and close all accepted connections."""
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+    async def close(self) -> None:
+        await self.transport.close()
+        await self.http.close()
+        self.stop_listening()
+        assert [repr(error) for error in self.errors] == []
+
+    async def __aenter__(self) -> Self:
+        await self.listen()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def add_peers(self, *others: TransportNode) -> None:
+        for other in others:
+            self.transport.add_peer(other.id, [other.url])
+
+    def has_streams_to(self, other: TransportNode) -> bool:
+        """Return whether both outgoing streams to `other` are open."""
+        peer = self.transport.peers.get(other.id)
+        return (
+            peer is not None
+            and peer._msgapp_writer.is_attached
+            and peer._message_writer.is_attached
+        )
+
+    def make_message(
+        self, to: TransportNode, type: MsgType = MsgType.HEARTBEAT, **fields: Any
+    ) -> Message:
+        return Message(type, to.id, self.id, 1, **fields)
+
+    def make_append(self, to: TransportNode, index: int, *sizes: int, term: int = 1) -> Message:
+        """Return a MsgApp with one entry per size, starting after `index`."""
+        entries = [Entry(term, index + n, data=b"%d" % n * size) for n, size in enumerate(sizes, 1)]
+        return Message(
+            MsgType.APP, to.id, self.id, term, log_term=term, index=index, entries=entries
+        )
+
+    def make_snapshot(self, to: TransportNode, index: int = 10) -> Message:
+        return self.make_message(
+            to, MsgType.SNAP, snapshot=Snapshot(b"v2", SnapshotMetadata(index=index, term=1))
+        )
+
+
+@contextlib.asynccontextmanager
+async def start_nodes(
+    count: int, directory: Path, **options: Any
+) -> AsyncIterator[list[TransportNode]]:
+    """Start `count` nodes as peers of each other, and wait until all streams are open."""
+    nodes = []
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(1, count + 1):
+            node_dir = directory / f"n{number}"
+            node_dir.mkdir(exist_ok=True)
+            nodes.append(
+                await stack.enter_async_context(TransportNode(number, node_dir, **options))
+            )
+        for node in nodes:
+            node.add_peers(*(other for other in nodes if other is not node))
+        for node, other in iter_node_pairs(nodes):
+            await poll_until(lambda node=node, other=other: node.has_streams_to(other))
+        yield nodes
+
+
+def iter_node_pairs(nodes: list[TransportNode]) -> Iterator[tuple[TransportNode, TransportNode]]:
+    return ((node, other) for node in nodes for other in nodes if node is not other)
+
+
+async def yield_to_event_loop() -> None:
+    """Let the event loop run for a few iterations."""
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+
+__all__ = [
+    "CLUSTER_ID",
+    "FAST_TIMING",
+    "FakeTransportHost",
+    "RemovedMemberError",
+    "TransportNode",
+    "WrongRecipientError",
+    "start_nodes",
+]

@@ -1,0 +1,75 @@
+"""Counters and rate limiters count every call exactly once."""
+
+from __future__ import annotations
+
+from itertools import chain
+from time import monotonic
+
+import pytest
+
+from kvorum import AsyncClient, Client, WaitTimeout
+from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
+from tests.harness.member_process import MemberProcess
+from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+
+
+def test_concurrent_increments_return_unique_values(
+    store: MemberProcess, db: Client, name: str
+) -> None:
+    async def increment_counter(db: AsyncClient, _: int) -> list[int]:
+        return [await AsyncCounter(db, name).add() for _ in range(5)]
+
+    counter = Counter(db, name)
+    assert counter.get() == 0
+    assert sorted(
+        chain(*run_clients_in_tasks(store.endpoint, increment_counter, range(4)))
+    ) == list(range(1, 21))
+    assert counter.add(-25) == counter.get() == -5
+    with pytest.raises(TypeError, match="amount must be a whole number"):
+        counter.add(0.5)  # type: ignore[arg-type]
+
+
+def test_rate_limiter_allows_burst_of_exactly_the_limit(store: MemberProcess, name: str) -> None:
+    def try_acquire(db: Client, _: int) -> bool:
+        try:
+            RateLimiter(db, name, limit=4, per=3600).wait(timeout=0)
+        except WaitTimeout:
+            return False
+        return True
+
+    assert sum(run_clients_in_threads(store.endpoint, try_acquire, range(7))) == 4
+
+
+def test_callers_wait_for_the_period_to_pass(store: MemberProcess, name: str) -> None:
+    async def wait_for_permit(db: AsyncClient, _: int) -> float:
+        await AsyncRateLimiter(db, name, limit=2, per=0.3).wait(timeout=30)
+        return monotonic()
+
+    started_at = monotonic()
+    times = sorted(run_clients_in_tasks(store.endpoint, wait_for_permit, range(6)))
+    assert all(time - started_at >= 0.3 * (number // 2) for number, time in enumerate(times))
+
+
+def test_invalid_limit_or_period_is_rejected(db: Client) -> None:
+    with pytest.raises(ValueError, match="limit must be at least 1"):
+        RateLimiter(db, "a", limit=0, per=1)
+    with pytest.raises(ValueError, match="per must be above 0"):
+        RateLimiter(db, "a", limit=1, per=0)
+
+
+@pytest.mark.parametrize(("old_limit", "new_limit", "allowed"), [(3, 5, 2), (10, 3, 0), (10, 4, 1)])
+def test_changed_limit_counts_earlier_calls(
+    db: Client, name: str, old_limit: int, new_limit: int, allowed: int
+) -> None:
+    for limit in [old_limit] * 3 + [new_limit] * allowed:
+        RateLimiter(db, name, limit, per=3600).wait(timeout=0)
+    with pytest.raises(WaitTimeout):
+        RateLimiter(db, name, new_limit, per=3600).wait(timeout=0)
+
+
+def test_wrong_client_type_is_rejected(db: Client) -> None:
+    with pytest.raises(TypeError, match=r"requires a kvorum\.AsyncClient, not Client"):
+        AsyncCounter(db, "a")  # type: ignore[arg-type]
+    for wrong_client in (AsyncClient("127.0.0.1:1"), "127.0.0.1:1"):
+        with pytest.raises(TypeError, match=r"requires a kvorum\.Client, not"):
+            Counter(wrong_client, "a")  # type: ignore[arg-type]

@@ -1,0 +1,66 @@
+"""A backup archive for tests, with helpers that restore any point in time."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from itertools import chain
+from pathlib import Path
+
+from kvorum.member.backend import Bucket
+from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_records
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.download import BackupDownloader
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from kvorum.sidecar.backup.point_in_time import parse_revision_or_time, resolve_restore_point
+from kvorum.sidecar.backup.timelines import group_into_timelines
+from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
+
+
+class ArchiveFixture:
+    """An archive in a local directory or at a URL."""
+
+    def __init__(self, directory: Path, url: str = "", **settings: str) -> None:
+        self.directory = directory / "archive"
+        self.work_dir = directory / "work"
+        self.work_dir.mkdir(exist_ok=True)
+        self.archive = Archive(url or f"file://{self.directory}", create=True, **settings)
+
+    def save_history(
+        self, history: SyntheticHistory, full_revisions: tuple[int, ...] = (5, 30), step: int = 7
+    ) -> None:
+        asyncio.run(history.save_backups(self.archive, self.work_dir, full_revisions, step))
+
+    def list_files(self, kind: BackupKind) -> list[Path]:
+        """Return the backup files of the given kind, sorted by revision."""
+        return sorted(self.directory.glob(f"*/*/{kind.value}/*"))
+
+    async def list_backups(self, cluster: int = 0) -> list[BackupObject]:
+        """Return the backups that a restore would choose from."""
+        listing = await list_backups(self.archive, cluster)
+        return listing.signed or listing.unsigned
+
+    async def restore(
+        self, at: str = "", prefix: bytes = b""
+    ) -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
+        """Return the revision, records, leases and roles at a revision or time."""
+        loader = BackupDownloader(self.archive, self.work_dir)
+        target = parse_revision_or_time(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
+        all_timelines = group_into_timelines(await self.list_backups())
+        timeline, revision = await resolve_restore_point(
+            all_timelines, target, loader.fetch_increment_metadata
+        )
+        loaded = await loader.download_for_revision(timeline, revision)
+        with loader.open_merged_view(loaded, revision, prefix) as view:
+            leases = [key for key, _ in chain.from_iterable(view.chunks(Bucket.LEASE, 9))]
+            assert read_last_revision(view) <= revision
+            roles = [key for key, _ in chain.from_iterable(view.chunks(Bucket.AUTH_ROLES, 9))]
+            return revision, read_live_records(view), leases, roles
+
+    def restore_keys(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
+        """Return the revision and the live records at a revision or time."""
+        return asyncio.run(self.restore(str(at), prefix))[:2]
+
+    def restore_leases(self, at: object) -> list[bytes]:
+        return asyncio.run(self.restore(str(at), b""))[2]

@@ -1,0 +1,101 @@
+"""The archive summary lists only the points in time that can actually be restored."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.ctl.backup_commands import format_backup_list
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.backup.archive import _extract_error_message
+from kvorum.sidecar.backup.archive_summary import summarize_timelines
+from kvorum.sidecar.backup.download import BackupDownloader
+from kvorum.sidecar.backup.errors import NoMatchingBackupError, VerificationError
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.object_names import BackupKind
+from kvorum.sidecar.backup.retention import RetentionPolicy, find_expired_backups
+from kvorum.sidecar.backup.timelines import Timeline, group_into_timelines
+from kvorum.sidecar.backup.verify import download_and_hash, write_corruption_markers
+from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+
+HISTORY = SyntheticHistory(12)
+FULL, CHANGES = BackupKind.FULL, BackupKind.CHANGES
+
+
+def make_corrupt_archive(directory: Path, *objects: tuple[BackupKind, int]) -> ArchiveFixture:
+    """Create an archive, corrupt the given objects, and record the failed verification.
+
+    The archive has full backups at revisions 10 and 40, and increments up to 20, 30, ... 60.
+    """
+    storage = ArchiveFixture(directory)
+    storage.save_history(HISTORY, (10, 40), 10)
+    for kind, number in objects:
+        path = storage.list_files(kind)[number]
+        path.write_bytes(path.read_bytes()[::-1])
+    timeline = load_timeline(storage)
+    with pytest.raises(VerificationError) as failure:
+        asyncio.run(
+            download_and_hash(
+                BackupDownloader(storage.archive, storage.work_dir),
+                timeline,
+                timeline.last_revision,
+                0,
+            )
+        )
+    asyncio.run(write_corruption_markers(storage.archive, timeline, failure.value))
+    return storage
+
+
+def load_timeline(storage: ArchiveFixture) -> Timeline:
+    [timeline] = group_into_timelines(asyncio.run(storage.list_backups()))
+    return timeline
+
+
+def summarize_archive(storage: ArchiveFixture) -> pb.BackupTimeline:
+    [summary] = summarize_timelines(asyncio.run(list_backups(storage.archive)), time.time())
+    return summary
+
+
+@pytest.mark.parametrize(
+    ("objects", "first", "last"),
+    [([(FULL, 1)], 10, 60), ([(CHANGES, 4)], 10, 50), ([(FULL, 1), (CHANGES, 1)], 10, 20)],
+)
+def test_listed_range_is_restorable(
+    tmp_path: Path, objects: list[tuple[BackupKind, int]], first: int, last: int
+) -> None:
+    storage = make_corrupt_archive(tmp_path, *objects)
+    summary = summarize_archive(storage)
+    assert (summary.begun, summary.ended) == (
+        1000 * (START_TIME + first),
+        1000 * (START_TIME + last),
+    )
+    assert (summary.last, summary.broken) == (last, last < HISTORY.last_revision)
+    assert [full.damaged for full in summary.fulls] == [(FULL, 1) in objects, False]
+    assert storage.restore_keys(last) == (last, HISTORY.states[last])
+    with pytest.raises(NoMatchingBackupError):
+        storage.restore_keys(last + 1)
+
+
+def test_no_range_is_listed_without_intact_full_backup(tmp_path: Path) -> None:
+    summary = summarize_archive(make_corrupt_archive(tmp_path, (FULL, 0), (FULL, 1)))
+    text = "\n".join(format_backup_list(pb.BackupsResponse(timelines=[summary])))
+    assert "any moment" not in text
+    assert text.count("DAMAGED") == 2
+
+
+def test_corrupt_backup_does_not_displace_intact_backup(tmp_path: Path) -> None:
+    timeline = load_timeline(make_corrupt_archive(tmp_path, (FULL, 1)))
+    assert find_expired_backups([timeline], RetentionPolicy(5, ()), START_TIME + 60) == []
+    assert timeline.fulls[0] in find_expired_backups(
+        [timeline._replace(corruption_markers=())], RetentionPolicy(5, ()), START_TIME + 60
+    )
+
+
+def test_credentials_in_store_errors_are_redacted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAEXAMPLE")
+    error = OSError("<Message>The key AKIAEXAMPLE is unknown</Message>")
+    assert _extract_error_message(error) == "The key (hidden) is unknown"

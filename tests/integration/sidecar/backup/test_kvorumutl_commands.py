@@ -1,0 +1,122 @@
+"""Tests for the kvorumutl commands that read backup archives."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from kvorum.bolt.reader import BoltFile
+from kvorum.pb import mvccpb
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.compression_encryption import open_compressed_writer
+from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from tests.integration.cli.utl_runners import KvorumutlRunner
+from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
+
+HISTORY = SyntheticHistory(12)
+
+
+@pytest.fixture
+def utl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
+    archive = Archive(f"file://{tmp_path}/archive", create=True)
+    asyncio.run(HISTORY.save_backups(archive, tmp_path, (10, 40), 9))
+    return KvorumutlRunner(tmp_path, capfd)
+
+
+def get_archive_url(utl: KvorumutlRunner) -> str:
+    return f"file://{utl.directory}/archive"
+
+
+def get_unleased_values(revision: int) -> dict[bytes, bytes]:
+    """Return the values of the keys that have no lease at `revision`."""
+    state = HISTORY.states[revision]
+    pairs = ((key, mvccpb.KeyValue.FromString(record)) for key, record in state.items())
+    return {key: kv.value for key, kv in pairs if not kv.lease}
+
+
+def test_restore_creates_etcd_data_dir_at_revision(utl: KvorumutlRunner) -> None:
+    result = utl("restore", get_archive_url(utl), "--at", "33", "--data-dir", "new", "--to-etcd")
+    assert (result.code, result.out) == (0, "Restored revision 33 to new\n")
+    assert not (utl.directory / "new.loaded").exists()
+    with BoltFile(utl.directory / "new" / "member" / "snap" / "db") as file:
+        # The last record bumps the revision far above any that clients have seen.
+        assert list(file.items(b"key"))[:-1] == HISTORY.get_items_between(0, 33)
+        assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_033
+        assert dict(file.items(b"lease")) == HISTORY.leases[33]
+    second_run = utl("restore", get_archive_url(utl), "--data-dir", "new")
+    assert "not empty" in second_run.error
+
+
+def test_restore_of_prefix_creates_kvorum_data_dir(utl: KvorumutlRunner) -> None:
+    result = utl(
+        "restore", get_archive_url(utl), "--prefix", "a/", "--bump-revision=0", "--data-dir", "new"
+    )
+    assert result.code == 0
+    exported = utl("export", "new", "--leased", "--as=yaml").out
+    prefixed_keys = [key for key in HISTORY.states[-1] if key.startswith(b"a/")]
+    assert [line[:3] for line in exported.splitlines() if line[:2] in ("a/", "b/")] == [
+        key.decode() for key in sorted(prefixed_keys)
+    ]
+
+
+def test_export_returns_keys_at_revision(utl: KvorumutlRunner) -> None:
+    result = utl("export", get_archive_url(utl), "b/", "--at=25", "--relative")
+    expected = {
+        key[2:]: value for key, value in get_unleased_values(25).items() if key[:2] == b"b/"
+    }
+    exported = json.loads(result.out)
+    assert exported.keys() == {key.decode() for key in expected}
+    assert {key for key, value in exported.items() if value == ""} == {
+        key.decode() for key, value in expected.items() if not value
+    }
+
+
+@pytest.mark.parametrize(
+    ("args", "error"),
+    [
+        (("restore", "backup.db"), "Error: restore requires one archive"),
+        (("restore", "s4://x"), "is not a valid archive URL"),
+        (("restore", "URL", "--at=noon"), "neither a revision nor a UTC time"),
+        (("restore", "URL", "--at=5"), "older than the first full backup, which has revision 10"),
+        (("restore", "URL", "--at=999"), "they end at revision 60. Try --at 60"),
+        (("restore", "URL", "--prefix=c/"), "no key starts with c/"),
+        (("restore", "file:///nowhere"), "the directory does not exist"),
+        (("restore", "URL", "--cluster-id=d"), "there are no backups here"),
+        (("restore", "URL", "--cluster-id=n1"), "not a valid cluster ID"),
+        (("export", "backup.db", "--at=5"), "--at requires an archive"),
+    ],
+)
+def test_invalid_arguments_fail_without_creating_files(
+    utl: KvorumutlRunner, args: tuple[str, ...], error: str
+) -> None:
+    result = utl(*(get_archive_url(utl) if arg == "URL" else arg for arg in args))
+    assert result.code != 0
+    assert error in result.error
+    assert {path.name for path in utl.directory.iterdir()} == {"archive", "changes", "full"}
+
+
+def test_full_backup_with_invalid_database_is_rejected(utl: KvorumutlRunner) -> None:
+    """The digest in the object's name matches, because the content was invalid when it was
+    saved."""
+    with open_compressed_writer(utl.directory / "full") as file:
+        file.write(b"no database" * 1000)
+    backup = BackupObject(
+        HISTORY.cluster, HISTORY.timeline, BackupKind.FULL, HISTORY.last_revision, time.time()
+    )
+    asyncio.run(Archive(get_archive_url(utl)).upload_and_verify(backup, utl.directory / "full"))
+    for command in ("export", "restore"):
+        result = utl(
+            command, get_archive_url(utl), *(("--data-dir", "new") if command == "restore" else ())
+        )
+        assert result.code == 1
+        assert "bolt" in result.error, result.error
+
+
+def test_synthetic_records_match_protobuf_encoding() -> None:
+    for record in HISTORY.states[-1].values():
+        kv = mvccpb.KeyValue.FromString(record)
+        assert kv.SerializeToString(deterministic=True) == record

@@ -1,0 +1,238 @@
+"""Tests for point-in-time restores, including from archives with corrupt or missing backups."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from kvorum.sidecar.backup import listing
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.object_names import (
+    BackupKind,
+    format_compact_timestamp,
+    format_time,
+    generate_timeline_name,
+)
+from kvorum.sidecar.backup.point_in_time import parse_revision_or_time
+from tests.harness.random_seeds import get_session_seed
+from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+
+
+@pytest.fixture
+def storage(tmp_path: Path) -> ArchiveFixture:
+    return ArchiveFixture(tmp_path)
+
+
+def test_any_revision_can_be_restored(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(get_session_seed())
+    storage.save_history(history)
+    for revision in range(5, history.last_revision + 1, 2):
+        assert storage.restore_keys(revision) == (revision, history.states[revision])
+        assert storage.restore_leases(revision) == sorted(history.leases[revision])
+    assert storage.restore_keys() == (history.last_revision, history.states[-1])
+
+
+def test_time_resolves_to_revision_of_that_second(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(1)
+    storage.save_history(history)
+    assert storage.restore_keys(format_time(START_TIME + 44)) == (44, history.states[44])
+    with pytest.raises(NoMatchingBackupError, match="before the first backup"):
+        storage.restore_keys(format_time(START_TIME))
+    # An idle cluster may go without a new backup for a while, but not for a whole day.
+    assert storage.restore_keys(format_time(START_TIME + 600))[0] == history.last_revision
+    with pytest.raises(NoMatchingBackupError, match="the newest backup is from"):
+        storage.restore_keys(format_time(START_TIME + 86400))
+
+
+def test_restore_can_be_limited_to_prefix(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(2)
+    storage.save_history(history)
+    expected = {key: record for key, record in history.states[50].items() if key.startswith(b"a/")}
+    assert storage.restore_keys(50, b"a/") == (50, expected)
+
+
+def test_restore_falls_back_to_older_full_backup_if_newest_is_corrupt(
+    storage: ArchiveFixture,
+) -> None:
+    history = SyntheticHistory(3)
+    storage.save_history(history)
+    newest = storage.list_files(BackupKind.FULL)[-1]
+    data = bytearray(newest.read_bytes())
+    data[len(data) // 2] ^= 1
+    newest.write_bytes(data)
+    assert storage.restore_keys() == (history.last_revision, history.states[-1])
+    newest.unlink()
+    assert storage.restore_keys(31) == (31, history.states[31])
+
+
+def _truncate_file(path: Path) -> None:
+    path.write_bytes(path.read_bytes()[:-9])
+
+
+def _empty_file(path: Path) -> None:
+    path.write_bytes(b"")
+
+
+@pytest.mark.parametrize("corrupt", [Path.unlink, _truncate_file, _empty_file])
+def test_lost_increment_leaves_gap_until_next_full_backup(
+    storage: ArchiveFixture, corrupt: Callable[[Path], None]
+) -> None:
+    history = SyntheticHistory(4)
+    storage.save_history(history, full_revisions=(5, 30), step=5)
+    corrupt(
+        next(
+            path
+            for path in storage.list_files(BackupKind.CHANGES)
+            if "/" + "15".zfill(20) in str(path)
+        )
+    )
+    assert storage.restore_keys(15) == (15, history.states[15])
+    with pytest.raises(NoMatchingBackupError, match="they end at revision 15, and continue at 30"):
+        storage.restore_keys(22)
+    assert storage.restore_keys(30) == (30, history.states[30])
+
+
+def test_time_inside_gap_raises_error(storage: ArchiveFixture) -> None:
+    """Otherwise the restore would silently return an older state."""
+    history = SyntheticHistory(4)
+    storage.save_history(history, full_revisions=(5,), step=5)
+    lost = storage.list_files(BackupKind.CHANGES)[2]
+    times = [format_time(START_TIME + revision) for revision in (14, 18, 22)]
+    assert [storage.restore_keys(time)[0] for time in times] == [14, 18, 22]
+    lost.unlink()
+    storage = ArchiveFixture(storage.directory.parent)  # start without downloaded files
+    shutil.rmtree(storage.work_dir)
+    storage.work_dir.mkdir()
+    assert storage.restore_keys(times[0])[0] == 14
+    for time in times[1:]:
+        with pytest.raises(
+            NoMatchingBackupError, match=r"revisions 16 to 20 are missing\. Try --at 15"
+        ):
+            storage.restore_keys(time)
+
+
+def test_swapped_objects_are_detected(storage: ArchiveFixture) -> None:
+    """Both objects are intact, but each has the other's name."""
+    history = SyntheticHistory(12)
+    storage.save_history(history, full_revisions=(5, 30, 45))
+    _, first, second = storage.list_files(BackupKind.FULL)
+    content = first.read_bytes()
+    first.write_bytes(second.read_bytes())
+    second.write_bytes(content)
+    assert storage.restore_keys() == (history.last_revision, history.states[-1])
+    storage.list_files(BackupKind.FULL)[0].unlink()
+    with pytest.raises(NoMatchingBackupError, match=f"Damaged or missing: .*{first.name}"):
+        storage.restore_keys(30)
+
+
+def test_time_is_ambiguous_after_clock_is_set_back(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(13)
+    storage.save_history(history, full_revisions=(5,), step=5)
+    for path in storage.list_files(BackupKind.CHANGES)[-4:]:
+        last = int(path.name.split("-")[1])
+        old_stamp, new_stamp = (
+            format_compact_timestamp(START_TIME + last - offset) for offset in (0, 30)
+        )
+        path.rename(path.with_name(path.name.replace(old_stamp, new_stamp)))
+    with pytest.raises(NoMatchingBackupError, match="Specify a revision instead, from 35 to 50"):
+        storage.restore_keys(format_time(START_TIME + 22))
+    assert storage.restore_keys(22) == (22, history.states[22])
+
+
+def test_leases_that_end_as_full_backup_starts_are_restored(storage: ArchiveFixture) -> None:
+    """A full backup has the keys as of one revision, but the leases from slightly later."""
+    history = SyntheticHistory(14)
+    leases = history.leases
+    revision = next(rev for rev in range(10, 50) if leases[rev].keys() - leases[rev + 2].keys())
+    expected, leases[revision] = leases[revision], leases[revision + 2]
+    storage.save_history(history, full_revisions=(revision,))
+    assert expected.keys() <= set(storage.restore_leases(revision))
+
+
+def test_unrelated_files_are_ignored(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(5)
+    storage.save_history(history)
+    (storage.directory / "README").write_text("nothing to restore")
+    (storage.list_files(BackupKind.FULL)[0].parent / "full.db.zst").write_text("nor here")
+    assert storage.restore_keys()[0] == history.last_revision
+
+
+def test_overlapping_increments_from_two_members_are_merged(storage: ArchiveFixture) -> None:
+    history = SyntheticHistory(6)
+    storage.save_history(history, step=7)
+    storage.save_history(history, full_revisions=(5,), step=11)
+    for revision in range(5, history.last_revision + 1, 3):
+        assert storage.restore_keys(revision) == (revision, history.states[revision])
+
+
+def test_archive_with_two_clusters_requires_cluster_id(storage: ArchiveFixture) -> None:
+    first, second = SyntheticHistory(7), SyntheticHistory(8, cluster=0xC2)
+    for history in (first, second):
+        storage.save_history(history)
+    with pytest.raises(BackupError, match="several clusters: c1, c2"):
+        storage.restore_keys()
+    backups = asyncio.run(storage.list_backups(0xC2))
+    assert {backup.cluster for backup in backups} == {0xC2}
+
+
+@pytest.mark.parametrize("limit", [10, 1000])
+def test_decoy_directories_cannot_hide_cluster(
+    storage: ArchiveFixture, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An attacker adds a forged cluster and many empty ones, which sort before the real one."""
+    monkeypatch.setattr(listing, "MAX_CLUSTERS", limit)
+    storage.save_history(SyntheticHistory(7))
+    storage.save_history(SyntheticHistory(8, cluster=1))
+    for number in range(2, 62):
+        (storage.directory / f"{number:016x}").mkdir()
+    with pytest.raises(BackupError, match="several clusters"):
+        storage.restore_keys()
+
+
+def test_restore_prefers_newest_timeline_with_revision(storage: ArchiveFixture) -> None:
+    """A restored cluster reuses revision numbers in a new timeline."""
+    first, second = SyntheticHistory(9), SyntheticHistory(10)
+    storage.save_history(first)
+    second.timeline = generate_timeline_name(START_TIME + 58)
+    storage.save_history(second, full_revisions=(56,), step=4)
+    assert storage.restore_keys(57) == (57, second.states[57])
+    assert storage.restore_keys(40) == (40, first.states[40])
+
+
+def test_encrypted_backups_require_private_key(tmp_path: Path) -> None:
+    import pyrage
+
+    key = pyrage.x25519.Identity.generate()
+    (tmp_path / "key").write_text(f"# made by a test\n{key}\n")
+    recipient = str(key.to_public())
+    storage = ArchiveFixture(tmp_path, recipient=recipient, identity=str(tmp_path / "key"))
+    history = SyntheticHistory(11, revisions=200)
+    storage.save_history(history, full_revisions=(150,), step=20)
+    objects = [path for kind in BackupKind for path in storage.list_files(kind)]
+    assert all(path.read_bytes().startswith(b"age-encryption.org") for path in objects)
+    assert storage.restore_keys() == (history.last_revision, history.states[-1])
+    (storage.work_dir / storage.list_files(BackupKind.FULL)[0].name).unlink()
+    with pytest.raises(BackupError, match="pass the file with the private key"):
+        ArchiveFixture(tmp_path).restore_keys()
+    with pytest.raises(BackupError, match="not a valid age public key"):
+        Archive(f"file://{tmp_path}", recipient="age1")
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("0", "revisions start at 1"),
+        ("12:30", "2026-12-21 12:30:00 UTC is in the future: it is now 10:42:00 UTC"),
+        ("2030-01-01", "is in the future"),
+    ],
+)
+def test_revision_zero_and_future_times_are_rejected(text: str, error: str) -> None:
+    with pytest.raises(BackupError, match=error):
+        parse_revision_or_time(text, datetime(2026, 12, 21, 10, 42, tzinfo=UTC))

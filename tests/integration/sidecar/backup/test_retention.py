@@ -1,0 +1,105 @@
+"""Tests for the retention policy, which decides which backups are deleted."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+
+from kvorum.sidecar.backup.archive_summary import summarize_timelines
+from kvorum.sidecar.backup.listing import BackupListing
+from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.retention import find_expired_backups, parse_retention_policy
+from kvorum.sidecar.backup.timelines import (
+    detect_cluster_id_conflict,
+    find_restore_chain,
+    group_into_timelines,
+)
+
+DAY_SECONDS = 86400
+NOW = int(datetime(2026, 12, 20, 10, tzinfo=UTC).timestamp())
+
+
+def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
+    """Return daily full backups, and increments every six hours, at one revision per second."""
+    start_time = NOW - days * DAY_SECONDS
+    timeline = generate_timeline_name(start_time)
+    backups = []
+    for time in range(start_time, NOW - ended_days_ago * DAY_SECONDS, DAY_SECONDS // 4):
+        if (time - start_time) % DAY_SECONDS == 0:
+            backups.append(BackupObject(1, timeline, BackupKind.FULL, time, time).with_new_name())
+        backups.append(
+            BackupObject(
+                1,
+                timeline,
+                BackupKind.CHANGES,
+                time,
+                time,
+                max(start_time, time - DAY_SECONDS // 4),
+            ).with_new_name()
+        )
+    return backups
+
+
+def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObject]:
+    rules = parse_retention_policy(policy)
+    assert rules is not None
+    expired = find_expired_backups(group_into_timelines(backups), rules, NOW)
+    return [backup for backup in backups if backup not in expired]
+
+
+def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
+    retained = apply_retention(make_backups(400), "2d,30daily,12monthly")
+    full_backups = [backup for backup in retained if backup.kind is BackupKind.FULL]
+    assert len(full_backups) == 30 + 11  # this month's backup is also one of the 30 dailies
+    [timeline] = group_into_timelines(retained)
+    for revision in range(NOW - 2 * DAY_SECONDS, timeline.last_revision, 3600):
+        assert find_restore_chain(timeline, revision).last_revision >= revision
+
+
+def test_summary_lists_only_recent_days_as_continuous() -> None:
+    listing = BackupListing()
+    listing.signed = apply_retention(make_backups(400), "2d,30daily,12monthly")
+    [timeline] = summarize_timelines(listing, NOW)
+    assert NOW - 4 * DAY_SECONDS < timeline.begun / 1000 <= NOW - 2 * DAY_SECONDS
+    assert len([full for full in timeline.fulls if full.time < timeline.begun]) > 30
+
+
+def test_newest_backups_are_kept_regardless_of_age() -> None:
+    retained = apply_retention(make_backups(400, ended_days_ago=100), "2d")
+    assert [backup.kind for backup in retained].count(BackupKind.FULL) == 1
+    [timeline] = group_into_timelines(retained)
+    assert find_restore_chain(timeline, timeline.last_revision).last_revision == max(
+        backup.last for backup in retained
+    )
+
+
+def test_clusters_with_same_id_are_reported_and_both_retained() -> None:
+    first, second = make_backups(9), make_backups(9)
+    assert detect_cluster_id_conflict(group_into_timelines(first)) == ""
+    assert "two clusters with the id 1 wrote to this archive" in detect_cluster_id_conflict(
+        group_into_timelines(first + second)
+    )
+    assert detect_cluster_id_conflict(group_into_timelines(first + second), since=NOW) == ""
+    retained = apply_retention(first + second, "2d,30daily")
+    assert len(retained) == 2 * len(apply_retention(first, "2d,30daily"))
+
+
+def test_empty_policy_disables_retention_and_invalid_policy_is_rejected() -> None:
+    assert parse_retention_policy("") is None
+    with pytest.raises(ValueError, match="invalid rule"):
+        parse_retention_policy("2d,3hourly")
+
+
+def test_future_dated_backups_are_neither_counted_nor_deleted() -> None:
+    """Otherwise a few future-dated objects could displace all real backups."""
+    backups, timeline = make_backups(400), generate_timeline_name(NOW)
+    future_backups = [
+        BackupObject(1, name, BackupKind.FULL, day, NOW + day * DAY_SECONDS).with_new_name()
+        for day in range(1, 500)
+        for name in (timeline, backups[0].timeline)
+    ]
+    assert apply_retention(backups + future_backups, "2d,30daily,12monthly") == [
+        *apply_retention(backups, "2d,30daily,12monthly"),
+        *future_backups,
+    ]

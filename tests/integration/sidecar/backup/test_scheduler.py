@@ -1,0 +1,482 @@
+"""Tests for the backups that a member takes automatically."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import shutil
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvorum.cli.ctl.command_definitions import ROOT_COMMAND
+from kvorum.cli.framework.argparser import parse_command_line
+from kvorum.cli.framework.runner import run_command
+from kvorum.config import ConfigError, ServerConfig
+from kvorum.embed import Member
+from kvorum.member.server.consensus.applied_feed import AppliedBatch
+from kvorum.member.server.consensus.proposer import OVER_QUOTA, NullCaller, Proposal
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import insightpb
+from kvorum.sidecar.backup import scheduler, service
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.increment_codec import ChangeBatch
+from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.member_source import MemberBackupSource
+from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.scheduler import (
+    BackupSchedule,
+    BackupScheduler,
+    HistoryGapError,
+    TimelineEnd,
+)
+from kvorum.sidecar.backup.service import BackupConfig, MemberBackupService
+from kvorum.sidecar.backup.signing import SigningKey
+from kvorum.sidecar.backup.timelines import Timeline, group_into_timelines
+from kvorum.sidecar.insight.peer_client import PeerResult
+from tests.harness.async_runner import poll_until
+from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
+from tests.harness.grpc_client import COMPACT, LEASE_GRANT, ROLE_ADD
+from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.sidecar.backup.random_writer import RandomWriter, assert_revisions_restorable
+
+
+@pytest.fixture(autouse=True)
+def short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "POLL_INTERVAL_SECONDS", 0.05)
+
+
+async def get_backup_report(member: Member) -> insightpb.BackupReport:
+    """Return the member's current backup report."""
+    insight = await get_sidecar_insight(member)
+    report: insightpb.BackupReport = insight.backups.build_report(
+        await insight.context.fetch_status()
+    )
+    return report
+
+
+async def wait_for_report(
+    member: Member, condition: Callable[[insightpb.BackupReport], object]
+) -> None:
+    """Wait until the member's backup report satisfies `condition`."""
+    while not condition(await get_backup_report(member)):  # noqa: ASYNC110 - no event to await
+        await asyncio.sleep(0.005)
+
+
+async def wait_for_backup(member: Member) -> None:
+    """Wait until everything written before this call is in the archive."""
+    now = time.time() * 1000
+    await wait_for_report(member, lambda report: report.newest > now and report.HasField("full"))
+
+
+def make_backup_config(directory: Path) -> ServerConfig:
+    return make_member_config(directory, backup_to=f"file://{directory}/archive")
+
+
+@async_test
+async def test_any_revision_since_first_full_backup_can_be_restored(tmp_path: Path) -> None:
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        first = writer.last_revision
+        revoked_lease, live_lease = [(await client.call(LEASE_GRANT, TTL=500)).ID for _ in range(2)]
+        await writer.write(client, 20, lease=revoked_lease)
+        before_revoke = writer.last_revision
+        await writer.revoke_lease(client, revoked_lease)
+        await client.call(ROLE_ADD, name="reader")
+        await writer.write(client, 1)
+        await writer.write(client, 20, lease=live_lease)
+        await wait_for_backup(member)
+    # After a restart, backups continue in the same timeline.
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 20)
+        await wait_for_backup(member)
+        insight = await get_sidecar_insight(member)
+        source = MemberBackupSource(insight.context, insight.authors)
+        with pytest.raises(HistoryGapError, match="in the cluster differs"):
+            await source.start_collecting(TimelineEnd(writer.last_revision, 5))
+        with pytest.raises(HistoryGapError, match="was restored from a backup"):
+            await source.start_collecting(TimelineEnd(writer.last_revision + 1, 5))
+    revisions = [revision for revision in writer.states if revision >= first]
+    await assert_revisions_restorable(
+        storage, writer, *random.sample(revisions, 12), writer.last_revision
+    )
+    assert len({backup.timeline for backup in await storage.list_backups()}) == 1
+    leases = [lease.to_bytes(8, "big") for lease in sorted((revoked_lease, live_lease))]
+    assert (await storage.restore(str(before_revoke)))[2] == leases
+    assert [(await storage.restore(at))[3] for at in (str(before_revoke), "")] == [[], [b"reader"]]
+    assert (await storage.restore())[2] == [live_lease.to_bytes(8, "big")]
+
+
+@async_test
+async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path: Path) -> None:
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        moved = tmp_path / "aside"
+        storage.directory.rename(moved)
+        storage.directory.write_text("no folder")
+        await writer.write(client, 20)
+        await wait_for_report(member, lambda report: report.waiting > 0 and report.errors)
+        await client.call(COMPACT, revision=writer.last_revision, physical=True)
+        storage.directory.unlink()
+        moved.rename(storage.directory)
+        await wait_for_backup(member)
+        # Verification and cleanup are not retried until later, so their errors may remain.
+        retried_later = ("test", "old backups")
+        errors = (await get_backup_report(member)).errors
+        assert not [error for error in errors if not error.startswith(retried_later)]
+    await assert_revisions_restorable(storage, writer, *list(writer.states)[5:])
+
+
+@async_test
+async def test_gap_is_reported_and_triggers_full_backup(tmp_path: Path) -> None:
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+    before = writer.last_revision
+    async with run_member_with_config(make_member_config(tmp_path)) as (_, client):
+        await writer.write(client, 9)
+        await client.call(COMPACT, revision=writer.last_revision)
+    lost = writer.last_revision - 1
+    async with run_member_with_config(config) as (member, client):
+        await wait_for_backup(member)
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        events = [event.text for event in (await get_sidecar_insight(member)).events.events]
+        assert any(text.startswith("Some changes were not backed up: revisions") for text in events)
+    await assert_revisions_restorable(
+        storage, writer, before, writer.last_revision - 1, writer.last_revision
+    )
+    with pytest.raises(NoMatchingBackupError):
+        await storage.restore(str(lost))
+
+
+@async_test
+async def test_newest_backup_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config, writer = make_backup_config(tmp_path), RandomWriter()
+    threads = set()
+
+    def group_and_record_thread(backups: list[BackupObject]) -> list[Timeline]:
+        threads.add(threading.current_thread())
+        return group_into_timelines(backups)
+
+    monkeypatch.setattr(scheduler, "group_into_timelines", group_and_record_thread)
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 30)
+        await client.call(COMPACT, revision=writer.last_revision - 9)
+        # Verification is repeated if the compaction happens after the backup but before the check.
+        await wait_for_report(member, lambda report: report.HasField("tested") or report.damage)
+        assert not (await get_backup_report(member)).damage
+    # Grouping two days of increments would block the event loop for 50 ms.
+    assert threading.main_thread() not in threads
+
+
+@pytest.mark.slow
+@async_test
+async def test_corrupt_backup_is_reported_and_replaced(tmp_path: Path) -> None:
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 9)
+        await wait_for_backup(member)
+        insight = await get_sidecar_insight(member)
+        [full] = storage.list_files(BackupKind.FULL)
+        full.write_bytes(b"")
+        insight.backups.trigger(insightpb.BackupsRequest.TEST)
+        # Check the events, because the report shows corruption only until the next verification.
+        events = insight.events
+        name = full.name[:40]
+        await poll_until(lambda: any(name in event.text for event in events.events))
+        await wait_for_report(
+            member, lambda report: report.HasField("tested") and not report.damage
+        )
+        # The two backups need different timestamps to show which one is newer.
+        times = {path.name.split("-")[1] for path in storage.list_files(BackupKind.FULL)}
+        assert len(times) == len(storage.list_files(BackupKind.FULL)) == 2
+        [summary] = (await insight.backups.list_archive()).timelines
+        new, old = summary.fulls
+        assert (summary.begun, new.damaged, old.damaged, old.tested) == (new.time, False, True, 0)
+    await assert_revisions_restorable(storage, writer, writer.last_revision)
+
+
+@pytest.mark.slow
+@async_test
+async def test_manual_backup_command_ignores_earlier_failure(tmp_path: Path) -> None:
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, client):
+        service = (await get_sidecar_insight(member)).backups
+        assert isinstance(service, MemberBackupService)
+        await client.put(b"a")
+        await wait_for_report(member, lambda report: report.HasField("tested"))
+        state = service._scheduler.state
+        for command in (["backup", "test"], ["backup", "now"]):
+            state.corruption = "it is damaged"
+            state.errors = {"test": "it is damaged", "full backup": "the archive is full"}
+            call = parse_command_line(ROOT_COMMAND, ["--endpoints", member.client_url, *command])
+            assert await asyncio.to_thread(run_command, call) == 0
+
+
+@pytest.mark.slow
+@async_test
+async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
+    """The loss is reported immediately, without waiting for the daily verification."""
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        shutil.rmtree(storage.directory)
+        await writer.write(client, 5)
+        await wait_for_report(
+            member, lambda report: any("cannot be written" in error for error in report.errors)
+        )
+        assert not storage.directory.exists()  # not recreated: it may be an unmounted share
+        storage.directory.mkdir()
+        # Check the events, because the report shows the problem only until the next backup.
+        events = (await get_sidecar_insight(member)).events
+        await poll_until(lambda: any("cannot be restored" in event.text for event in events.events))
+        await wait_for_report(member, lambda report: not report.damage)
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+    await assert_revisions_restorable(storage, writer, writer.last_revision)
+    assert [directory.stat().st_mode & 0o777 for directory in storage.directory.iterdir()] == [
+        0o700
+    ]
+
+
+@async_test
+async def test_member_continues_backups_until_another_takes_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other member might be unable to reach the archive."""
+    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
+    other = insightpb.BackupReport(member=1, rank=service.RANK_FOLLOWER)
+    polls = []
+
+    async def fake_query_peers(*_: object) -> list[PeerResult]:
+        polls.append(other.taking)
+        return [PeerResult(Any, insightpb.BackupsResponse(reports=[other]))]
+
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
+        await wait_for_backup(member)
+        monkeypatch.setattr(
+            (await get_sidecar_insight(member)).peers, "query_all_peers", fake_query_peers
+        )
+        await poll_until(lambda: len(polls) > 2)
+        assert (await get_backup_report(member)).taking
+        other.taking = True
+        await wait_for_report(member, lambda report: not report.taking)
+
+
+@async_test
+async def test_member_that_takes_over_replaces_corrupt_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The member that detected the corruption fails before it can take a new full backup."""
+    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
+    config, storage = make_backup_config(tmp_path), ArchiveFixture(tmp_path)
+    async with run_member_with_config(config) as (member, _):
+        await wait_for_backup(member)
+    other = insightpb.BackupReport(member=1, rank=service.RANK_FOLLOWER, taking=True, damage="torn")
+
+    async def fake_query_peers(*_: object) -> list[PeerResult]:
+        return [PeerResult(Any, insightpb.BackupsResponse(reports=[other]))]
+
+    async with run_member_with_config(config) as (member, _):
+        monkeypatch.setattr(
+            (await get_sidecar_insight(member)).peers, "query_all_peers", fake_query_peers
+        )
+        await wait_for_report(member, lambda report: report.damage and not report.taking)
+        assert len(storage.list_files(BackupKind.FULL)) == 1
+        other.taking, other.rank = False, service.RANK_INELIGIBLE
+        await poll_until(lambda: len(storage.list_files(BackupKind.FULL)) == 2)
+
+
+@async_test
+async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -> None:
+    """Uploading only the first batch of a backlog must not mark the backups as current."""
+    batches = asyncio.Queue[ChangeBatch]()
+    source: Any = SimpleNamespace(
+        cluster=1,
+        flush_needed=asyncio.Event(),
+        start_collecting=AsyncMock(),
+        take_changes=batches.get,
+        stop_collecting=Mock(),
+        save_full_backup=AsyncMock(side_effect=BackupError),
+    )
+    storage = ArchiveFixture(tmp_path)
+    scheduler = BackupScheduler(
+        source, storage.archive, BackupSchedule(), directory=storage.work_dir, unix_time=time.time
+    )
+    task = asyncio.create_task(scheduler.run())
+    batches.put_nowait(ChangeBatch(1, 5, 0, [], has_more=True))
+    await poll_until(
+        lambda: storage.list_files(BackupKind.CHANGES) and not scheduler.state.pending_bytes
+    )
+    assert not scheduler.state.complete_until
+    batches.put_nowait(ChangeBatch(5, 9, 0, []))
+    await poll_until(lambda: scheduler.state.complete_until)
+    task.cancel()
+    await asyncio.wait((task,))
+
+
+def test_increment_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power failure could leave an empty file, which the archive would reject."""
+    order: list[str] = []
+    fsync, replace = os.fsync, os.replace
+
+    def record_fsync(fd: int) -> None:
+        order.append("fsync " + Path(os.readlink(f"/proc/self/fd/{fd}")).name)
+        fsync(fd)
+
+    def record_replace(source: Path, target: Path) -> None:
+        order.append(f"rename {source.name}")
+        replace(source, target)
+
+    monkeypatch.setattr(os, "fsync", record_fsync)
+    monkeypatch.setattr(os, "replace", record_replace)
+    archive = Archive(f"file://{tmp_path}/archive", create=True)
+    source: Any = SimpleNamespace(cluster=1)
+    scheduler = BackupScheduler(
+        source, archive, BackupSchedule(), directory=tmp_path, unix_time=time.time
+    )
+    backup = BackupObject(1, generate_timeline_name(5), BackupKind.CHANGES, 7, 5, 6).with_new_name()
+    scheduler._write_increment_file(backup, ChangeBatch(6, 7, 0, []))
+    assert order == ["fsync changes", "rename changes", f"fsync {tmp_path.name}"]
+
+
+@async_test
+async def test_leases_from_period_without_backups_are_restored(tmp_path: Path) -> None:
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+    async with run_member_with_config(make_member_config(tmp_path)) as (_, client):
+        lease = (await client.call(LEASE_GRANT, TTL=500)).ID
+        await writer.write(client, 9, lease=lease)
+        before_revoke = writer.last_revision
+        await writer.revoke_lease(client, lease)
+    async with run_member_with_config(config) as (member, _):
+        await wait_for_backup(member)
+    assert lease.to_bytes(8, "big") in (await storage.restore(str(before_revoke)))[2]
+
+
+@async_test
+async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
+    async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
+        insight = await get_sidecar_insight(member)
+        source = MemberBackupSource(insight.context, insight.authors)
+        await source.start_collecting(None)
+        await source.take_changes()
+        # Connect the source manually, because the sidecar creates one only if backups are enabled.
+        observe, notify_source = insight.observe, source.on_server_report
+        insight.observe = lambda report: (observe(report), notify_source(report))  # type: ignore[method-assign]
+        await get_sidecar_insight(member)
+        await source.take_changes()
+        # As in etcd, a grant that exceeds the quota is applied, but returns an error.
+        grant = Proposal(0, "lease_grant", pb.LeaseGrantRequest(ID=7), NullCaller(), b"", 0.0)
+        grant.outcome = OVER_QUOTA
+        batch = AppliedBatch()
+        batch.requests, batch.has_non_kv_changes, batch.revision = (
+            [grant],
+            True,
+            member.server.state.store.rev,
+        )
+        member.server.reporter.on_applied(batch)
+        assert [lease.id for lease in (await source.take_changes()).leases] == [7]
+        # A batch saves the auth state at the time it is taken, so auth changes must trigger a
+        # flush.
+        await client.call(ROLE_ADD, name="reader")
+        await get_sidecar_insight(member)
+        assert source.flush_needed.is_set()
+        assert (await source.take_changes()).users_at
+        source.stop_collecting()
+
+
+@async_test
+async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> None:
+    """The cause is in the cluster, so the failure must not be reported as an archive error."""
+    writer = RandomWriter()
+    async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
+        await writer.write(client, 9)
+        await client.call(COMPACT, revision=writer.last_revision, physical=True)
+        insight = await get_sidecar_insight(member)
+        source = MemberBackupSource(insight.context, insight.authors)
+        files: Any = insight.context.files
+        old: Any = SimpleNamespace(rev=writer.last_revision - 1)  # before the compaction
+        insight.context.files = SimpleNamespace(
+            refresh=AsyncMock(), committed_revision=old.rev, open_view=files.open_view
+        )
+        with pytest.raises(BackupError, match="a compaction started at the same time") as raised:
+            await source.save_full_backup(tmp_path / "full")
+        assert not isinstance(raised.value, ArchiveError)
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        ({"backup_to": "backups"}, '--backup-to: "backups" is not a valid archive URL'),
+        ({"backup_to": "file://backups"}, "use an absolute path"),
+        ({"backup_to": "file:///proc/backups"}, "cannot create"),
+        ({"backup_keep": "30daily"}, "specify how long to keep everything"),
+        ({"backup_keep": "2 years"}, 'invalid rule "2years"'),
+        ({"backup_recipient": "me"}, "not a valid age public key"),
+    ],
+)
+def test_invalid_backup_settings_prevent_startup(
+    tmp_path: Path, flags: dict[str, str], error: str
+) -> None:
+    config = make_member_config(tmp_path, **({"backup_to": f"file://{tmp_path}"} | flags))
+    with pytest.raises(ConfigError, match=error):
+        BackupConfig.from_server_config(config)
+
+
+@async_test
+async def test_configured_signing_key_replaces_member_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each member also endorses the other members' keys, so any one key verifies all backups."""
+    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
+    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
+    async with run_member_with_config(config) as (member, client):
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        first = (await get_backup_report(member)).signing_key
+    shared, other = (
+        SigningKey.load_or_create(tmp_path / name) for name in ("shared.key", "other.key")
+    )
+    valid_report = insightpb.BackupReport(
+        member=1, rank=service.RANK_INELIGIBLE, signing_key=other.public_key
+    )
+    invalid_report = insightpb.BackupReport(
+        member=2, rank=service.RANK_INELIGIBLE, signing_key="../no key"
+    )
+
+    async def fake_query_peers(*_: object) -> list[PeerResult]:
+        return [PeerResult(Any, insightpb.BackupsResponse(reports=[valid_report, invalid_report]))]
+
+    config = make_member_config(
+        tmp_path, backup_to=config.backup_to, backup_signing_key=str(tmp_path / "shared.key")
+    )
+    async with run_member_with_config(config) as (member, client):
+        monkeypatch.setattr(
+            (await get_sidecar_insight(member)).peers, "query_all_peers", fake_query_peers
+        )
+        await writer.write(client, 5)
+        await wait_for_backup(member)
+        await poll_until(lambda: list(storage.directory.glob(f"*/keys/{other.public_key}-*")))
+    listing = await list_backups(Archive(config.backup_to, signed_by=[first]))
+    assert listing.trusted_keys == {first, shared.public_key, other.public_key}
+    assert {backup.signer for backup in listing.signed} == {first[:16], shared.public_key[:16]}
+    assert not listing.unsigned
+    await assert_revisions_restorable(storage, writer, writer.last_revision)

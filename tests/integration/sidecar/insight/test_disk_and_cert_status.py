@@ -1,0 +1,85 @@
+"""Reading certificate expiry dates and free disk space."""
+
+from __future__ import annotations
+
+import os
+import threading
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.config import disk_and_cert_status, make_config, parse_urls
+from kvorum.config.disk_and_cert_status import DiskAndCertStatus
+from tests.harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
+from tests.harness.embedded_member import async_test
+
+
+def make_tls_config(directory: Path, **settings: Any) -> Any:
+    urls = parse_urls("https://127.0.0.1:0")
+    return make_config(data_dir=str(directory), listen_client_urls=urls, **settings)
+
+
+def get_days_until_expiry(status: DiskAndCertStatus) -> dict[str, int]:
+    now = datetime.now(UTC).timestamp()
+    return {cert.use: round((cert.ends / 1000 - now) / 86400) for cert in status.certificates}
+
+
+@async_test
+async def test_every_certificate_in_use_is_reported_with_expiry(tmp_path: Path) -> None:
+    ca = CertificateAuthority(tmp_path / "ca")
+    server = ca.issue("n1", days=50)
+    peer = ca.issue("peer", days=120)
+    status = DiskAndCertStatus(
+        make_tls_config(
+            tmp_path,
+            cert_file=server.cert,
+            key_file=server.key,
+            peer_cert_file=peer.cert,
+            peer_key_file=peer.key,
+            peer_trusted_ca_file=ca.ca_file,
+        )
+    )
+    await status.refresh()
+    # The CA certificate is valid for 30 days, and all certificates were issued 20 days ago.
+    assert get_days_until_expiry(status) == {"server": 30, "peer": 100, "peer CA": 10}
+    assert [cert.name for cert in status.certificates] == ["n1", "peer", "ca"]
+
+    replace_cert_files(server, ca.issue("n1", file="next", days=400))
+    await status.refresh()
+    assert get_days_until_expiry(status)["server"] == 380
+
+
+@async_test
+async def test_unreadable_certificate_is_skipped(tmp_path: Path) -> None:
+    server = CertificateAuthority(tmp_path / "ca").issue("n1")
+    config = make_tls_config(tmp_path, cert_file=server.cert, key_file=server.key)
+    write_atomically(server.cert, b"nothing")
+    status = DiskAndCertStatus(config)
+    await status.refresh()
+    assert status.certificates == []
+    assert status.space is not None
+
+
+@async_test
+async def test_stalled_disk_does_not_block_refresh(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = DiskAndCertStatus(make_config(data_dir=str(tmp_path)))
+    await status.refresh()
+    cached = status.space
+    released = threading.Event()
+    calls: list[str] = []
+
+    def hanging_statvfs(directory: str) -> os.statvfs_result:
+        calls.append(directory)
+        released.wait()
+        raise OSError
+
+    monkeypatch.setattr(disk_and_cert_status.os, "statvfs", hanging_statvfs)
+    await status.refresh()
+    await status.refresh()
+    assert status.space == cached
+    assert len(calls) == 1  # the second refresh did not start another thread
+    released.set()

@@ -1,0 +1,103 @@
+"""The IPC connection between a member's server and sidecar processes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import pytest
+
+from kvorum.common import errors
+from kvorum.common.errors import Code, EtcdError
+from kvorum.member.ipc.connection import DisconnectedError, ProcessConnection
+from tests.harness.embedded_member import async_test
+
+
+class ConnectionPair:
+    """Both ends of a connection, and the notifications that the remote end has received."""
+
+    def __init__(self) -> None:
+        self.notifications: list[Any] = []
+        self.waiting, self.canceled = asyncio.Event(), asyncio.Event()
+        self.disconnected = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        handlers = {
+            "tell": lambda *args: self.notifications.append(args),
+            "double": lambda number: number * 2,
+            "later": self.block_until_canceled,
+            "refuse": self.raise_etcd_error,
+            "fail": lambda: 1 // 0,
+        }
+        self.local = ProcessConnection(loop, {}, self.disconnected.set)
+        self.remote = ProcessConnection(loop, handlers, lambda: None)
+
+    async def open(self) -> ConnectionPair:
+        loop = asyncio.get_running_loop()
+        for sock, end in zip(socket.socketpair(), (self.local, self.remote), strict=True):
+            await loop.create_connection(lambda end=end: end, sock=sock)  # type: ignore[misc]
+        return self
+
+    async def block_until_canceled(self) -> None:
+        self.waiting.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.canceled.set()
+
+    def raise_etcd_error(self, predefined: bool) -> None:
+        if predefined:
+            raise errors.Compacted
+        error = EtcdError("something of its own")
+        error.code, error.message = Code.DATA_LOSS, "something of its own"  # type: ignore[misc]
+        raise error
+
+
+@async_test
+async def test_messages_arrive_in_order() -> None:
+    pair = await ConnectionPair().open()
+    large = b"x" * 3_000_000
+    for number in range(100):
+        pair.local.notify("tell", number, large if number == 50 else {"a": [1.5, None, "é"]})
+    assert await pair.local.request("double", 21) == 42
+    assert [args[0] for args in pair.notifications] == list(range(100))
+    assert pair.notifications[50][1] == large
+    assert pair.local.unsent_bytes == 0
+
+
+@async_test
+async def test_handler_errors_reach_caller() -> None:
+    pair = await ConnectionPair().open()
+    with pytest.raises(errors.Compacted):
+        await pair.local.request("refuse", True)
+    with pytest.raises(EtcdError, match="something of its own") as raised:
+        await pair.local.request("refuse", False)
+    assert raised.value.code == Code.DATA_LOSS
+    # An exception in a handler neither closes the connection nor stops the process.
+    with pytest.raises(EtcdError, match="internal error: ZeroDivisionError"):
+        await pair.local.request("fail")
+    pair.local.notify("fail")
+    assert await pair.local.request("double", 1) == 2
+
+
+@async_test
+async def test_canceling_request_cancels_handler() -> None:
+    pair = await ConnectionPair().open()
+    request = asyncio.create_task(pair.local.request("later"))
+    await pair.waiting.wait()
+    request.cancel()
+    await pair.canceled.wait()
+
+
+@async_test
+async def test_disconnect_fails_pending_and_new_requests() -> None:
+    pair = await ConnectionPair().open()
+    request = asyncio.create_task(pair.local.request("later"))
+    await pair.waiting.wait()
+    pair.remote.close()
+    with pytest.raises(DisconnectedError):
+        await request
+    await pair.disconnected.wait()
+    await pair.canceled.wait()
+    with pytest.raises(DisconnectedError):
+        await pair.local.request("double", 1)

@@ -1,0 +1,104 @@
+"""Reading a member's files from another process returns the same data as the member does."""
+
+from __future__ import annotations
+
+import os
+import random
+import tracemalloc
+from collections.abc import Iterator
+
+import pytest
+
+from kvorum import Client
+from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
+from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
+from kvorum.member.mvcc.readonly_store import ReadOnlyStore
+from kvorum.pb import mvccpb
+from kvorum.testing import Factory, Member
+from tests.harness.polling import wait_for
+from tests.harness.random_seeds import get_session_seed
+
+
+@pytest.fixture
+def member(kvorum_factory: Factory) -> Iterator[Member]:
+    with kvorum_factory.member() as started:
+        yield started
+
+
+def open_readonly_store(member: Member) -> ReadOnlyStore:
+    [path] = (member._directory / "data").rglob(DB_FILE_NAME)
+    tables = ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
+    return ReadOnlyStore(ReadOnlyDatabase(path), tables)
+
+
+def wait_for_revision(reader: ReadOnlyStore, revision: int) -> None:
+    """Wait until a revision is committed."""
+
+    def has_revision() -> bool:
+        reader.refresh()
+        return reader.store.rev >= revision
+
+    wait_for(has_revision, "commit")
+
+
+def read_all_keys(reader: ReadOnlyStore, revision: int) -> dict[bytes, bytes]:
+    kvs = reader.store.range_kvs(b"\0", b"\0", rev=revision).kvs
+    return {kv.key: kv.value for kv in map(mvccpb.KeyValue.FromString, kvs)}
+
+
+@pytest.mark.slow
+def test_reads_are_correct_while_member_writes_indexes_and_compacts(member: Member) -> None:
+    seed = get_session_seed()
+    rng, db, reader = random.Random(seed), Client(member.endpoint), open_readonly_store(member)
+    model: dict[bytes, bytes] = {}
+    snapshots: dict[int, dict[bytes, bytes]] = {}
+    for iteration in range(12):
+        # Write enough to trigger index flushes that overlap with the reads.
+        for _ in range(8):
+            batch = {b"/%d" % rng.randrange(3000): rng.randbytes(3) for _ in range(1000)}
+            db.put_many(batch.items())
+            model |= batch
+        prefix = b"/%d" % rng.randrange(10)
+        db.delete(prefix=prefix)
+        model = {key: value for key, value in model.items() if not key.startswith(prefix)}
+        model[b"/turn"] = b"%d" % iteration
+        revision = db.put(b"/turn", model[b"/turn"])
+        snapshots[revision] = dict(model)
+        wait_for_revision(reader, revision)
+        for past_revision, expected in snapshots.items():
+            assert read_all_keys(reader, past_revision) == expected, (
+                seed,
+                iteration,
+                past_revision,
+            )
+        assert len(reader.store.index) == len(model), seed
+        if iteration % 4 == 3:
+            member.compact()
+            snapshots = {revision: snapshots[revision]}
+
+
+def test_idle_store_holds_no_read_transaction(member: Member) -> None:
+    db, reader = Client(member.endpoint), open_readonly_store(member)
+    wait_for_revision(reader, db.put("a", "1"))
+
+    def has_read_transaction() -> bool:
+        lines = [line.split() for line in reader.database.env.readers().splitlines()]
+        return any(line[0] == str(os.getpid()) and line[2] != "-" for line in lines)
+
+    assert has_read_transaction()
+    reader.end_transactions()
+    assert not has_read_transaction()
+
+
+def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
+    with Client(member.endpoint) as db:
+        revision = max(db.put("a", bytes(1 << 20)) for _ in range(30))
+    wait_for_revision(reader := open_readonly_store(member), revision)
+    reader._index_version = -1  # force a full reload
+    tracemalloc.start()
+    try:
+        reader.refresh()
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()

@@ -1,0 +1,170 @@
+"""Known differences between etcd 3.7, which Kvorum follows, and the etcd 3.5 reference server.
+
+Each entry relaxes the comparison only as far as it describes. Most entries convert the 3.5 response
+to the exact bytes that 3.7 must return.
+
+Keys-only lease: 3.5 includes leases in a keys_only range. 3.7 omits them unless the range is sorted
+by value, because it serves the range from the key index, which does not store leases.
+
+Hash revision: HashKV responses have had a hash_revision field since 3.6.
+
+Hash at compaction: HashKV at the compact revision fails with "compacted" before 3.5.10. Since
+3.5.5, the server caches the hashes of recent compactions and returns them for those revisions,
+together with the previous compact revision.
+
+Hash of an empty store: if no key exists at a revision, no release can tell which compacted history
+to skip, so HashKV includes whatever has not been deleted yet. The result depends on timing.
+
+Sort option: 3.5 ignores an unknown sort order and crashes on an unknown sort target. Both have been
+validated since 3.6.
+
+Txn error order: 3.5 checks all puts before all ranges, and a put's key before its lease. 3.7 checks
+the operations in order, and the lease first. This only affects which of several errors is returned.
+
+Wrong wire type: the protobuf library in 3.5 rejects a known field with the wrong wire type. The
+library in 3.7 skips it as an unknown field.
+
+Negative watch start: 3.5 treats a negative start as a revision and may crash. Later releases create
+the watch and cancel it immediately.
+
+Tombstone at the compact revision: 3.5 deletes such a tombstone during the compaction, while 3.5.16
+and later keep it until the next compaction. Only a watch that starts exactly at the compact
+revision sees the difference.
+
+Progress request: 3.5 responds immediately, even if events are pending. Since 3.5.8, the server
+responds only when every watch on the stream has started and is synced.
+
+Negative lease: unlike 3.7, 3.5 loses leases with negative IDs when it restarts. The runner
+therefore revokes them before each restart.
+
+Parse error: only the fixed prefix of the message is compared, because the rest comes from the
+protobuf library. Varints of more than 64 bits are never sent, because 3.5 accepts them and 3.7
+rejects them.
+
+Many keys compared: transactions whose comparisons cover more than 10,000 keys in total are never
+sent. etcd executes them, blocking all other requests, while Kvorum rejects them. A transaction with
+the maximum number of comparisons therefore compares only single keys.
+
+Both releases sort ties in an unstable order. See ``response_comparison.py``.
+
+Two requests are never sent because they crash both releases: a transaction that deletes a key with
+an open or inverted range and also puts it with ignore_value or ignore_lease, and an alarm request
+with an unknown action.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.grpc_client import RpcResult
+
+INVALID_SORT_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: invalid sort option")
+COMPACTED_ERROR = RpcResult(
+    b"", "OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted"
+)
+EMPTY_KEY_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: key is not provided")
+# The prefixes for unary and streaming methods. Since 3.6, a colon follows the second prefix.
+PARSE_ERROR_PREFIXES = (
+    "grpc: error unmarshalling request: ",
+    "grpc: failed to unmarshal the received message",
+)
+
+# Errors that a transaction's operations can return when they are applied.
+_TXN_APPLY_ERRORS = {
+    "etcdserver: key not found",
+    "etcdserver: requested lease not found",
+    "etcdserver: mvcc: required revision has been compacted",
+    "etcdserver: mvcc: required revision is a future revision",
+}
+
+
+def drop_keys_only_leases(request: Any, response: Any) -> None:
+    """Convert a 3.5 range response to the 3.7 equivalent. See "Keys-only lease" above."""
+    if request.keys_only and request.sort_target != pb.RangeRequest.VALUE:
+        for kv in response.kvs:
+            kv.lease = 0
+
+
+def add_hash_revision(request: Any, response: Any) -> None:
+    """Convert a 3.5 HashKV response to the 3.7 equivalent. See "Hash revision" above."""
+    response.hash_revision = request.revision or response.header.revision
+
+
+def has_invalid_sort_order(request: Any) -> bool:
+    """Return whether 3.7 rejects the request's sort order. See "Sort option" above."""
+    return request.sort_order not in pb.RangeRequest.SortOrder.values()
+
+
+def is_txn_error_order_difference(request: Any, old: RpcResult, new: RpcResult) -> bool:
+    """Return whether both servers rejected a transaction that can fail in more than one way.
+
+    See "Txn error order" above.
+    """
+    both_apply_errors = {old.details, new.details} <= _TXN_APPLY_ERRORS
+    return (
+        both_apply_errors and not old.ok and not new.ok and _count_fallible_operations(request) > 1
+    )
+
+
+def _count_fallible_operations(txn: Any) -> int:
+    count = 0
+    for op in [*txn.success, *txn.failure]:
+        match op.WhichOneof("request"):
+            case "request_txn":
+                count += _count_fallible_operations(op.request_txn)
+            case "request_range":
+                count += op.request_range.revision != 0
+            case "request_put":
+                put = op.request_put
+                count += (put.lease != 0) + (put.ignore_value or put.ignore_lease)
+    return count
+
+
+class CompactionHashTracker:
+    """Tracks the hashes that 3.7 may return for revisions up to the compact revision.
+
+    A newer server caches the hashes of its recent compactions until it restarts. Each hash is
+    cached when its compaction finishes, which clients cannot observe. See "Hash at compaction"
+    above.
+
+    Revisions at which the store was empty are an exception: HashKV then includes old history that
+    the compaction's own hash omits.
+    """
+
+    def __init__(self) -> None:
+        self._empty_revisions: set[int] = set()
+        self._hashes: dict[int, tuple[int, int]] = {}
+
+    def record_hash(self, request: Any, response: Any) -> None:
+        """Record the hash of a revision that has not been compacted yet.
+
+        If the hash depends on timing, clear it in ``response`` instead. See "Hash of an empty
+        store" above.
+        """
+        revision = request.revision or response.header.revision
+        if revision == response.compact_revision and revision in self._empty_revisions:
+            response.hash = 0
+        elif revision > response.compact_revision:
+            self._hashes[revision] = (response.hash, response.compact_revision)
+
+    def record_key_count(self, request: Any, response: Any) -> None:
+        """Record the revision if a count of all keys shows that the store was empty."""
+        if request.count_only and request.key == request.range_end == b"\0" and not response.count:
+            self._empty_revisions.add(request.revision)
+
+    def is_valid_reply(self, request: Any, reply: RpcResult) -> bool:
+        """Return whether ``reply`` is valid for a revision at or below the compact revision."""
+        if not reply.ok:
+            return reply == COMPACTED_ERROR
+        response = pb.HashKVResponse.FromString(reply.body)
+        if response.hash_revision != request.revision:
+            return False
+        if response.compact_revision == request.revision:
+            return True  # not a cached hash, and 3.5 returns none to compare it with
+        recorded = self._hashes.get(request.revision)
+        return (
+            recorded is None
+            or request.revision in self._empty_revisions
+            or recorded == (response.hash, response.compact_revision)
+        )

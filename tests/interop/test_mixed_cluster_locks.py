@@ -1,0 +1,202 @@
+"""Locks and elections share one queue, whether they go through Kvorum, etcd or etcdctl."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import pytest
+
+from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import v3electionpb as electionpb
+from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
+from tests.harness.grpc_client import (
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    LOCK,
+    RANGE,
+    UNLOCK,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
+    RpcResult,
+)
+from tests.harness.polling import wait_for
+from tests.harness.server_binaries import EtcdBinaries
+
+CLIENT_COUNT = 10
+ROUNDS_PER_CLIENT = 3
+CAMPAIGN = RpcMethod(
+    "/v3electionpb.Election/Campaign", electionpb.CampaignRequest, electionpb.CampaignResponse
+)
+RESIGN = RpcMethod(
+    "/v3electionpb.Election/Resign", electionpb.ResignRequest, electionpb.ResignResponse
+)
+
+
+class HeldLock(NamedTuple):
+    """An acquired lock or a won election, with a function that releases it."""
+
+    key: bytes
+    release: Callable[[], object]
+
+
+class LockWorkload:
+    """Clients that compete for a lock and record who holds it. The queue is ordered by revision."""
+
+    def __init__(self, side: ClusterEtcdctlRunner) -> None:
+        self.side = side
+        self.holders: list[int] = []
+        self.holder_revisions: list[int] = []
+        self._mutex = threading.Lock()
+        self.clients = {name: GrpcClient(member.endpoint) for name, member in side.members.items()}
+
+    def call(self, first_member: int, rpc: RpcMethod, **fields: Any) -> Any:
+        """Try each member, starting at index `first_member`, and return the first response."""
+        message = rpc.request(**fields).SerializeToString()
+        names = "abc"
+
+        def try_members() -> RpcResult | None:
+            for offset in range(3):
+                name = names[(first_member + offset) % 3]
+                if self.side.members[name].running:
+                    reply = self.clients[name].call_raw(rpc.path, message)
+                    # An earlier attempt may have taken effect just before its member was killed.
+                    if reply.ok or "not found" in reply.details or "exists" in reply.details:
+                        return reply
+            return None
+
+        reply = wait_for(try_members, f"a response to {rpc.path}", timeout=40)
+        return rpc.response.FromString(reply.body)
+
+    # A lock and an election with the same name share one queue.
+
+    def lock(self, first_member: int, lease: int) -> HeldLock:
+        key = self.call(first_member, LOCK, name=b"l", lease=lease).key
+        return HeldLock(key, lambda: self.call(first_member, UNLOCK, key=key))
+
+    def campaign(self, first_member: int, lease: int) -> HeldLock:
+        leader = self.call(first_member, CAMPAIGN, name=b"l", lease=lease).leader
+        return HeldLock(leader.key, lambda: self.call(first_member, RESIGN, leader=leader))
+
+    def list_queue(self) -> Any:
+        """Return the keys in queue order. Only keys with live leases exist."""
+        order = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.ASCEND}
+        return self.call(0, RANGE, key=b"l/", range_end=b"l0", **order).kvs
+
+    def wait_for_queue_length(self, length: int) -> None:
+        wait_for(lambda: len(self.list_queue()) == length, f"{length} keys in the queue")
+
+    def verify_holder(self, held_lock: HeldLock) -> int:
+        """Assert that the holder is first in the queue, and return its key's create revision."""
+        oldest = self.list_queue()[0]
+        assert oldest.key == held_lock.key
+        return int(oldest.create_revision)
+
+    def run_client(self, number: int) -> None:
+        """Repeatedly acquire the lock, then either release it or revoke its lease."""
+        acquire = self.campaign if number % 2 else self.lock
+        for round_ in range(ROUNDS_PER_CLIENT):
+            lease = 1000 * (number + 1) + round_
+            self.call(number, LEASE_GRANT, ID=lease, TTL=120)
+            held_lock = acquire(number, lease)
+            self.record_holder(number, self.verify_holder(held_lock))
+            time.sleep(0.002)  # long enough to detect a second holder
+            self.holders.remove(number)
+            if (number + round_) % 3:
+                held_lock.release()
+            else:
+                self.call(number, LEASE_REVOKE, ID=lease)
+
+    def record_holder(self, number: int, revision: int) -> None:
+        with self._mutex:
+            assert self.holders == [], f"{number} acquired a lock held by {self.holders}"
+            self.holders.append(number)
+            self.holder_revisions.append(revision)
+
+
+def run_clients(workload: LockWorkload, inject_fault: Callable[[], object]) -> None:
+    with ThreadPoolExecutor(CLIENT_COUNT) as pool:
+        futures = [pool.submit(workload.run_client, number) for number in range(CLIENT_COUNT)]
+        inject_fault()
+        for future in futures:
+            future.result(timeout=90)
+
+
+@pytest.mark.parametrize("leader", ["a", "b"])
+def test_lock_stays_exclusive_and_fair_when_leader_is_killed(
+    mixed_cluster: ClusterEtcdctlRunner, leader: str
+) -> None:
+    """There are never two holders, and clients acquire the lock in revision order."""
+    mixed_cluster.make_leader(leader)
+    workload = LockWorkload(mixed_cluster)
+
+    def kill_leader() -> None:
+        wait_for(
+            lambda: len(workload.holder_revisions) > CLIENT_COUNT,
+            "the first acquisitions",
+            timeout=60,
+        )
+        mixed_cluster.members[leader].kill()
+
+    run_clients(workload, kill_leader)
+    assert len(workload.holder_revisions) == CLIENT_COUNT * ROUNDS_PER_CLIENT
+    assert workload.holder_revisions == sorted(workload.holder_revisions)
+
+
+def test_all_client_types_share_one_queue(
+    mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries
+) -> None:
+    """A waiter acquires the lock once all earlier waiters have released it or lost their leases."""
+    workload = LockWorkload(mixed_cluster)
+    for lease in range(1, 6):
+        workload.call(0, LEASE_GRANT, ID=lease, TTL=120)
+
+    with ThreadPoolExecutor(CLIENT_COUNT) as pool, ExitStack() as processes:
+
+        def acquire_with_etcdctl(member: str, *args: str, crashes: bool = False) -> HeldLock:
+            command = [str(etcd35.etcdctl), f"--endpoints={mixed_cluster.members[member].endpoint}"]
+            process = processes.enter_context(
+                subprocess.Popen([*command, *args], stdout=subprocess.PIPE, text=True)
+            )
+            processes.callback(process.kill)
+            assert process.stdout is not None
+            key = process.stdout.readline().strip().encode()
+            return HeldLock(key, process.kill if crashes else process.terminate)
+
+        waiters = []
+        for acquire in (  # a and c run Kvorum, b runs etcd
+            lambda: workload.lock(0, 1),
+            lambda: acquire_with_etcdctl("b", "lock", "l", "--ttl=2", crashes=True),
+            lambda: workload.campaign(1, 2),
+            lambda: acquire_with_etcdctl("a", "elect", "l", "somebody"),
+            lambda: workload.lock(1, 3),
+            lambda: acquire_with_etcdctl("c", "lock", "l", "--ttl=2", crashes=True),
+            lambda: workload.campaign(2, 4),
+            lambda: acquire_with_etcdctl("b", "elect", "l", "somebody"),
+        ):
+            waiters.append(pool.submit(acquire))
+            workload.wait_for_queue_length(len(waiters))
+        workload.call(0, LEASE_GRANT, ID=99, TTL=2)
+        expiring_waiter = pool.submit(workload.clients["c"].call, LOCK, name=b"l", lease=99)
+        wait_for(
+            lambda: expiring_waiter.done() or len(workload.list_queue()) > len(waiters),
+            "the waiter to be queued",
+        )
+        waiters.append(pool.submit(workload.lock, 0, 5))
+        with pytest.raises(RpcFailedError, match="session is expired"):
+            expiring_waiter.result(timeout=60)
+        workload.wait_for_queue_length(len(waiters))
+
+        revisions = []
+        for number, future in enumerate(waiters, 1):
+            held_lock = future.result(timeout=60)
+            revisions.append(workload.verify_holder(held_lock))
+            assert not any(later.done() for later in waiters[number:])
+            held_lock.release()
+        assert revisions == sorted(revisions)

@@ -1,0 +1,161 @@
+"""Reproduce two watch bugs of etcd before 3.5.8, and check that Kvorum has neither.
+
+Old etcd resends events after it installs a snapshot, and can send a progress notification before
+the events that it covers. `tests.e2e.chaos.watch_attribution` tolerates both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from kvorum.http2.client.calls import StreamCall
+from kvorum.pb import etcdserverpb as pb
+from sim import history_codec
+from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
+from tests.e2e.chaos.chaos_member import ChaosMember
+from tests.e2e.chaos.raft_log_compaction import NOOP_DELETE_REQUEST, force_raft_log_compaction
+from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID
+from tests.e2e.chaos.watch_attribution import DUPLICATE_EVENTS_FIXED_IN
+from tests.harness.polling import wait_for
+from tests.harness.server_binaries import EtcdBinaries, get_etcd_full_version
+
+MESSAGES_TO_FILL_WINDOW = 600
+"""More than a leader's maximum number of in-flight messages, which is 512 in etcd."""
+INITIAL_VALUES = [b"1", b"2", b"3"]
+
+
+@pytest.fixture
+def binary(request: pytest.FixtureRequest) -> Path:
+    if request.param == "kvorum":
+        path: Path = request.getfixturevalue("kvorum")
+        return path
+    reference: EtcdBinaries = request.getfixturevalue("etcd35")
+    if get_etcd_full_version(reference.etcd) >= DUPLICATE_EVENTS_FIXED_IN:
+        pytest.skip("the bug is fixed in this etcd release")
+    return reference.etcd
+
+
+async def put_values(leader: ChaosMember, *values: bytes) -> None:
+    async with leader.open_channel() as channel:
+        for value in values:
+            request = pb.PutRequest(key=b"k", value=value).SerializeToString()
+            await channel.unary(history_codec.PUT, request, timeout=5.0)
+
+
+async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
+    """Return the values that a watch receives, up to and including `last`."""
+    values: list[bytes] = []
+    async with asyncio.timeout(20.0):
+        while not values or values[-1] != last:
+            message = await stream.recv()
+            assert message is not None
+            values += [event.kv.value for event in pb.WatchResponse.FromString(message).events]
+    return values
+
+
+async def force_snapshot_install(
+    follower: ChaosMember, leader: ChaosMember, settings: SnapshotSettings
+) -> None:
+    """Pause the follower until it needs a snapshot, then wait for it to apply one.
+
+    Single-entry messages fill the in-flight window first, so no later entries are sent to it.
+    """
+    follower.pause()
+    async with leader.open_channel() as channel:
+        for _ in range(MESSAGES_TO_FILL_WINDOW):
+            await channel.unary(history_codec.DELETE, NOOP_DELETE_REQUEST, timeout=5.0)
+    await force_raft_log_compaction(leader, settings)
+    follower.resume()
+    await asyncio.to_thread(
+        wait_for, lambda: "applied snapshot" in follower.log_text(), "snapshot applied"
+    )
+
+
+async def watch_across_snapshot(cluster: ChaosCluster) -> list[bytes]:
+    """Return the values that a watch receives before and after its member installs a snapshot."""
+    leader = await cluster.find_leader()
+    assert leader is not None
+    follower = next(member for member in cluster.all_members if member is not leader)
+    create = pb.WatchCreateRequest(key=b"k")
+    async with follower.open_channel() as channel:
+        stream = await channel.open_stream(history_codec.WATCH)
+        async with stream:
+            await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
+            assert pb.WatchResponse.FromString(await stream.recv() or b"").created
+            await put_values(leader, *INITIAL_VALUES)
+            before = await receive_values_until(stream, INITIAL_VALUES[-1])
+            await force_snapshot_install(follower, leader, cluster.settings)
+            await put_values(leader, b"last")
+            return before + await receive_values_until(stream, b"last")
+
+
+@pytest.mark.parametrize(
+    ("binary", "again"),
+    [("etcd", INITIAL_VALUES), ("kvorum", [])],
+    indirect=["binary"],
+    ids=["etcd", "kvorum"],
+)
+def test_only_old_etcd_resends_events_after_snapshot(
+    tmp_path: Path, binary: Path, again: list[bytes]
+) -> None:
+    async def run_scenario() -> list[bytes]:
+        cluster = ChaosCluster(tmp_path, dict.fromkeys("abc", binary), None, SnapshotSettings())
+        for member in cluster.all_members:
+            member.flags.append("--unsafe-no-fsync")
+        try:
+            await cluster.start()
+            return await watch_across_snapshot(cluster)
+        finally:
+            await cluster.close()
+
+    assert uvloop.run(run_scenario()) == [*INITIAL_VALUES, *again, b"last"]
+
+
+async def record_response_order(cluster: ChaosCluster) -> list[str]:
+    """Watch from a past revision, request progress immediately, and return the response order."""
+    member = await cluster.find_leader()
+    assert member is not None
+    await put_values(member, *INITIAL_VALUES)
+    create = pb.WatchCreateRequest(key=b"k", start_revision=1)
+    progress_request = pb.WatchRequest(
+        progress_request=pb.WatchProgressRequest()
+    ).SerializeToString()
+    order: list[str] = []
+    async with member.open_channel() as channel:
+        stream = await channel.open_stream(history_codec.WATCH)
+        async with stream, asyncio.timeout(20.0):
+            await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
+            await stream.send(progress_request)
+            while "events" not in order:
+                response = pb.WatchResponse.FromString(await stream.recv() or b"")
+                if response.events:
+                    order.append("events")
+                elif response.watch_id == BROADCAST_WATCH_ID and response.header.revision >= len(
+                    INITIAL_VALUES
+                ):
+                    order.append("notice")
+    return order
+
+
+@pytest.mark.parametrize(
+    ("binary", "order"),
+    [("etcd", ["notice", "events"]), ("kvorum", ["events"])],
+    indirect=["binary"],
+    ids=["etcd", "kvorum"],
+)
+def test_only_old_etcd_sends_progress_before_events(
+    tmp_path: Path, binary: Path, order: list[str]
+) -> None:
+    async def run_scenario() -> list[str]:
+        cluster = ChaosCluster(tmp_path, {"a": binary}, None, SnapshotSettings())
+        try:
+            await cluster.start()
+            return await record_response_order(cluster)
+        finally:
+            await cluster.close()
+
+    assert uvloop.run(run_scenario()) == order

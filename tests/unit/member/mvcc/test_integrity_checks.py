@@ -1,0 +1,86 @@
+"""Tests for detecting stale database pages, in which every row still has a valid checksum."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from kvorum.common.types import LeaseID
+from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum.member.mvcc import integrity_checks
+from kvorum.member.mvcc.index.layered_index import IndexMismatchError
+from kvorum.member.mvcc.integrity_checks import check_store_integrity
+from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum.member.mvcc.store import Store
+from tests.harness.compaction_runner import run_compaction_sync
+from tests.harness.lessor_helpers import FakeLessor
+from tests.harness.random_seeds import parametrize_seeds
+
+
+def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
+    for _ in range(count):
+        key = b"%02d" % rng.randrange(30)
+        if rng.random() < 0.8:
+            store.put(key, b"value", LeaseID(rng.choice([0, 5])))
+        else:
+            txn = store.begin_write()
+            txn.delete_range(key, b"")
+            txn.end()
+    store.changes.clear()
+    store.backend.commit_now()
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    """Yield a store whose index has been flushed to disk."""
+    with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
+        store = Store(backend, FakeLessor(5))
+        store.restore()
+        apply_random_writes(store, random.Random(0), 200)
+        store.index_manager.flush_blocking()
+        yield store
+
+
+@parametrize_seeds(10)
+def test_concurrent_writes_and_compactions_are_not_reported_as_corruption(
+    store: Store, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(integrity_checks, "ROWS_PER_STEP", 10)
+    rng = random.Random(seed)
+    for _ in check_store_integrity(store):
+        apply_random_writes(store, rng, 3)
+        if rng.random() < 0.2 and store.rev > store.compact_rev:
+            run_compaction_sync(
+                store.compact(rng.randint(max(store.compact_rev, 0) + 1, store.rev))
+            )
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_missing_record_is_detected(store: Store, is_compacted: bool) -> None:
+    store.put(b"lost", b"value", LeaseID(0))
+    missing_rev = encode_rev_key(store.rev)
+    apply_random_writes(store, random.Random(1), 5)
+    if is_compacted:
+        run_compaction_sync(store.compact(store.rev))
+    store.backend.delete(Bucket.KEY, missing_rev)
+    store.backend.commit_now()
+    store.index_manager.flush_blocking()
+    with pytest.raises(IndexMismatchError if is_compacted else CorruptDatabaseError):
+        list(check_store_integrity(store))
+
+
+@pytest.mark.parametrize("bucket", sorted(Bucket))
+def test_open_fails_if_bucket_lost_its_last_row(tmp_path: Path, bucket: Bucket) -> None:
+    path = tmp_path / "kvorum.mdb"
+    with closing(Backend(path)) as backend:
+        for main in (2, 3):
+            backend.put(bucket, encode_rev_key(main), b"value")
+    with lmdb.open(str(path), subdir=False, max_dbs=20) as env, env.begin(write=True) as txn:
+        assert txn.delete(encode_rev_key(3), db=env.open_db(bucket.encode(), txn))
+    with pytest.raises(CorruptDatabaseError, match="missing"):
+        Backend(path)

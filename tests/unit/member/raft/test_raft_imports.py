@@ -1,0 +1,52 @@
+"""Checks that the Raft core imports no clocks, I/O, threads, event loops or higher layers."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+import kvorum.member.raft
+
+RAFT_SOURCE_FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
+
+# ``random`` is needed only for the type and default value of the injected generator.
+ALLOWED_IMPORTS = {
+    "__future__",
+    "collections",
+    "collections.abc",
+    "contextlib",
+    "dataclasses",
+    "enum",
+    "random",
+    "typing",
+    "kvorum.common.types",
+    "kvorum.pb.varint",
+}
+
+
+def get_imported_modules(file: Path) -> set[str]:
+    modules = set()
+    for node in ast.walk(ast.parse(file.read_text())):
+        if isinstance(node, ast.Import):
+            modules |= {name.name for name in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            modules.add(node.module or "")
+    return modules
+
+
+@pytest.mark.parametrize("file", RAFT_SOURCE_FILES, ids=lambda file: file.stem)
+def test_module_has_only_allowed_imports(file):
+    forbidden = {
+        name
+        for name in get_imported_modules(file) - ALLOWED_IMPORTS
+        if not name.startswith("kvorum.member.raft")
+    }
+    assert forbidden == set()
+
+
+def test_only_config_imports_random():
+    assert [file.stem for file in RAFT_SOURCE_FILES if "random" in get_imported_modules(file)] == [
+        "config"
+    ]

@@ -1,0 +1,256 @@
+"""Tests for detecting divergence and log loss from peer responses, without a real network."""
+
+from __future__ import annotations
+
+from contextlib import closing, nullcontext
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvorum.common.types import Index, MemberID, Revision, Term
+from kvorum.http2.server.http_messages import HttpRequest
+from kvorum.member.backend import Backend
+from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.raft.config import Config
+from kvorum.member.raft.core import Raft
+from kvorum.member.raft.rawnode import RawNode
+from kvorum.member.raft.step import step
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import Entry, HardState, Message, MsgType
+from kvorum.member.server.errors import LogLossError
+from kvorum.member.server.repair import peer_comparison
+from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.log_loss import LogLossDetector
+from kvorum.member.server.repair.majority_vote import ComparisonOutcome
+from kvorum.member.server.repair.table_digest import TableDigest
+from tests.harness.fake_backend import InMemoryBackend
+
+pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake network
+
+MEMBER_IDS = [MemberID(number) for number in (1, 2, 3)]
+
+
+class FakePeerClient:
+    """A `PeerClient` that looks up a member in ``running`` by URL and calls its handlers
+    directly."""
+
+    def __init__(self) -> None:
+        self.running: dict[str, FakeMember] = {}
+        self.etcd_urls: set[str] = set()
+
+    async def request(self, urls: list[str], path: str) -> ClientResponse | None:
+        node: Any = self.running.get(urls[0])
+        if node is None:
+            return ClientResponse(404, {}, b"") if urls[0] in self.etcd_urls else None
+        handler = (
+            node.comparison if path.startswith(peer_comparison.CHECKPOINTS_PATH) else node.log_loss
+        )
+        response = handler.handle_request(HttpRequest("GET", path, "", [], b"", "1.1"))
+        return ClientResponse(response.status, {}, response.body)
+
+
+class FakeMember:
+    """One of three voters. Its log has an entry for each of ``terms``, and its digest is
+    ``data``."""
+
+    def __init__(
+        self, network: Any, id: int, terms: list[int], *, term: int, data: int = 0
+    ) -> None:
+        storage = MemoryStorage()
+        storage.append(
+            [Entry(Term(entry_term), Index(index)) for index, entry_term in enumerate(terms, 1)]
+        )
+        storage.set_hard_state(HardState(Term(term), MemberID(0), Index(0)))
+        raft = RawNode(
+            Config(id=MemberID(id), storage=storage, election_tick=10, heartbeat_tick=1)
+        ).raft
+        cluster = RaftCluster(7, MemberID(id), InMemoryBackend())
+        for member_id in MEMBER_IDS:
+            cluster.add(ClusterMember(member_id, (str(member_id),)))
+        state: Any = SimpleNamespace(essential=data, details=0, index=len(terms))
+        self.backend = InMemoryBackend()
+        self.checkpoints = ChecksumCheckpointTracker(
+            state, state, self.backend, get_revision=lambda: Revision(9), new_epoch=count().__next__
+        )
+        self.comparison = peer_comparison.PeerStateComparator(
+            self.checkpoints, raft, cluster, network
+        )
+        self.log_loss = LogLossDetector(raft, cluster, network)
+        network.running[str(id)] = self
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("was_decided", "outcome"), [(True, "UNKNOWN"), (False, "DISPUTED")])
+async def test_resolved_divergence_does_not_become_dispute(was_decided: bool, outcome: str) -> None:
+    network = FakePeerClient()
+    local, *_ = [FakeMember(network, id, [1], term=1, data=id == 3) for id in MEMBER_IDS]
+    if was_decided:
+        assert (await local.comparison.compare())[:2] == (ComparisonOutcome.AGREED, {3})
+    del network.running["2"]
+    assert (await local.comparison.compare()).outcome is ComparisonOutcome[outcome]
+
+
+@pytest.mark.asyncio
+async def test_member_that_considers_itself_standalone_is_not_a_fork() -> None:
+    network = FakePeerClient()
+    local, _, standalone = [
+        FakeMember(network, id, [1, 3 if id == 3 else 2], term=3) for id in MEMBER_IDS
+    ]
+    for id in MEMBER_IDS[:2]:
+        standalone.log_loss.cluster.remove(id)
+    assert (await local.comparison.compare()).outcome is ComparisonOutcome.AGREED
+
+
+def make_nodes_with_checksums(*checksums: tuple[int, int]) -> list[FakeMember]:
+    """Create a member for each pair of a base and a record checksum."""
+    network = FakePeerClient()
+    nodes = [FakeMember(network, id, [1], term=1) for id in MEMBER_IDS]
+    for node, (base, checksum) in zip(nodes, checksums, strict=True):
+        node.checkpoints.rebase(base, checksum)
+    return nodes
+
+
+@pytest.mark.asyncio
+async def test_members_that_agree_adopt_the_lowest_base() -> None:
+    nodes = make_nodes_with_checksums((5, 300), (3, 700), (8, 100))
+    for node in nodes:
+        assert (await node.comparison.compare()).is_unanimous
+    assert {
+        (node.checkpoints.base, node.checkpoints.latest.records_checksum) for node in nodes
+    } == {(3, 700)}
+
+
+@pytest.mark.asyncio
+async def test_base_is_not_adopted_from_diverged_members() -> None:
+    wrong, right, third = make_nodes_with_checksums((3, 666), (3, 700), (8, 100))
+    await third.comparison.compare()
+    assert third.checkpoints.base == 8
+    assert (await right.comparison.compare()).differing == {wrong.log_loss.raft.id}
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("terms", "term", "is_lost"),
+    [
+        ([1, 3, 3], 3, False),
+        ([1, 3], 3, True),
+        ([1, 3, 3], 2, True),
+        # This log is long enough, but ends with entries that were never committed.
+        ([1, 2, 2, 2], 3, True),
+        # The leader of a later term may have replaced the entry.
+        ([1, 4], 4, False),
+    ],
+)
+async def test_missing_acknowledged_entry_is_log_loss(
+    terms: list[int], term: int, is_lost: bool
+) -> None:
+    network = FakePeerClient()
+    leader = FakeMember(network, 1, [1, 3, 3], term=3)
+    leader.log_loss.record_message(
+        Message(MsgType.APP_RESP, MEMBER_IDS[0], MEMBER_IDS[1], Term(3), index=Index(3))
+    )
+    starting = FakeMember(network, 2, terms, term=term)
+    with pytest.raises(LogLossError) if is_lost else nullcontext():
+        await starting.log_loss.check_with_peers(["1"])
+
+
+@pytest.mark.asyncio
+async def test_conflicting_committed_entry_is_fork_not_log_loss() -> None:
+    network = FakePeerClient()
+    leader = FakeMember(network, 1, [1, 3, 3], term=3)
+    leader.log_loss.record_message(
+        Message(MsgType.APP_RESP, MEMBER_IDS[0], MEMBER_IDS[1], Term(3), index=Index(3))
+    )
+    starting = FakeMember(network, 2, [1, 2, 2], term=3)
+    starting.log_loss.raft.log.committed = Index(3)
+    await starting.log_loss.check_with_peers(["1"])
+    assert (await starting.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("term", [1, 2])
+async def test_missing_vote_is_log_loss_unless_synthesized_by_restore(term: int) -> None:
+    network = FakePeerClient()
+    FakeMember(network, 1, [1], term=term).log_loss.raft.vote = MEMBER_IDS[1]
+    with pytest.raises(LogLossError) if term > 1 else nullcontext():
+        await FakeMember(network, 2, [1], term=term).log_loss.check_with_peers(["1"])
+
+
+def grants_pre_vote(raft: Raft) -> bool:
+    request = Message(
+        MsgType.PRE_VOTE, raft.id, MEMBER_IDS[1], Term(2), log_term=Term(1), index=Index(1)
+    )
+    step(raft, request)
+    return any(not response.reject for response in raft.msgs_after_append)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("third", ["has moved", "runs etcd", "is down"])
+async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
+    network = FakePeerClient()
+    detector, *_ = [FakeMember(network, id, [1], term=1).log_loss for id in MEMBER_IDS]
+    network.running["new"] = network.running.pop("3")
+    detector.abstain_until_peers_respond()
+    await detector.check_with_peers(["2", "3"])
+    assert not grants_pre_vote(detector.raft)
+    if third == "has moved":
+        await detector.check_with_peers(["new"])
+    elif third == "runs etcd":
+        network.etcd_urls.add("3")
+        await detector.check_with_peers(["3"])
+    else:
+        detector.stop_abstaining()
+    assert grants_pre_vote(detector.raft)
+
+
+def test_abstaining_member_keeps_its_term() -> None:
+    """A newer term would hide a rollback from a peer that responds later."""
+    detector = FakeMember(FakePeerClient(), 1, [1], term=1).log_loss
+    detector.abstain_until_peers_respond()
+    request = Message(
+        MsgType.VOTE, MEMBER_IDS[0], MEMBER_IDS[1], Term(2), log_term=Term(1), index=Index(1)
+    )
+    step(detector.raft, request)
+    assert detector.raft.term == 1
+
+
+def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
+    """Peer URLs can be stale in a database migrated from etcd 3.5, and must not stop a cluster."""
+    with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
+        digest, cluster = TableDigest(backend), RaftCluster(7, MEMBER_IDS[0], backend)
+        cluster.add(ClusterMember(MEMBER_IDS[0], ("http://old:2380",)))
+        essential, details = digest.essential, digest.details
+        cluster.set_peer_urls(MEMBER_IDS[0], ["http://new:2380"])
+        assert digest.essential == essential
+        assert digest.details != details
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("entry", "outcome"), [(b"same", "OUTVOTED"), (b"other", "DISPUTED")])
+async def test_member_is_not_outvoted_by_members_with_different_log(
+    entry: bytes, outcome: str
+) -> None:
+    """The logs have the same terms, and end with the same entry."""
+    network = FakePeerClient()
+    nodes = [FakeMember(network, id, [1, 2, 2, 2], term=2, data=int(id == 1)) for id in MEMBER_IDS]
+    for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
+        node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
+    await nodes[0].comparison.compare()  # a member acts only on a repeated result
+    assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome[outcome]
+
+
+@pytest.mark.asyncio
+async def test_fork_is_reported_until_member_is_removed() -> None:
+    network = FakePeerClient()
+    nodes = [FakeMember(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in MEMBER_IDS]
+    assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome.DISPUTED
+    # The logs now end with the same entry, and the others have not compared them before.
+    nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
+    for node in nodes:
+        assert (await node.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
+    nodes[1].log_loss.cluster.remove(MEMBER_IDS[0])
+    assert (await nodes[1].comparison.compare()).outcome is ComparisonOutcome.AGREED

@@ -1,0 +1,208 @@
+"""Tests for fsync through Linux AIO, using real files and event loops."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import os
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import uvloop
+
+from kvorum.member.server.disk import aio_fsync
+from kvorum.member.server.disk.aio_fsync import AioFileSyncer
+from tests.harness.prerequisites import require_prerequisite
+
+SyncScenario = Callable[[AioFileSyncer, int], Awaitable[None]]
+
+
+def run_scenario(runner: Callable[[Any], None], directory: Path, scenario: SyncScenario) -> None:
+    async def main() -> None:
+        syncer = AioFileSyncer.open_if_supported(asyncio.get_running_loop())
+        require_prerequisite(syncer is not None, "Linux AIO is not available")
+        assert syncer is not None
+        fd = os.open(directory / "file", os.O_RDWR | os.O_CREAT)
+        try:
+            await scenario(syncer, fd)
+        finally:
+            syncer.close()
+            syncer.close()  # closing twice is harmless
+            os.close(fd)
+
+    runner(main())
+
+
+for_each_event_loop = pytest.mark.parametrize("runner", [asyncio.run, uvloop.run])
+
+
+@for_each_event_loop
+def test_sequential_syncs_complete(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        loop = asyncio.get_running_loop()
+        for _ in range(100):
+            os.write(fd, b"x" * 5000)
+            future = loop.create_future()
+            syncer.start_call(fd, future.set_result)
+            assert not future.done()
+            assert await asyncio.wait_for(future, 10) is None
+
+    run_scenario(runner, tmp_path, scenario)
+
+
+@for_each_event_loop
+def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        remaining, done = 20, asyncio.Event()
+
+        def on_synced(error: OSError | None) -> None:
+            nonlocal remaining
+            assert error is None
+            remaining -= 1
+            if remaining:
+                syncer.start_call(fd, on_synced)
+            else:
+                done.set()
+
+        syncer.start_call(fd, on_synced)
+        await asyncio.wait_for(done.wait(), 10)
+
+    run_scenario(runner, tmp_path, scenario)
+
+
+@for_each_event_loop
+def test_wait_blocks_until_callback_has_run(runner: Any, tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        results: list[OSError | None] = []
+        syncer.wait_for_data()  # no sync is pending
+        syncer.start_call(fd, results.append)
+        syncer.wait_for_data()
+        assert results == [None]
+        await asyncio.sleep(0)  # the event loop must not run the callback again
+        assert results == [None]
+
+    run_scenario(runner, tmp_path, scenario)
+
+
+def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        reader, writer = os.pipe()
+        with pytest.raises(OSError, match="EINVAL"):
+            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
+        os.close(reader)
+        os.close(writer)
+        with pytest.raises(OSError, match="EBADF"):
+            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
+        results: list[OSError | None] = []
+        syncer.start_call(fd, results.append)  # other files can still be synced
+        syncer.wait_for_data()
+        assert results == [None]
+
+    run_scenario(asyncio.run, tmp_path, scenario)
+
+
+def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
+    """caio reports the result as unsigned. Signed results work too, in case that changes."""
+
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        for result in (2**64 - 5, -5):
+            results: list[OSError | None] = []
+            syncer.start_call(fd, results.append)
+            syncer._operation.set_callback(lambda _, result=result: syncer._results.append(result))
+            syncer.wait_for_data()
+            (error,) = results
+            assert error is not None
+            assert (error.errno, error.strerror) == (5, "Input/output error")
+
+    run_scenario(asyncio.run, tmp_path, scenario)
+
+
+class FullAioContext:
+    """An AIO context whose queue is full."""
+
+    fileno = 0
+
+    def submit(self, operation: object) -> int:
+        raise OverflowError("Insufficient resources are available to queue any iocbs [EAGAIN]")
+
+
+def test_full_aio_queue_raises_blocking_io_error(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        context, syncer._context = syncer._context, FullAioContext()
+        with pytest.raises(BlockingIOError):
+            syncer.start_call(fd, lambda error: pytest.fail("unexpected callback"))
+        syncer._context = context
+
+    run_scenario(asyncio.run, tmp_path, scenario)
+
+
+def test_close_does_not_leak_descriptors(tmp_path: Path) -> None:
+    async def scenario(syncer: AioFileSyncer, fd: int) -> None:
+        loop = asyncio.get_running_loop()
+        gc.collect()
+        before = len(os.listdir("/proc/self/fd"))
+        for _ in range(3):
+            other = AioFileSyncer.open_if_supported(loop)
+            assert other is not None
+            other.start_call(fd, lambda error: None)
+            other.wait_for_data()
+            other.close()
+        gc.collect()
+        assert len(os.listdir("/proc/self/fd")) <= before
+
+    run_scenario(asyncio.run, tmp_path, scenario)
+
+
+def test_close_succeeds_after_loop_is_closed(tmp_path: Path) -> None:
+    loop = uvloop.new_event_loop()
+    syncer = AioFileSyncer.open_if_supported(loop)
+    require_prerequisite(syncer is not None, "Linux AIO is not available")
+    assert syncer is not None
+    loop.close()
+    syncer.close()
+
+
+class ExhaustedAioModule:
+    """A fake caio module for a system that has reached ``fs.aio-max-nr``."""
+
+    @staticmethod
+    def Context(max_requests: int) -> object:
+        raise SystemError(errno.EAGAIN, "Resource temporarily unavailable")
+
+
+class LoopWithoutAddReader(asyncio.SelectorEventLoop):
+    def add_reader(self, fd: Any, *_: object) -> None:
+        if not isinstance(fd, int):
+            return super().add_reader(fd, *_)  # the loop's own socket
+        raise NotImplementedError("files are not watched")
+
+
+@pytest.mark.interpreted_only
+@pytest.mark.parametrize(
+    ("missing", "reason"),
+    [
+        ("the library", "no module caio.linux_aio"),
+        ("the C module", "no module caio.linux_aio"),
+        ("capacity", "Resource temporarily unavailable"),
+        ("readers", "files are not watched"),
+    ],
+)
+def test_open_logs_reason_when_aio_is_unavailable(
+    missing: str, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reasons: list[str] = []
+    monkeypatch.setattr(aio_fsync, "log_aio_unavailable", lambda error: reasons.append(str(error)))
+    loop = LoopWithoutAddReader() if missing == "readers" else asyncio.new_event_loop()
+    if missing == "the library":
+        monkeypatch.setattr(aio_fsync, "find_spec", lambda name: None)
+    elif missing == "the C module":
+        monkeypatch.setattr(aio_fsync.PathFinder, "find_spec", lambda *_: None)
+    elif missing == "capacity":
+        monkeypatch.setattr(aio_fsync, "_import_linux_aio", lambda: ExhaustedAioModule)
+    assert AioFileSyncer.open_if_supported(loop) is None
+    loop.close()
+    assert len(reasons) == 1
+    assert reason in reasons[0]

@@ -1,0 +1,161 @@
+"""Tests for physical compactions, which run one at a time in the background."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.types import LeaseID
+from kvorum.member.backend import Backend, CommitError
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.maintenance.compaction import CompactionRunner
+from kvorum.member.server.task_manager import TaskManager
+
+FINISHED_COMPACT_KEY = b"finishedCompactRev"
+
+
+class CompactionHarness:
+    def __init__(self, directory: Path) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.backend = Backend(directory / "kvorum.mdb", loop=self.loop, batch_interval=60.0)
+        self.store = Store(self.backend)
+        self.failures: list[BaseException] = []
+        self.failed = asyncio.Event()
+        self.notified: list[str] = []
+        self.metrics = MemberMetrics().mvcc
+        self.tasks = TaskManager(self.loop)
+        self.runner = CompactionRunner(
+            self.store,
+            batch_limit=5,
+            sleep_interval=0.0,
+            loop=self.loop,
+            spawn=self.tasks.spawn,
+            on_fatal_error=self._on_failure,
+            metrics=self.metrics,
+        )
+
+    def _on_failure(self, error: BaseException) -> None:
+        self.failures.append(error)
+        self.failed.set()
+
+    def write_revisions(self, count: int) -> None:
+        """Put one key ``count`` times, creating revisions 2 to ``count + 1``."""
+        for number in range(count):
+            self.store.put(b"key", b"%d" % number, LeaseID(0))
+
+    def read_finished_revision(self) -> int:
+        """Return the revision of the last finished compaction, as recorded on disk."""
+        with self.backend.read_view() as view:
+            value = view.get("meta", FINISHED_COMPACT_KEY) or bytes(8)
+        return int.from_bytes(value[:8], "big")
+
+    def count_revisions(self) -> int:
+        return len(self.backend.range("key", b"", None))
+
+    async def wait_for_compactions(self, name: str = "") -> None:
+        event = asyncio.Event()
+        self.runner.call_when_finished(event.set)
+        async with asyncio.timeout(10):
+            await event.wait()
+        self.notified.append(name)
+
+
+@asynccontextmanager
+async def open_harness(directory: Path) -> AsyncIterator[CompactionHarness]:
+    harness = CompactionHarness(directory)
+    try:
+        yield harness
+    finally:
+        await harness.tasks.stop()
+        harness.backend.close()
+
+
+CompactionScenario = Callable[[CompactionHarness], Awaitable[None]]
+
+
+def run_scenario(directory: Path, scenario: CompactionScenario) -> None:
+    async def main() -> None:
+        async with open_harness(directory) as harness:
+            await scenario(harness)
+            assert harness.failures == []
+
+    asyncio.run(main())
+
+
+def test_waiter_is_notified_after_compaction_finishes(tmp_path: Path) -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        await harness.wait_for_compactions()
+        assert harness.read_finished_revision() == 31
+        assert harness.count_revisions() == 11
+        assert not harness.store.compactions
+        assert not harness.runner.is_running
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_queued_compactions_run_in_order_before_waiters_are_notified(tmp_path: Path) -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(11)
+        first = asyncio.ensure_future(harness.wait_for_compactions("first"))
+        await asyncio.sleep(0)
+        harness.store.compact(21)
+        harness.store.compact(31)
+        second = asyncio.ensure_future(harness.wait_for_compactions("second"))
+        await asyncio.gather(first, second)
+        assert harness.notified == ["first", "second"]
+        assert harness.read_finished_revision() == 31
+        assert harness.store.hashes[0].rev == 11
+
+    run_scenario(tmp_path, scenario)
+
+
+def test_interrupted_compaction_resumes_after_restart(tmp_path: Path) -> None:
+    async def interrupt_compaction(harness: CompactionHarness) -> None:
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        harness.runner.start()
+        assert harness.runner.is_running
+        await harness.tasks.stop()
+        assert not harness.runner.is_running
+        await harness.backend.commit()
+        assert harness.read_finished_revision() == 0
+
+    async def resume_compaction(harness: CompactionHarness) -> None:
+        harness.store.restore()
+        assert [job.rev for job in harness.store.compactions] == [31]
+        await harness.wait_for_compactions()
+        assert harness.read_finished_revision() == 31
+        assert harness.count_revisions() == 11
+
+    run_scenario(tmp_path, interrupt_compaction)
+    run_scenario(tmp_path, resume_compaction)
+
+
+@pytest.mark.interpreted_only
+def test_failed_compaction_is_reported_and_waiters_are_not_notified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(harness: CompactionHarness) -> None:
+        async def fail_commit() -> None:
+            raise CommitError("disk")
+
+        harness.write_revisions(40)
+        harness.store.compact(31)
+        notified: list[str] = []
+        monkeypatch.setattr(harness.backend, "commit", fail_commit)
+        harness.runner.call_when_finished(lambda: notified.append("done"))
+        async with asyncio.timeout(10):
+            await harness.failed.wait()
+        assert [str(error) for error in harness.failures] == ["disk"]
+        assert notified == []
+        harness.failures.clear()
+
+    run_scenario(tmp_path, scenario)

@@ -1,0 +1,107 @@
+"""Tests for revoking expired leases in batches and checkpointing long-lived leases."""
+
+from __future__ import annotations
+
+from math import inf
+
+from kvorum.common import errors
+from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
+from kvorum.member.lease.lessor import Lessor, LessorLimits
+from kvorum.member.server.consensus.proposer import Proposer
+from kvorum.member.server.consensus.request_codec import RequestIdGenerator
+from kvorum.member.server.maintenance.lease_expiry import MAX_IN_FLIGHT, ExpiredLeaseRevoker
+from tests.harness.lessor_helpers import apply_lease_grant
+
+
+class LeaseExpiryHarness:
+    """A primary lessor and a real proposer. The test decides when proposals are applied."""
+
+    def __init__(self, *, checkpoints: bool = False) -> None:
+        self.lessor = Lessor(
+            lambda key, value: None,
+            lambda key: None,
+            limits=LessorLimits(min_ttl=1),
+            checkpoints=checkpoints,
+        )
+        self.lessor.promote(0.0, 0.0)
+        self.proposer = Proposer(
+            RequestIdGenerator(MemberID(5), 0),
+            max_request_bytes=1 << 20,
+            clock=lambda: 0.0,
+        )
+        self.expiry = ExpiredLeaseRevoker(
+            self.lessor,
+            self.proposer,
+            checkpoints_enabled=checkpoints,
+            get_principal=lambda: ANONYMOUS,
+        )
+
+    def grant_leases(self, count: int, ttl: int = 1) -> None:
+        for number in range(1, count + 1):
+            apply_lease_grant(self.lessor, LeaseID(number), ttl, 0.0)
+
+    def apply_revocations(self) -> list[int]:
+        """Apply the proposed batch and return the IDs of the revoked leases."""
+        revoked = []
+        for entry in self.proposer.take_batch():
+            proposal = self.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
+            assert proposal is not None
+            assert proposal.kind == "lease_revoke"
+            self.lessor.revoke(LeaseID(proposal.request.ID))
+            revoked.append(proposal.request.ID)
+            proposal.caller.reply(b"")
+        return revoked
+
+
+def test_expired_lease_is_revoked_once() -> None:
+    harness = LeaseExpiryHarness()
+    harness.grant_leases(3)
+    harness.expiry.revoke_expired(1.0)
+    harness.expiry.revoke_expired(1.5)
+    assert sorted(harness.apply_revocations()) == [1, 2, 3]
+    harness.expiry.revoke_expired(100.0)
+    assert harness.apply_revocations() == []
+    assert harness.expiry.expired_count == 3
+
+
+def test_in_flight_revocations_are_limited() -> None:
+    harness = LeaseExpiryHarness()
+    count = 3 * MAX_IN_FLIGHT + 1
+    harness.grant_leases(count)
+    harness.expiry.revoke_expired(1.0)
+    assert len(harness.proposer.pending) == MAX_IN_FLIGHT
+    all_revoked = []
+    while revoked := harness.apply_revocations():
+        assert len(revoked) <= MAX_IN_FLIGHT
+        all_revoked += revoked
+    assert sorted(all_revoked) == list(range(1, count + 1))
+    assert harness.expiry.expired_count == count
+
+
+def test_failed_revocation_is_retried_and_not_counted() -> None:
+    harness = LeaseExpiryHarness()
+    harness.grant_leases(1)
+    harness.expiry.revoke_expired(1.0)
+    harness.proposer.take_batch()
+    harness.proposer.expire(inf, lambda started: errors.Timeout)
+    assert harness.expiry.expired_count == 0
+    harness.expiry.revoke_expired(2.0)
+    assert harness.apply_revocations() == []  # the retry interval has not elapsed
+    harness.expiry.revoke_expired(1.0 + harness.lessor.limits.retry_interval)
+    assert harness.apply_revocations() == [1]
+    assert harness.expiry.expired_count == 1
+
+
+def test_checkpoints_record_remaining_ttl() -> None:
+    harness = LeaseExpiryHarness(checkpoints=True)
+    harness.grant_leases(2, ttl=1000)
+    harness.expiry.revoke_expired(299.0)
+    assert harness.proposer.take_batch() == []
+    harness.expiry.revoke_expired(300.0)
+    (entry,) = harness.proposer.take_batch()
+    proposal = harness.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
+    assert proposal is not None
+    assert proposal.kind == "lease_checkpoint"
+    remaining = [(c.ID, c.remaining_TTL) for c in proposal.request.checkpoints]
+    assert sorted(remaining) == [(1, 700), (2, 700)]
+    proposal.caller.reply(b"")

@@ -1,0 +1,217 @@
+"""Tests that compare range requests with a model that stores every revision as a dict."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.common.types import LeaseID
+from kvorum.member.mvcc.kv_codec import decode_key
+from kvorum.member.mvcc.store import Store, WriteTxn
+from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, StoreSnapshot
+from kvorum.member.server.kv.range_requests import (
+    ReadSteps,
+    execute_range,
+    execute_range_in_steps,
+    read_first_kvs,
+)
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.compaction_runner import run_compaction_sync
+from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
+from tests.unit.member.server.kv_model import (
+    SAMPLE_KEYS,
+    KVModel,
+    evaluate_range,
+    generate_range_request,
+)
+
+LEASE_IDS = (LeaseID(0), LeaseID(7), LeaseID(-3))
+
+
+@dataclass
+class StoreWithModel:
+    """A store with a few hundred random changes, and its model. A transaction may still be open."""
+
+    store: Store
+    snapshot_at: Callable[[int], StoreSnapshot]
+    model: KVModel
+
+
+@pytest.fixture
+def state(tmp_path: Path) -> Iterator[StoreFixture]:
+    with open_store_fixture(tmp_path) as state:
+        yield state
+
+
+@pytest.fixture(params=["store", "transaction"])
+def modeled_store(state: StoreFixture, request: pytest.FixtureRequest) -> Iterator[StoreWithModel]:
+    """A store compacted at revision 40, read either directly or in an open write transaction."""
+    rng = random.Random(5)
+    model, store = KVModel(), state.store
+    for lease in filter(None, LEASE_IDS):
+        state.lessor.grant(lease, 100)
+    for _ in range(150):
+        write_random_revision(rng, store, model)
+    model.compact_revision = 40
+    run_compaction_sync(store.compact(40))
+    if request.param == "store":
+        yield StoreWithModel(store, store.snapshot, model)
+        return
+    write = store.begin_write()
+    add_random_txn_changes(rng, write, model)
+    yield StoreWithModel(store, write.snapshot, model)
+    write.end()
+
+
+def write_random_revision(rng: random.Random, store: Store, model: KVModel) -> None:
+    if rng.random() < 0.4:
+        write = store.begin_write()
+        add_random_txn_changes(rng, write, model)
+        write.end()
+    else:
+        key, value, lease = generate_random_kv(rng)
+        model.put(store.put(key, value, lease), key, value, lease)
+
+
+def add_random_txn_changes(rng: random.Random, write: WriteTxn, model: KVModel) -> None:
+    """Change up to three distinct keys in a single revision."""
+    rev = model.rev + 1
+    for key in rng.sample(SAMPLE_KEYS, 3):
+        _, value, lease = generate_random_kv(rng)
+        if rng.random() < 0.5:
+            write.put(key, value, lease)
+            model.put(rev, key, value, lease)
+        elif write.delete_range(key, b""):
+            model.delete(rev, key)
+
+
+def generate_random_kv(rng: random.Random) -> tuple[bytes, bytes, LeaseID]:
+    value = bytes(rng.randrange(3) for _ in range(rng.randrange(3)))
+    return rng.choice(SAMPLE_KEYS), value, rng.choice(LEASE_IDS)
+
+
+@pytest.mark.slow
+def test_random_ranges_match_model(modeled_store: StoreWithModel) -> None:
+    rng = random.Random(7)
+    rejected = 0
+    for number in range(4000):
+        request = generate_range_request(rng)
+        expected = evaluate_range(modeled_store.model, request)
+        if isinstance(expected, type):
+            rejected += 1
+            with pytest.raises(expected):
+                execute_range(modeled_store.store, request)
+            continue
+        body, revision = execute_range(modeled_store.store, request)
+        assert pb.RangeResponse.FromString(body) == expected, request
+        assert revision == modeled_store.model.rev
+        snapshot = modeled_store.snapshot_at(request.revision)
+        steps = execute_range_in_steps(
+            snapshot, request, modeled_store.store.read_records, MAX_READ_BYTES // (1 + number % 4)
+        )
+        assert b"".join(run_read_steps(steps)) == body, request
+        assert snapshot.rev == modeled_store.model.rev
+    assert 100 < rejected < 1000
+
+
+def run_read_steps(steps: ReadSteps) -> list[bytes]:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            parts: list[bytes] = end.value
+            return parts
+
+
+@pytest.mark.interpreted_only
+@pytest.mark.parametrize(
+    ("fields", "expected_reads"),
+    [
+        ({"sort_order": 2, "limit": 1}, 2),  # one extra record, to set ``more``
+        ({"sort_order": 2, "sort_target": pb.RangeRequest.MOD, "limit": 1}, 1),
+        ({"min_mod_revision": 100}, 2),
+        ({"max_mod_revision": 3, "sort_order": 2}, 2),
+    ],
+)
+def test_only_needed_records_are_read(
+    state: StoreFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    fields: dict[str, Any],
+    expected_reads: int,
+) -> None:
+    """The index alone identifies the last key and the most recently modified key."""
+    for number in range(100):
+        state.store.put(b"%03d" % number, b"", LeaseID(0))
+    loads: list[int] = []
+    get_revisions = state.backend.get_revisions
+
+    def count_loads(revs: Sequence[bytes]) -> list[bytes]:
+        loads.append(len(revs))
+        return get_revisions(revs)
+
+    monkeypatch.setattr(state.backend, "get_revisions", count_loads)
+    execute_range(state.store, pb.RangeRequest(key=b"0", range_end=b"\0", **fields))
+    assert sum(loads) == expected_reads
+
+
+@pytest.mark.interpreted_only
+def test_reading_first_page_does_not_count_keys(
+    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A range stream reads many pages at one revision, and each count would scan the index."""
+    for number in range(9):
+        state.store.put(b"%d" % number, b"", LeaseID(0))
+    monkeypatch.setattr(state.store.index, "count_at", None)
+    request = pb.RangeRequest(key=b"0", range_end=b"\0", limit=3, revision=5)
+    for start, expected, more in (
+        (b"0", [b"0", b"1", b"2"], True),
+        (b"1", [b"1", b"2", b"3"], False),
+    ):
+        request.key = start
+        kvs, has_more = read_first_kvs(state.store, request)
+        assert ([decode_key(kv) for kv in kvs], has_more) == (expected, more)
+
+
+def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
+    store = state.store
+    for number in range(100):
+        store.put(b"%03d" % number, b"", LeaseID(0))
+    write = store.begin_write()
+    write.delete_range(b"003", b"098")
+    write.end()
+    request = pb.RangeRequest(key=b"0", range_end=b"099", sort_order=2, limit=3)
+    response = pb.RangeResponse.FromString(execute_range(store, request)[0])
+    assert [kv.key for kv in response.kvs] == [b"098", b"002", b"001"]
+    assert (response.more, response.count) == (True, 4)
+
+
+def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None:
+    """Values descend as keys ascend, so that the effect of each step is visible."""
+    store = state.store
+    for number in range(9):
+        store.put(b"order%d" % number, b"%d" % (9 - number), LeaseID(0))
+    first = store.rev - 8
+    request = pb.RangeRequest(key=b"order", range_end=b"ordes", limit=2)
+    request.sort_target = pb.RangeRequest.VALUE
+
+    def run_query() -> tuple[list[bytes], bool, int]:
+        response = pb.RangeResponse.FromString(execute_range(store, request)[0])
+        return [kv.key for kv in response.kvs], response.more, response.count
+
+    # Without an order, the limit comes first: three pairs are read, and those are sorted.
+    assert run_query() == ([b"order2", b"order1"], True, 9)
+    request.sort_order = pb.RangeRequest.ASCEND
+    assert run_query() == ([b"order8", b"order7"], True, 9)
+    request.sort_order = pb.RangeRequest.DESCEND
+    assert run_query() == ([b"order0", b"order1"], True, 9)
+    request.min_mod_revision = first + 7
+    assert run_query() == ([b"order7", b"order8"], False, 9)  # the count ignores filters
+    request.limit = 1
+    assert run_query() == ([b"order7"], True, 9)
+    request.max_create_revision = first
+    assert run_query() == ([], False, 9)
