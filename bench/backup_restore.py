@@ -1,7 +1,7 @@
 """Measure the cost of a full backup, and the time from starting a restore to the first read.
 
-``python -m bench.backup_restore`` creates a 1 GB store, backs it up, restores it from the archive, and
-starts a member on the restored data. ``--archive`` replaces the default local directory.
+``python -m bench.backup_restore`` creates a 1 GB store, backs it up, restores it from the archive,
+and starts a member on the restored data. ``--archive`` replaces the default local directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Measure the wake-ups, CPU time and system calls per put in a three-member cluster.
 
-``python -m bench.wakeups_per_put`` uses one client that waits for each response. Unlike throughput, these
-numbers barely depend on other load, so they can be used to evaluate a change on a busy machine.
+``python -m bench.wakeups_per_put`` uses one client that waits for each response. Unlike throughput,
+these numbers barely depend on other load, so they can be used to evaluate a change on a busy
+machine.
 """
 
 from __future__ import annotations

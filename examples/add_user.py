@@ -1,4 +1,5 @@
-"""Users and roles: create a user for an application, with access only to keys that start with a prefix.
+"""Users and roles: create a user for an application, with access only to keys that start with a
+prefix.
 
     python add_user.py shop config/shop/
 

@@ -17,7 +17,8 @@ IMAGE_MAGIC: Final = b"an image of a simulated database\n"
 
 
 class FakeLmdbImage:
-    """A fake `kvorum.member.backend.raw_file_copy.RawFileCopy` that reads a view of a simulated database."""
+    """A fake `kvorum.member.backend.raw_file_copy.RawFileCopy` that reads a view of a simulated
+    database."""
 
     def __init__(self, path: Path, view: Any) -> None:
         self.view = view

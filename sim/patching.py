@@ -262,7 +262,7 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> ty
             """Return an instance, or sometimes None to simulate a kernel without support."""
             return cls() if _get_current_process(scheduler).random.random() < 0.7 else None
 
-        def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
+        def start(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
             """Start a sync. Occasionally fail with EAGAIN (queue full) or EINVAL (unsupported)."""
             assert not self._kernel.pending, "one sync at a time"
             if self._random.random() < self._eagain_probability:
@@ -271,7 +271,7 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> ty
                 raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
             self._kernel.submit(lambda: system.os.fdatasync(fd), on_done)
 
-        def wait_for_data(self) -> None:
+        def wait(self) -> None:
             self._kernel.drain()
 
         def close(self) -> None:

@@ -33,7 +33,8 @@ CLIENT_FILES: Final = {
 """The client's files by directory, as patterns for their names without the suffix."""
 
 SERVER_VERSION_FILE: Final = "_server.txt"
-"""The file in which the server's wheel records its version, for ``kvorum/server_install_check.py``."""
+"""The file in which the server's wheel records its version, for
+``kvorum/server_install_check.py``."""
 
 
 def is_client_file(file: Path) -> bool:

@@ -2,7 +2,8 @@
 
 A wheel is compiled only if ``KVORUM_COMPILE=1`` is set, because that takes minutes and downloads
 mypy. Any failure is then an error. ``build_ext`` compiles unless the variable is 0, and falls back
-to the sources if it fails. ``src/kvorum/compiled_modules.py`` decides which of the two a process runs.
+to the sources if it fails. ``src/kvorum/compiled_modules.py`` decides which of the two a process
+runs.
 """
 
 from __future__ import annotations

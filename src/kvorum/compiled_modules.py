@@ -1,7 +1,8 @@
 """Decides whether this process runs the compiled modules or their source.
 
-The modules that handle every request (listed in ``packages/kvorum-server/setup.py``) can be compiled by mypyc.
-Their source files are next to the compiled files, have the same behavior, and are used instead:
+The modules that handle every request (listed in ``packages/kvorum-server/setup.py``) can be
+compiled by mypyc. Their source files are next to the compiled files, have the same behavior, and
+are used instead:
 
 - if ``KVORUM_NO_EXTENSIONS`` is set, for debugging, tracing or trying out a change;
 - in a checkout, if any source file has changed since the build. Otherwise, old compiled modules

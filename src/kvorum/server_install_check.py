@@ -32,8 +32,8 @@ def get_installed_server_version() -> str | None:
 
 
 def require_server_installed(feature: str) -> None:
-    """Raise ImportError, which says what to do, unless the server can be imported. ``feature`` names
-    the feature that needs it."""
+    """Raise ImportError, which says what to do, unless the server can be imported. ``feature``
+    names the feature that needs it."""
     version = get_installed_server_version()
     if sys.platform == "win32":
         problem = "which does not run on Windows. Use WSL or a container."

@@ -1,7 +1,7 @@
 """Starts and operates clusters of real processes: Kvorum, etcd, or both.
 
-A cluster is a list of `MemberProcess`. Each function waits out elections, and ignores members that are
-stopped or paused.
+A cluster is a list of `MemberProcess`. Each function waits out elections, and ignores members that
+are stopped or paused.
 """
 
 from __future__ import annotations

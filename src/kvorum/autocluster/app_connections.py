@@ -1,5 +1,5 @@
-"""The connections to the applications that use this member. `kvorum.embed.cluster_join` is their other
-end.
+"""The connections to the applications that use this member. `kvorum.embed.cluster_join` is their
+other end.
 
 The application that started this process is connected to standard input. Others, such as additional
 workers of a web server, connect to a Unix socket in the data directory. Each sends its

@@ -27,8 +27,8 @@ _PASSWORD_BYTES: Final = 16
 
 
 def install_derived_credentials(member_dir: MemberDir, secret: str, *, is_bound: bool) -> str:
-    """Write the CA's files, and return the password of the machines' user. Raises `SetupError` if the
-    directory ``is_bound`` to a cluster that has another secret.
+    """Write the CA's files, and return the password of the machines' user. Raises `SetupError` if
+    the directory ``is_bound`` to a cluster that has another secret.
 
     Each node signs its own certificate for the CA. They are interchangeable because they have the
     same name and key.

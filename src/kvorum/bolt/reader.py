@@ -83,8 +83,8 @@ class BoltFile:
     writing, or with ``exclusive`` an exclusive lock. It needs memory for one page per level of the
     tree, and one bit per page of the file.
 
-    Raises `BoltLockedError` if another process has the file open for writing, and OSError if the file
-    cannot be read. If the file is corrupt, raises `BoltError`, either immediately or when it
+    Raises `BoltLockedError` if another process has the file open for writing, and OSError if the
+    file cannot be read. If the file is corrupt, raises `BoltError`, either immediately or when it
     reaches the corrupt page. This covers pages outside the file, pages that are used twice (which
     also prevents endless loops), keys in the wrong order, and elements that extend beyond their
     page.
@@ -134,8 +134,8 @@ class BoltFile:
         return {n: BUCKET_HEADER.pack(b.root, 0) + b.inline for n, b in self._buckets.items()}
 
     def salvage_bucket(self, bucket: bytes) -> Iterator[list[KeyValuePair] | CorruptKeyRange]:
-        """Iterate over the readable leaves of a bucket, with a `CorruptKeyRange` in place of each unreadable
-        part."""
+        """Iterate over the readable leaves of a bucket, with a `CorruptKeyRange` in place of each
+        unreadable part."""
         tree = self._buckets[bucket]
         # An inline bucket has only one page, which is either readable or not.
         if not tree.root:
@@ -358,9 +358,9 @@ class BoltFile:
     ) -> tuple[list[KeyValuePair], list[bytes]]:
         """Return the items of a leaf, and the keys of those items that are buckets.
 
-        Each key must be higher than the previous one (``last_key`` for the first key). Each item must
-        be inside the page and after the previous one. No byte can be used twice, so a small file
-        cannot expand into a huge one.
+        Each key must be higher than the previous one (``last_key`` for the first key). Each item
+        must be inside the page and after the previous one. No byte can be used twice, so a small
+        file cannot expand into a huge one.
         """
         self._check_element_count(page)
         contiguous = _parse_contiguous_leaf(page, last_key)

@@ -8,8 +8,8 @@
         db.put("config/theme", "dark")
         print(db.get("config/theme", default="light").text)
 
-Each name is loaded when it is first used, so that an application without an event loop does not load
-asyncio.
+Each name is loaded when it is first used, so that an application without an event loop does not
+load asyncio.
 """
 
 from __future__ import annotations
@@ -70,20 +70,21 @@ else:
     _EXPORTS_BY_MODULE = {
         "aio.admin": "AsyncAuth AsyncCluster",
         "aio.client": "AsyncClient AsyncTransaction",
-        "aio.handles": "AsyncAnnouncement AsyncMirror",
-        "aio.held": "AsyncHeld AsyncMutex",
+        "aio.managed_resource": "AsyncManagedResource AsyncMutex",
+        "aio.resource_views": "AsyncEphemeralKey AsyncMirror",
         "aio.watch": "AsyncWatch",
         "blocking.admin": "Auth Cluster",
         "blocking.client": "Client Transaction",
-        "blocking.handles": "Announcement Mirror",
-        "blocking.held": "Held Mutex",
+        "blocking.managed_resource": "ManagedResource Mutex",
+        "blocking.resource_views": "EphemeralKey Mirror",
         "blocking.watch": "Watch",
-        "data": "Access Change Committed Data Entry Member Permission Status",
-        "errors": "Busy Compacted Denied Error Full Lost OutcomeUnknown Refused Stale Unavailable"
-        " Unfit",
+        "errors": "AccessDenied Compacted Error InvalidRequest InvalidValue LeaseLost"
+        " OutcomeUnknown QuotaExceeded StaleMirror Unavailable WaitTimeout",
         "lease": "Lease Lock",
-        "plans.transactions": "Guard",
-        "steps": "Condition Delete Field Get Key Put Step",
+        "operations.transactions": "TxnGuard",
+        "results": "CommitResult Entry Member MemberStatus Permission PermissionType"
+        " StrOrBytes WatchEvent",
+        "txn_ops": "Condition Delete Get Key KeyField Put TxnOp",
     }
     _MODULE_BY_EXPORT = {
         name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names.split()

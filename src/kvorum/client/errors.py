@@ -16,7 +16,8 @@ class Error(Exception):
         self.message = message
         """The error message. Messages from servers are passed on unchanged."""
         self.code = code
-        """The name of the gRPC status, such as ``"UNAVAILABLE"``. Empty if no server was contacted."""
+        """The name of the gRPC status, such as ``"UNAVAILABLE"``. Empty if no server was
+        contacted."""
         self.endpoint = ""
         """For Unavailable and OutcomeUnknown, the URL of the last server that was tried."""
 

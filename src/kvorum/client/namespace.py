@@ -100,7 +100,8 @@ class KeyNamespace:
         end: StrOrBytes | MissingType | None,
         key: StrOrBytes | MissingType | None = MISSING,
     ) -> RequestRange:
-        """Like `resolve_range`, for calls that select all keys by default. Passing None as a name raises
+        """Like `resolve_range`, for calls that select all keys by default. Passing None as a name
+        raises
         TypeError: it is probably a mistake, and does not mean all keys."""
         if all(isinstance(arg, MissingType) for arg in (key, prefix, start, end)):
             prefix = b""

@@ -45,8 +45,8 @@ class Entry(Generic[V_co]):
 
     @property
     def value(self) -> V_co:
-        """The value: bytes, or an object if the client is `typed`. Raises InvalidValue if the stored value
-        does not match the client's type."""
+        """The value: bytes, or an object if the client is `typed`. Raises InvalidValue if the
+        stored value does not match the client's type."""
         if self.model is bytes:
             return self.raw  # type: ignore[return-value]
         from kvorum.client.serialization import deserialize

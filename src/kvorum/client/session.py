@@ -79,8 +79,8 @@ class SendStep(NamedTuple):
     metadata: Metadata = ()
     response_count: int = 1
     """How many responses to wait for. If there are several, this is a streaming call, which is
-    cancelled after the last of them, and that is the result. With `KEEP_STREAM_OPEN`, the result is the call
-    and its first response."""
+    cancelled after the last of them, and that is the result. With `KEEP_STREAM_OPEN`, the result is
+    the call and its first response."""
     half_close: bool = False
     """Whether a streaming call has only this request. Some servers start only when they know
     that."""
@@ -163,11 +163,12 @@ class Session:
         deadline: float | None = None,
     ) -> Plan[M]:
         """Return the response to a request, from the first server that gives one, or from the
-        endpoint ``at``. With ``leaderless``, a member may respond without a leader. Raises the client's
-        exceptions.
+        endpoint ``at``. With ``leaderless``, a member may respond without a leader. Raises the
+        client's exceptions.
 
-        ``deadline`` is the time on the monotonic clock at which the caller stops waiting, for example
-        for a lock. Even if it has passed, each server is tried once, within `CONNECT_TIMEOUT_SECONDS` in all.
+        ``deadline`` is the time on the monotonic clock at which the caller stops waiting, for
+        example for a lock. Even if it has passed, each server is tried once, within
+        `CONNECT_TIMEOUT_SECONDS` in all.
         """
         message = request.SerializeToString()
         raw = yield from self._send_traced(
@@ -187,8 +188,8 @@ class Session:
         deadline: float | None = None,
     ) -> Plan[tuple[StreamCall, M]]:
         """Start a streaming call, and return it with its first response, which must arrive within
-        ``timeout`` seconds. You can send further requests, unless ``half_close`` is set, which only the
-        async client supports."""
+        ``timeout`` seconds. You can send further requests, unless ``half_close`` is set, which only
+        the async client supports."""
         message = request.SerializeToString()
         call, raw = yield from self._send_traced(
             method,
@@ -365,8 +366,8 @@ class Session:
         return False
 
     def _discover_endpoints(self, endpoint: Endpoint, timeout: float) -> Plan[None]:
-        """Ask a server for the addresses of all members, to use them in addition to the configured ones.
-        Addresses that are less secure than the current one are ignored."""
+        """Ask a server for the addresses of all members, to use them in addition to the configured
+        ones. Addresses that are less secure than the current one are ignored."""
         # Set before the response arrives. Otherwise, every concurrent call would request the list.
         self._members_discovered = True
         message = pb.MemberListRequest().SerializeToString()
@@ -443,8 +444,8 @@ class RetryState:
     def handle_failure(
         self, error: RpcError, method: RpcMethod[Any], remaining: float
     ) -> Plan[Endpoint]:
-        """Return the server for the next attempt. Raises the call's error if there is nothing left to
-        try."""
+        """Return the server for the next attempt. Raises the call's error if there is nothing left
+        to try."""
         session = self._session
         if error.message in INVALID_TOKEN_MESSAGES and session.settings.user:
             if session.login_failure is not None:

@@ -82,9 +82,9 @@ def resolve_settings(
     timeout: float,
 ) -> ClientSettings:
     """Return the settings. ``login`` is the user and the password, and ``paths`` are the files of
-    `_TLS_FILE_FIELDS`. Raises ValueError for invalid ones, and InvalidRequest for files that cannot be used. With
-    endpoints, the environment is ignored, so that a password from the shell is never sent to an
-    address in the code."""
+    `_TLS_FILE_FIELDS`. Raises ValueError for invalid ones, and InvalidRequest for files that cannot
+    be used. With endpoints, the environment is ignored, so that a password from the shell is never
+    sent to an address in the code."""
     environ: Mapping[str, str] = (
         {} if endpoints else _read_environment(has_user=login[0] is not None)
     )

@@ -25,8 +25,8 @@ def check_int(name: str, value: SupportsIndex, minimum: int = 0, maximum: int = 
 
 
 def check_seconds(name: str, value: float, *, positive: bool = False) -> float:
-    """Return a duration in seconds, which must be finite, and above 0 if ``positive`` is set. Where an
-    argument may be unlimited, the caller passes None instead of calling this."""
+    """Return a duration in seconds, which must be finite, and above 0 if ``positive`` is set. Where
+    an argument may be unlimited, the caller passes None instead of calling this."""
     try:
         is_valid = 0 <= value <= _MAX_DURATION_SECONDS and (value + 0.0 > 0 or not positive)
     except TypeError:

@@ -5,8 +5,8 @@ read it.
 
 Fields are keyword arguments. A single underscore becomes a hyphen (``member_id`` becomes
 ``member-id``, as in etcd), and a double underscore becomes a single one. Durations are passed as
-`timedelta` or using `to_duration`. As in etcd's logger, if a message occurs more than 100 times in a
-second, only every hundredth further occurrence is written.
+`timedelta` or using `to_duration`. As in etcd's logger, if a message occurs more than 100 times in
+a second, only every hundredth further occurrence is written.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class LogCore:
     """The part that all loggers of a process share: level, format and sinks.
 
     All of these can be changed at any time. ``settings`` contains the current arguments of
-    `configure_logging`, or None if the sinks were set in another way. ``is_redirected`` means that the sinks
-    belong to an application that embeds the member.
+    `configure_logging`, or None if the sinks were set in another way. ``is_redirected`` means that
+    the sinks belong to an application that embeds the member.
     """
 
     def __init__(self) -> None:
@@ -354,8 +354,8 @@ _root_logger = Logger(_core)
 def get_logger(module: str = "") -> Logger:
     """Return the logger of the process.
 
-    It can be created before `configure_logging` is called, and uses the new settings afterwards. Modules
-    that may be compiled must pass their ``__name__``, for the ``caller`` of their lines.
+    It can be created before `configure_logging` is called, and uses the new settings afterwards.
+    Modules that may be compiled must pass their ``__name__``, for the ``caller`` of their lines.
     """
     return (
         _root_logger
@@ -407,7 +407,8 @@ def configure_logging(
 
 
 def redirect_log(sink: LogSink | None) -> None:
-    """Send all lines as JSON to an application's own sink, or to standard error again if it is None.
+    """Send all lines as JSON to an application's own sink, or to standard error again if it is
+    None.
 
     While the log is redirected, `configure_logging` only sets the level.
     """
@@ -417,7 +418,8 @@ def redirect_log(sink: LogSink | None) -> None:
 
 
 def open_sinks(outputs: list[str], rotation: str | None) -> list[LogSink]:
-    """Open one sink for each output in --log-outputs. Raises the same errors as `configure_logging`."""
+    """Open one sink for each output in --log-outputs. Raises the same errors as
+    `configure_logging`."""
     settings = None if rotation is None else LogRotationConfig.parse(rotation)
     validate_log_outputs(outputs, rotated=settings is not None)
     return [_open_sink(output, settings) for output in sorted(set(outputs))]

@@ -71,7 +71,8 @@ class StreamSink:
 def write_all(fd: int, data: bytes) -> None:
     """Write all of `data`, even to a pipe that another process has made non-blocking.
 
-    Raises OSError. This is a TimeoutError if the reader does not read for `STALL_TIMEOUT_SECONDS` seconds.
+    Raises OSError. This is a TimeoutError if the reader does not read for `STALL_TIMEOUT_SECONDS`
+    seconds.
     """
     written = 0
     while written < len(data):

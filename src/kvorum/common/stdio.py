@@ -46,7 +46,8 @@ def escape_for_terminal(text: str | bytes) -> str:
 def escape_lines_for_terminal(text: str) -> str:
     """Return a text with several lines or columns in a form that is safe to show in a terminal.
 
-    If it contains names that may include line breaks, pass them through `escape_for_terminal` first.
+    If it contains names that may include line breaks, pass them through `escape_for_terminal`
+    first.
     """
     if text.isprintable():
         return text

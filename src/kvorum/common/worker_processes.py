@@ -6,8 +6,8 @@ how long it waits for them:
 
 - A worker can take as long as it needs while it makes progress, which means that it uses the CPU or
   waits for the disk.
-- A worker that has done neither for `STALL_TIMEOUT_SECONDS` seconds, while the member was waiting for it, is
-  killed. This is logged, and the caller gets an `OSError`, as if the worker had crashed.
+- A worker that has done neither for `STALL_TIMEOUT_SECONDS` seconds, while the member was waiting
+  for it, is killed. This is logged, and the caller gets an `OSError`, as if the worker had crashed.
 - Time during which the member itself was not running does not count, because a suspended virtual
   machine, or a signal to the whole process group, stops both.
 """
@@ -67,8 +67,8 @@ def run_worker_process(
 ) -> WorkerResult:
     """Run a module in a new interpreter, and wait until it exits.
 
-    It is killed soon after ``should_stop`` returns true. Raises WorkerStalledError if it made no progress for
-    ``stall_timeout`` seconds, and OSError if it cannot be started.
+    It is killed soon after ``should_stop`` returns true. Raises WorkerStalledError if it made no
+    progress for ``stall_timeout`` seconds, and OSError if it cannot be started.
     """
     process = start_worker_process(
         module,
@@ -188,7 +188,8 @@ class _ProcessWatchdog:
             self.check_progress()
 
     def check_progress(self) -> None:
-        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting. Raises WorkerStalledError."""
+        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting.
+        Raises WorkerStalledError."""
         activity = _read_process_activity(self._process.pid)
         # Count the checks and not the time between them, during which this process may have been
         # suspended.

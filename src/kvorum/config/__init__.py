@@ -1,7 +1,8 @@
 """The settings of a member. Flags, environment variables and a configuration file become one
 immutable `ServerConfig`.
 
-Applications that embed a member call `make_config`; the command line of the server calls `load_config`.
+Applications that embed a member call `make_config`; the command line of the server calls
+`load_config`.
 """
 
 from kvorum.config.errors import ConfigError, FlagError

@@ -1,7 +1,7 @@
 """Makes the paths in a member's settings absolute.
 
-A member opens files for as long as it runs, and the application that embeds it may change its working
-directory at any time.
+A member opens files for as long as it runs, and the application that embeds it may change its
+working directory at any time.
 """
 
 from __future__ import annotations

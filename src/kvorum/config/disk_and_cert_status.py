@@ -49,8 +49,8 @@ class DiskAndCertStatus:
 
     async def refresh(self) -> None:
         """Update the values, if the disk responds in time."""
-        # `mark_waiting_for_client` would cancel the update. This way it continues, and the next request has its
-        # result.
+        # `mark_waiting_for_client` would cancel the update. This way it continues, and the next
+        # request has its result.
         await asyncio.wait((self.start_refresh(),), timeout=DISK_TIMEOUT_SECONDS)
 
     def start_refresh(self) -> asyncio.Future[None]:

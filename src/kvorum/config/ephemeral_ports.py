@@ -15,9 +15,9 @@ from kvorum.net.urls import URL
 
 
 def with_bound_ports(config: ServerConfig, bound_urls: Mapping[str, Iterable[URL]]) -> ServerConfig:
-    """Return the settings with the URLs on which the member actually listens. The keys of ``bound_urls``
-    are attributes of `ServerConfig`. An advertised URL with port 0 gets the port of its
-    listener."""
+    """Return the settings with the URLs on which the member actually listens. The keys of
+    ``bound_urls`` are attributes of `ServerConfig`. An advertised URL with port 0 gets the port of
+    its listener."""
     changes: dict[str, Any] = {name: tuple(urls) for name, urls in bound_urls.items()}
     for listen, advertise in LISTEN_TO_ADVERTISE.items():
         pairs = zip(getattr(config, listen), changes[listen], strict=True)

@@ -74,8 +74,8 @@ DEFAULT_GATES: Final = FeatureGates({})
 
 
 def parse_feature_gates(text: str) -> FeatureGates:
-    """Parse ``KeyTreeEntry=bool,...``. Raises ValueError for an unknown name or a value that is not a
-    boolean."""
+    """Parse ``KeyTreeEntry=bool,...``. Raises ValueError for an unknown name or a value that is not
+    a boolean."""
     overrides = {}
     for entry in filter(None, text.split(",")):
         name, equals, value = (part.strip() for part in entry.partition("="))

@@ -23,8 +23,8 @@ _TRUE_VALUES: Final = ("y", "yes", "true", "on")
 
 
 class GoYamlLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
-    """A YAML loader that returns numbers and booleans as `YamlScalar`, and all other unquoted values as
-    None or strings.
+    """A YAML loader that returns numbers and booleans as `YamlScalar`, and all other unquoted
+    values as None or strings.
 
     It uses libyaml, from which Go's parser was ported, so both accept the same files. If PyYAML was
     built without libyaml, its own parser is used, which refuses tabs between words.

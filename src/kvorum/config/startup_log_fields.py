@@ -21,7 +21,8 @@ max-concurrent-streams pre-vote auto-compaction-mode max-learners v2-deprecation
 discovery-dial-timeout discovery-request-timeout discovery-keepalive-time
 discovery-keepalive-timeout discovery-insecure-transport discovery-insecure-skip-tls-verify
 discovery-cert discovery-key discovery-cacert"""
-"""Settings that are reported under their own names. `_get_derived_log_fields` reports the others."""
+"""Settings that are reported under their own names. `_get_derived_log_fields` reports the
+others."""
 
 
 def build_startup_log_fields(config: ServerConfig, *, member_initialized: bool) -> dict[str, Any]:

@@ -83,8 +83,8 @@ def build_peer_dial_tls_policy(config: ServerConfig) -> TlsConfig | None:
 
 
 def build_discovery_tls_policy(config: ServerConfig) -> TlsConfig | None:
-    """Return the policy for connections to the discovery service; None if the settings do not enable
-    TLS. An endpoint with https always uses TLS."""
+    """Return the policy for connections to the discovery service; None if the settings do not
+    enable TLS. An endpoint with https always uses TLS."""
     policy = TlsConfig(
         cert_file=config.discovery_cert,
         key_file=config.discovery_key,

@@ -41,8 +41,8 @@ def check_tls_settings(config: ServerConfig) -> None:
 
 
 def _iter_active_cert_restrictions(config: ServerConfig) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Return the entries of `_CERT_RESTRICTIONS` that have a listener with TLS. As in etcd, a member also
-    starts if the settings for the other side are wrong."""
+    """Return the entries of `_CERT_RESTRICTIONS` that have a listener with TLS. As in etcd, a
+    member also starts if the settings for the other side are wrong."""
     in_use = {
         "": has_tls_client_listener(config),
         "peer_": any(url.is_tls for url in config.listen_peer_urls),

@@ -36,8 +36,9 @@ if TYPE_CHECKING:
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
-    # Names are imported at their first use. An application that calls `join` does not need the server,
-    # which takes three times as long to import as the client, and a member does not need `join`.
+    # Names are imported at their first use. An application that calls `join` does not need the
+    # server, which takes three times as long to import as the client, and a member does not need
+    # `join`.
     _LAZY_EXPORTS = {
         "BackgroundMember": "embed.blocking",
         "Cluster": "embed.cluster",

@@ -157,8 +157,8 @@ class BackgroundMember:
     def _stop_and_wait(self, interrupts: int = MAX_DEFERRED_INTERRUPTS) -> None:
         """Signal the member to stop, and wait for its thread."""
         try:
-            # The thread adds itself to `_running_members` before it reads this. So if it is not there yet,
-            # it will not open anything.
+            # The thread adds itself to `_running_members` before it reads this. So if it is not
+            # there yet, it will not open anything.
             self._stop_requested = True
             if self in _running_members and self._is_owner_process:
                 with suppress(RuntimeError):  # the event loop is closed

@@ -255,7 +255,8 @@ class _MemberSupervisor:
         self._is_started = False
         self._connection: socket.socket | None = None
         self._member_pid: int | None = None
-        """The ID of the member's process, while this application is connected to it and can see it."""
+        """The ID of the member's process, while this application is connected to it and can see
+        it."""
         self._kill_deadline = math.inf
         """When that process must have reacted to `release_member`, on the monotonic clock."""
         self._is_restart_expected = False
@@ -304,8 +305,8 @@ class _MemberSupervisor:
         return completed
 
     def kill_if_overdue(self) -> None:
-        """End the process if it hangs, or if no other application uses it and this one cannot wait. A
-        member's files survive this."""
+        """End the process if it hangs, or if no other application uses it and this one cannot wait.
+        A member's files survive this."""
         if os.getpid() == self._owner_pid and time.monotonic() >= self._kill_deadline:
             with self._lock, suppress(OSError):
                 if self._member_pid is not None:
@@ -377,8 +378,8 @@ class _MemberSupervisor:
 
     def _handle_report(self, kind: str, value: Any) -> None:
         if kind in ("access", "serves"):
-            # After a failover, the client returns to this instance's member as soon as that works. It
-            # is then unaffected by failures of the others.
+            # After a failover, the client returns to this instance's member as soon as that works.
+            # It is then unaffected by failures of the others.
             with self._lock:
                 self._connection_info = value if kind == "access" else self._connection_info
                 if self._session is not None:
@@ -434,8 +435,8 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
         for name, value in os.environ.items()
         if not name.startswith(_EXCLUDED_ENV_PREFIXES)
     }
-    # The application may have found Kvorum through a path that it added itself. Its own directory comes
-    # first in that list, and is left out because its modules could hide those of Python.
+    # The application may have found Kvorum through a path that it added itself. Its own directory
+    # comes first in that list, and is left out because its modules could hide those of Python.
     paths = sys.path if sys.flags.safe_path else sys.path[1:]
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
@@ -448,7 +449,8 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
                 stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=environment,
-                # Ctrl-C must reach only the application, which needs the member to release its locks.
+                # Ctrl-C must reach only the application, which needs the member to release its
+                # locks.
                 start_new_session=True,
             )
         except OSError:

@@ -1,8 +1,8 @@
 """Records the reason why a member stops in its data directory, and sends it to the other members.
 
 The process is about to exit, and its disk or network may hang. So all of this runs in threads that
-are abandoned after `REPORT_TIMEOUT_SECONDS`. The member's event loop does not run meanwhile, which means that a
-failed member serves nothing while it waits.
+are abandoned after `REPORT_TIMEOUT_SECONDS`. The member's event loop does not run meanwhile, which
+means that a failed member serves nothing while it waits.
 """
 
 from __future__ import annotations
@@ -94,8 +94,9 @@ class ExitReporter:
                 self._write_report(None)
 
     def refresh_peer_list(self) -> None:
-        """Update the file if members have joined, moved or left. Call this every `REFRESH_INTERVAL_SECONDS`
-        seconds, so that a start that fails after a kill knows whom to notify."""
+        """Update the file if members have joined, moved or left. Call this every
+        `REFRESH_INTERVAL_SECONDS` seconds, so that a start that fails after a kill knows whom to
+        notify."""
         previous = self._identity
         self._update_identity()
         if self._identity != previous and self._fd is not None:

@@ -31,8 +31,9 @@ class JoinOptions(NamedTuple):
     """How long a member that leaves waits for its replacement, in seconds. Together with
     `STOP_TIMEOUT_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
     cluster: str = ""
-    """The token of the cluster that an earlier process of this application belonged to. Unlike the data
-    directory, it cannot be deleted, so the application never continues with a different cluster."""
+    """The token of the cluster that an earlier process of this application belonged to. Unlike the
+    data directory, it cannot be deleted, so the application never continues with a different
+    cluster."""
 
     started: float = 0.0
     """When the application called ``join``, in seconds since 1970."""
@@ -53,8 +54,8 @@ def get_pid_namespace() -> str:
 
 @contextmanager
 def short_socket_path(data_dir: str) -> Iterator[str]:
-    """Provide a path for the directory's `JOIN_SOCKET_NAME`. Such paths are limited to about 100 bytes, which
-    is avoided on Linux. Raises OSError."""
+    """Provide a path for the directory's `JOIN_SOCKET_NAME`. Such paths are limited to about 100
+    bytes, which is avoided on Linux. Raises OSError."""
     fd = os.open(data_dir, os.O_RDONLY)
     try:
         short_path = f"/proc/self/fd/{fd}"

@@ -33,7 +33,8 @@ class _LoggingSink:
     def write(self, line: bytes, level: str) -> None:
         try:
             self._forward_to_logger(line, level)
-        # The error comes from the application's logger, filters or handlers. The member must continue.
+        # The error comes from the application's logger, filters or handlers. The member must
+        # continue.
         except Exception:
             self.dropped += 1
 

@@ -139,7 +139,8 @@ def live(
 
     `default` applies while the key does not exist. `on_change` receives the new settings, and
     `on_invalid` the reason why a value was rejected. Both must return quickly, and must not wait
-    for the client. Entering the block raises InvalidValue if there is no valid value and no default.
+    for the client. Entering the block raises InvalidValue if there is no valid value and no
+    default.
     """
     check_callback("on_change", on_change)
     check_callback("on_invalid", on_invalid)

@@ -19,8 +19,9 @@ TLS handshake. Afterwards, they continue with a protocol created by the argument
 
 
 def has_enough_free_fds(transport: asyncio.BaseTransport, reserved: int) -> bool:
-    """Whether a new connection leaves ``reserved`` file descriptors, such as for new segments of the
-    log. The system always assigns the lowest free one, so this limits all listeners together."""
+    """Whether a new connection leaves ``reserved`` file descriptors, such as for new segments of
+    the log. The system always assigns the lowest free one, so this limits all listeners
+    together."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     fd: int = transport.get_extra_info("socket").fileno()
     return limit == resource.RLIM_INFINITY or fd < limit - min(reserved, limit // 2)

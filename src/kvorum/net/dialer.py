@@ -51,8 +51,8 @@ class Dialer:
             self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
 
     async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
-        """Connect to the server at ``url``, and return the protocol that ``protocol_factory`` creates. Raises
-        OSError."""
+        """Connect to the server at ``url``, and return the protocol that ``protocol_factory``
+        creates. Raises OSError."""
         if not url.is_tls:
             return await self._open_connection(url, protocol_factory, None)
         if self._credentials is None:

@@ -13,8 +13,8 @@ is read."""
 
 
 def has_disconnected(transport: asyncio.BaseTransport, *, include_half_close: bool) -> bool:
-    """Whether the client has closed the connection. With ``include_half_close``, closing only its sending side
-    also counts, although the client may still read."""
+    """Whether the client has closed the connection. With ``include_half_close``, closing only its
+    sending side also counts, although the client may still read."""
     fd = transport.get_extra_info("socket").fileno()
     if fd < 0:
         # The socket is already closed.

@@ -64,8 +64,8 @@ class TlsCredentials:
         return self._loaded.context
 
     def check_peer_certificate(self, connection: ssl.SSLObject) -> None:
-        """Raise CertificateRejectedError if the other side's certificate was revoked, or does not have an allowed
-        name. OpenSSL has already verified its chain."""
+        """Raise CertificateRejectedError if the other side's certificate was revoked, or does not
+        have an allowed name. OpenSSL has already verified its chain."""
         certificate: Mapping[str, Any] | None = connection.getpeercert()
         # Only possible where no certificate is required.
         if not certificate:
@@ -150,8 +150,8 @@ class TlsCredentials:
 
 
 class SslContextCredentials(TlsCredentials):
-    """Credentials for outgoing connections with an ``ssl.SSLContext`` that the application has created
-    itself."""
+    """Credentials for outgoing connections with an ``ssl.SSLContext`` that the application has
+    created itself."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         # Set first, because the constructor calls `_load`.

@@ -47,7 +47,8 @@ def decode_deeply_nested(message_type: type[M], data: bytes, error: DecodeError)
 def decode_leniently(message_type: type[M], data: bytes, *, max_fields: int = sys.maxsize) -> M:
     """Decode the message in ``data``, ignoring unknown fields.
 
-    Raises DecodeError if Go could not decode it either, or if it has more than ``max_fields`` fields.
+    Raises DecodeError if Go could not decode it either, or if it has more than ``max_fields``
+    fields.
     """
     root = message_type()
     message: Message = root

@@ -16,7 +16,8 @@ CONTINUATION_BYTES: Final = VARINT_PREFIXES
 
 
 def encode_varint(n: int) -> bytes:
-    """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use `encode_int64_varint`."""
+    """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use
+    `encode_int64_varint`."""
     if n < 16384:
         return _FINAL_BYTES[n]
     if n < 268435456:

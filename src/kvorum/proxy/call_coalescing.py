@@ -12,7 +12,8 @@ RequestSender = Callable[[], Coroutine[Any, Any, bytes]]
 
 
 def create_shared_task(coro: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:
-    """Start a task that any number of calls can wait for. Its error is ignored if no call is still waiting."""
+    """Start a task that any number of calls can wait for. Its error is ignored if no call is still
+    waiting."""
     task = asyncio.create_task(coro)
     task.add_done_callback(lambda _: task.cancelled() or task.exception())
     return task
@@ -20,7 +21,8 @@ def create_shared_task(coro: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:
 
 class CallCoalescer:
     """Lets identical requests share one call. That call always starts after they have arrived, so
-    its response is as fresh as their own would be. ``min_interval`` is the time in seconds between two calls."""
+    its response is as fresh as their own would be. ``min_interval`` is the time in seconds between
+    two calls."""
 
     def __init__(self, min_interval: float) -> None:
         self._min_interval = min_interval

@@ -48,8 +48,8 @@ MAX_QUEUED: Final = 1024
 """A stream is paused when this many requests are queued, or when a request exceeds this many
 bytes."""
 MAX_PARSE_STEPS: Final = 20_000
-"""The size of a transaction whose fields are parsed, as for `check_field_count`. This is twice what a
-member accepts by default."""
+"""The size of a transaction whose fields are parsed, as for `check_field_count`. This is twice what
+a member accepts by default."""
 MAX_PASSWORD_CALLS: Final = 8
 """The maximum number of concurrent calls with a password that are sent to a member. The member
 queues them per connection, so a long queue there would let one client delay all others."""

@@ -46,8 +46,8 @@ class RangeCache:
         self.entries: dict[_CacheKey, _CacheEntry] = {}
 
     async def get_or_fetch(self, key: _CacheKey, request: Message, fetch: RequestSender) -> bytes:
-        """Return the response to a request, from the cache or from ``fetch``. ``key`` is the encoded
-        request with its metadata. Raises RpcError."""
+        """Return the response to a request, from the cache or from ``fetch``. ``key`` is the
+        encoded request with its metadata. Raises RpcError."""
         if (entry := self.entries.get(key)) is not None:
             self.hits += 1
             return await asyncio.shield(entry.response)
@@ -99,6 +99,7 @@ class RangeCache:
 
 
 def _get_key_bounds(request: Any) -> tuple[bytes, bytes]:
-    """Return bounds that include all keys of a request. They are truncated to keep comparisons fast."""
+    """Return bounds that include all keys of a request. They are truncated to keep comparisons
+    fast."""
     end = getattr(request, "range_end", b"") or request.key
     return request.key[: len(_MAX_KEY)], _MAX_KEY if end == b"\0" else end[: len(_MAX_KEY)]

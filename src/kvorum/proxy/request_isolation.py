@@ -47,8 +47,8 @@ class ConnectionLaneSelector:
     def acquire_lane(
         self, request: Any, size: int, client: object, cost: RequestCost | None = None
     ) -> AbstractContextManager[object]:
-        """Acquire a lane for a request of ``size`` bytes. None is the lane of all cheap requests. Pass
-        the ``cost`` if it follows from the method.
+        """Acquire a lane for a request of ``size`` bytes. None is the lane of all cheap requests.
+        Pass the ``cost`` if it follows from the method.
 
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
         client gets the lane with the fewest clients.

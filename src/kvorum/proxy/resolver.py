@@ -62,7 +62,8 @@ class ProxyRegistry:
         return response
 
     async def keep_registered(self, ttl: int) -> None:
-        """Keep this proxy's address registered under the prefix, with a lease of ``ttl`` seconds."""
+        """Keep this proxy's address registered under the prefix, with a lease of ``ttl``
+        seconds."""
         while True:
             try:
                 await self._register_and_renew_lease(ttl)

@@ -92,8 +92,8 @@ class UpstreamClient:
         on_data: DataCallback | None = None,
     ) -> bytes:
         """Return the response to a request. ``is_read`` says that a transaction does not write.
-        `ConnectionPool.start_call` explains ``lane``. ``on_data`` is called when a part of the response has
-        arrived. Raises RpcError."""
+        `ConnectionPool.start_call` explains ``lane``. ``on_data`` is called when a part of the
+        response has arrived. Raises RpcError."""
         start = partial(
             self.open_stream, path, message, is_read=is_read, lane=lane, on_data=on_data
         )

@@ -123,8 +123,8 @@ class ProxyWatcher:
 
 
 class UpstreamWatchFeed:
-    """A watch in the cluster. It has delivered all events before the revision ``next_revision``, and
-    continues from there on another member after a failure."""
+    """A watch in the cluster. It has delivered all events before the revision ``next_revision``,
+    and continues from there on another member after a failure."""
 
     def __init__(self, coalescer: WatchCoalescer, spec: bytes, start_revision: int) -> None:
         self.next_revision = start_revision
@@ -369,8 +369,8 @@ class ProxyWatchStream:
             await asyncio.gather(*(feed.request_progress() for feed in lagging_feeds))
 
     def cancel_watcher(self, watch_id: int, compact_revision: int = 0) -> None:
-        """Stop a watcher, and notify its client. As on a member, an unknown ID is ignored, and the ID
-        of a compacted watch stays in use until the client cancels it."""
+        """Stop a watcher, and notify its client. As on a member, an unknown ID is ignored, and the
+        ID of a compacted watch stays in use until the client cancels it."""
         if (watcher := self.watchers.get(watch_id)) is None:
             return
         if compact_revision:

@@ -124,8 +124,8 @@ def _load_static_files(directory: Path, variables: dict[str, str]) -> dict[str, 
 
 
 def _build_static_file(suffix: str, body: bytes, security_headers: Headers) -> _StaticFile:
-    # A weak tag (``W/``), because the compressed and the uncompressed form of a file share it (RFC 9110,
-    # section 8.8.1).
+    # A weak tag (``W/``), because the compressed and the uncompressed form of a file share it (RFC
+    # 9110, section 8.8.1).
     etag = f'W/"{sha256(body).hexdigest()[:20]}"'
     headers = [
         ("Content-Type", _CONTENT_TYPES[suffix]),

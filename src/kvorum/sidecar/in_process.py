@@ -13,7 +13,8 @@ from kvorum.sidecar.ipc_handlers import SidecarIpcHandlers
 
 
 class InProcessStoreReader:
-    """Implements `kvorum.sidecar.insight.sidecar_context.StoreProvider` with the server's own store."""
+    """Implements `kvorum.sidecar.insight.sidecar_context.StoreProvider` with the server's own
+    store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store

@@ -22,7 +22,8 @@ being read."""
 
 
 class MemberDatabaseReader:
-    """Implements `kvorum.sidecar.insight.sidecar_context.StoreProvider`. ``directory`` contains the database."""
+    """Implements `kvorum.sidecar.insight.sidecar_context.StoreProvider`. ``directory`` contains the
+    database."""
 
     def __init__(self, directory: Path, server: ServerProcessClient) -> None:
         self._directory = directory

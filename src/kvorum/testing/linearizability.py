@@ -309,7 +309,8 @@ class _LinearizationSearch:
         assert actual is not None
         next_revision = state.revision + has_modified_keys(operation.request, actual)
         if isinstance(operation.request, Revoke):
-            # The response does not say whether the lease had keys, so only `_describe_result_mismatch` checks it.
+            # The response does not say whether the lease had keys, so only
+            # `_describe_result_mismatch` checks it.
             next_revision = actual.revision
         if actual.revision not in (0, next_revision) or self._describe_result_mismatch(
             state, operation
@@ -350,8 +351,8 @@ class _LinearizationSearch:
             )
         outcome = apply_request(state, operation.request)
         # Whatever follows in the order has happened after the start of this operation. This is not
-        # certain for an operation that changed nothing and has no revision: `_iter_candidate_moves` takes it as
-        # soon as it fits, although it may have happened later.
+        # certain for an operation that changed nothing and has no revision: `_iter_candidate_moves`
+        # takes it as soon as it fits, although it may have happened later.
         if outcome.changed or (operation.result is not None and operation.result.revision):
             since = max(since, operation.start)
         if outcome.changed and self._constraints.find_contradiction(
@@ -366,7 +367,8 @@ class _LinearizationSearch:
         actual, request = operation.result, operation.request
         assert actual is not None
         if isinstance(request, Get) and request.revision:
-            # `RevisionConstraints.find_contradiction` compares what it has read with the state at that revision.
+            # `RevisionConstraints.find_contradiction` compares what it has read with the state at
+            # that revision.
             expected = state.revision
             return "" if actual.revision in (0, expected) else f"the revision would be {expected}"
         result = apply_request(state, request).result

@@ -20,14 +20,16 @@ from kvorum.config import ServerConfig
 
 
 class PartitionableEventLoop(uvloop.Loop):
-    """An event loop for one member. Call `set_ports` with its addresses before the member starts."""
+    """An event loop for one member. Call `set_ports` with its addresses before the member
+    starts."""
 
     _client_port = 0
     """The port for clients."""
     _peer_port = 0
     _is_isolated = False
     _listener: asyncio.AbstractServer | None = None
-    """The listener on the port for members. ``_protocol_factory`` creates the protocols of its connections."""
+    """The listener on the port for members. ``_protocol_factory`` creates the protocols of its
+    connections."""
     _protocol_factory: Any = None
 
     def set_ports(self, config: ServerConfig) -> None:

@@ -42,8 +42,10 @@ class RevisionConstraints:
 
     - ``writer_by_revision``: the operation that made a revision, if a response shows it.
     - ``conflict``: how two responses contradict each other, or "" if none do.
-    - ``max_revision``: the highest revision that any client has seen, or 0 in a history without revisions.
-    - ``all_results_have_revisions``: every result includes its revision, so none is newer than ``max_revision``.
+    - ``max_revision``: the highest revision that any client has seen, or 0 in a history without
+      revisions.
+    - ``all_results_have_revisions``: every result includes its revision, so none is newer than
+      ``max_revision``.
 
     These facts are only used to rule orders out. An order that they allow must still explain every
     result.

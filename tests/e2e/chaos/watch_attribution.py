@@ -29,8 +29,8 @@ reproduces the bug.
 
 PROGRESS_ORDER_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
 """In earlier releases, a requested progress notification can overtake queued events, wrongly
-implying that they were delivered (etcd-io/etcd#15220). ``tests/interop/test_old_etcd_watch_bugs.py``
-reproduces the bug."""
+implying that they were delivered (etcd-io/etcd#15220).
+``tests/interop/test_old_etcd_watch_bugs.py`` reproduces the bug."""
 
 MAX_REPORTED_EVENTS: Final = 6
 """The number of recent lifecycle events that a failure report shows for a member."""

@@ -3,7 +3,8 @@
     ETCDCTL_ENDPOINTS=127.0.0.1:2379 python -m pytest tests/e2e/portable
 
 For TLS, also set ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY. The tests only write keys under
-``portable/``. In the normal test run, ``tests/integration/client/test_portability.py`` runs this file.
+``portable/``. In the normal test run, ``tests/integration/client/test_portability.py`` runs this
+file.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Run the release tests for other operating systems, and check that `tests.harness.client_portability` really
-hides Linux-specific features from the client."""
+"""Run the release tests for other operating systems, and check that
+`tests.harness.client_portability` really hides Linux-specific features from the client."""
 
 from __future__ import annotations
 

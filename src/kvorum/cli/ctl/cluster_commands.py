@@ -45,7 +45,8 @@ def run_alarm_disarm(invocation: Invocation) -> int:
 
 
 def run_downgrade(invocation: Invocation) -> int:
-    """Run any subcommand of ``run_downgrade``. Its name is also the name of the request's action."""
+    """Run any subcommand of ``run_downgrade``. Its name is also the name of the request's
+    action."""
     name, version = invocation.command.name, ""
     if name != "cancel":
         if not invocation.args:

@@ -1,5 +1,5 @@
-"""``run_edit``, which opens a value in an editor, and writes it back unless another client has changed
-it in the meantime."""
+"""``run_edit``, which opens a value in an editor, and writes it back unless another client has
+changed it in the meantime."""
 
 from __future__ import annotations
 

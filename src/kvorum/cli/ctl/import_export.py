@@ -62,7 +62,8 @@ def run_import(invocation: Invocation) -> int:
     bar = ProgressBar("keys", "")
 
     async def write_batches(connections: ClusterConnections) -> None:
-        # `IDEMPOTENT_TXN` is retried after an outage, because writing the same values twice is harmless.
+        # `IDEMPOTENT_TXN` is retried after an outage, because writing the same values twice is
+        # harmless.
         batches = BatchWriter(connections.view, pairs, None, method=IDEMPOTENT_TXN)
         while await connections.transport.run(batches.write_batch()):
             bar.advance(batches.written - bar.done, len(pairs) - batches.written)

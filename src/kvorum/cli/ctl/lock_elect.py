@@ -1,4 +1,5 @@
-"""``run_lock`` and ``run_elect``. The first client holds the lock, or leads, as long as it is running."""
+"""``run_lock`` and ``run_elect``. The first client holds the lock, or leads, as long as it is
+running."""
 
 from __future__ import annotations
 

@@ -14,8 +14,8 @@ MAX_TXN_BYTES: Final = 1 << 20
 def batch_into_txns(
     groups: Iterable[list[pb.RequestOp]], max_ops: int
 ) -> Iterator[list[pb.RequestOp]]:
-    """Combine groups of writes into transactions with at most ``max_ops`` operations. A group is only
-    split if it is too large for one transaction."""
+    """Combine groups of writes into transactions with at most ``max_ops`` operations. A group is
+    only split if it is too large for one transaction."""
     ops: list[pb.RequestOp] = []
     keys: set[bytes] = set()
     size = 0

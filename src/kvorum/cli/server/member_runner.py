@@ -143,8 +143,8 @@ async def _maintain_member_list(config: ServerConfig, member: Member) -> None:
 async def _start_member(config: ServerConfig) -> Member | None:
     """Start a member. Return None if it was removed from its cluster. Raises StartFailedError."""
     member = Member(config)
-    # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be logged
-    # late.
+    # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be
+    # logged late.
     member.starts_sidecar_eagerly |= config.ui != "off"
     try:
         await member.start()

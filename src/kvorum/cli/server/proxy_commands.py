@@ -163,7 +163,8 @@ async def run_grpc_proxy(flags: Flags) -> None:
     ping_interval = flags["dial-keepalive-time"]
     limits = Limits(
         max_receive_message=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else 2**31 - 1,
-        handshake_timeout=CONNECT_TIMEOUT_SECONDS,  # the kernel accepts connections for a member that hangs
+        # The kernel accepts connections for a member that hangs.
+        handshake_timeout=CONNECT_TIMEOUT_SECONDS,
         keepalive_interval=max(ping_interval, _MIN_PING_SECONDS) if ping_interval > 0 else 0,
         keepalive_timeout=flags["dial-keepalive-timeout"],
         permit_without_stream=flags["permit-without-stream"],

@@ -36,8 +36,8 @@ class SystemdUnitSettings(NamedTuple):
     working_dir: str = ""
     """The working directory; empty for none."""
     archive_dir: str = ""
-    """The directory for backups, if it is not in systemd's state directory. The member also runs if this
-    directory is not mounted."""
+    """The directory for backups, if it is not in systemd's state directory. The member also runs if
+    this directory is not mounted."""
 
 
 _UNIT_TEMPLATE: Final = """\

@@ -46,7 +46,8 @@ def bootstrap_cluster(
     print_line: LinePrinter,
 ) -> None:
     """Create a cluster with one member and with authentication enabled. It is complete once
-    `MemberDir.config_file` exists. If this is interrupted earlier, the next attempt starts from scratch."""
+    `MemberDir.config_file` exists. If this is interrupted earlier, the next attempt starts from
+    scratch."""
     cacert = ""
     if addresses.listen_url.is_tls:
         ca = create_ca()

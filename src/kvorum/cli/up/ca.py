@@ -102,8 +102,8 @@ def _load_ca_key(ca: CertificateAuthority) -> ec.EllipticCurvePrivateKey:
 def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterable[str]) -> str:
     """Return a certificate for a member with these hosts, followed by its key.
 
-    The CA's original certificate is between the two, so that the member sends it to clients. A joining
-    machine needs this certificate, because it knows only the certificate's hash.
+    The CA's original certificate is between the two, so that the member sends it to clients. A
+    joining machine needs this certificate, because it knows only the certificate's hash.
     """
     ca_certificate = x509.load_pem_x509_certificate(ca.certificate.encode())
     ca_key = _load_ca_key(ca)

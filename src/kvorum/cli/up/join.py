@@ -93,8 +93,9 @@ def _fetch_ca_certificate(sock: socket.socket, token: JoinToken) -> str:
         chain = tls_sock._sslobj.get_unverified_chain()  # type: ignore[attr-defined]
     for certificate in chain or ():
         pem = str(certificate.public_bytes())
-        # Any server can send this certificate, because it is public. `fetch_cluster_secrets` detects an
-        # impostor before sending it a secret, because the CA has not signed its certificate.
+        # Any server can send this certificate, because it is public. `fetch_cluster_secrets`
+        # detects an impostor before sending it a secret, because the CA has not signed its
+        # certificate.
         if compute_ca_hash(pem) == token.ca_hash:
             return pem
     raise _make_wrong_cluster_error(token, "its certificate is from a different CA")

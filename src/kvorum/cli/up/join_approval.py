@@ -5,9 +5,9 @@ request to that key. A member that was set up with ``kvorum up`` writes the resp
 whose name is derived from the request, and lets the token's user read it. Once the machine has the
 response, it deletes the user.
 
-Anyone with a broad role can read and write these keys, so their existence proves nothing. `join_crypto`
-describes how their values are protected. The user and the role, which only root can change,
-determine whether a token can still be used, and by which machine.
+Anyone with a broad role can read and write these keys, so their existence proves nothing.
+`join_crypto` describes how their values are protected. The user and the role, which only root can
+change, determine whether a token can still be used, and by which machine.
 """
 
 from __future__ import annotations

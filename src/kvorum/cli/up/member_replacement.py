@@ -135,8 +135,8 @@ def _delete_role(client: Client, role: str) -> None:
 
 
 def retry_request(send: Callable[[], object], done_message: str) -> None:
-    """Repeat a request until it succeeds. The error message ``done_message`` means that an earlier attempt
-    has succeeded."""
+    """Repeat a request until it succeeds. The error message ``done_message`` means that an earlier
+    attempt has succeeded."""
     deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
     while True:
         try:

@@ -1,5 +1,5 @@
-"""``restore_data_dir``, which creates the data directory for a member of a new cluster from a backup
-archive."""
+"""``restore_data_dir``, which creates the data directory for a member of a new cluster from a
+backup archive."""
 
 from __future__ import annotations
 

@@ -195,8 +195,8 @@ class AsyncClient(Generic[V]):
         Except for pydantic models, this requires ``pip install 'kvorum[typed]'`` and raises
         ImportError without it.
 
-        A stored value is converted when you read ``entry.value``, which raises InvalidValue if the value
-        does not match the type.
+        A stored value is converted when you read ``entry.value``, which raises InvalidValue if the
+        value does not match the type.
         """
         from kvorum.client.serialization import require_model_library
 
@@ -379,11 +379,11 @@ class AsyncClient(Generic[V]):
         """Run all `ops` in one transaction if every condition in `when` is true. Otherwise, run
         the operations in `otherwise`.
 
-        An operation is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an entry
-        that must not have changed since you read it, or a lock that you must still hold.
+        An operation is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an
+        entry that must not have changed since you read it, or a lock that you must still hold.
 
-        The result is true if all conditions were true. Raises LeaseLost if the client already knows that
-        a lock is lost. `retry` works as in `put`.
+        The result is true if all conditions were true. Raises LeaseLost if the client already knows
+        that a lock is lost. `retry` works as in `put`.
         """
         method = RETRYABLE_TXN if retry else TXN
         return await self._transport.run(
@@ -400,9 +400,9 @@ class AsyncClient(Generic[V]):
         """Call ``func(tx, *args, **kwargs)``, commit the writes that it made with `tx`, and return
         its result.
 
-        If another client has changed a key that `func` read, nothing is written, and `func` is called
-        again. It must therefore have no other side effects. Raises WaitTimeout if there is still a
-        conflict when the client's timeout has passed.
+        If another client has changed a key that `func` read, nothing is written, and `func` is
+        called again. It must therefore have no other side effects. Raises WaitTimeout if there is
+        still a conflict when the client's timeout has passed.
         """
         backoff = ConflictBackoff(self._view)
         while True:
@@ -484,9 +484,9 @@ class AsyncClient(Generic[V]):
         automatically.
 
         `on_change` is called after each change. If the copy is older than `max_age` seconds, reads
-        raise StaleMirror; by default, there is no limit. `on_stale` is called when the copy becomes too
-        old, and `on_fresh` when it is up to date again. These functions must return quickly, and
-        must not wait for calls of this client.
+        raise StaleMirror; by default, there is no limit. `on_stale` is called when the copy becomes
+        too old, and `on_fresh` when it is up to date again. These functions must return quickly,
+        and must not wait for calls of this client.
         """
         from kvorum.client.aio.managed_resource import AsyncManagedResource
         from kvorum.client.aio.range_cache import RangeCache
@@ -550,15 +550,16 @@ class AsyncClient(Generic[V]):
         """Hold a lock while the ``async with`` block runs. Clients get it in the order in which
         they requested it.
 
-        By default, this waits indefinitely. With `timeout`, it raises WaitTimeout if the lock is not free
-        within this many seconds; 0 tries once. If the application dies, the lock is released after
-        `ttl` seconds. `on_lost` is called if the lock is lost before the end of the block.
+        By default, this waits indefinitely. With `timeout`, it raises WaitTimeout if the lock is
+        not free within this many seconds; 0 tries once. If the application dies, the lock is
+        released after `ttl` seconds. `on_lost` is called if the lock is lost before the end of the
+        block.
 
         Raises Unavailable if no server responds at the start, or when `timeout` has passed. Apart
         from that, it keeps waiting through outages.
 
-        An application that freezes for longer than `ttl` loses the lock, but does not notice until it
-        continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
+        An application that freezes for longer than `ttl` loses the lock, but does not notice until
+        it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 
         `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that

@@ -102,7 +102,8 @@ class LeaseBackedResource(Resource[T]):
 
     async def close(self) -> None:
         """Revoke the lease, which deletes the keys attached to it."""
-        # An application that was frozen may get here before `_keep_alive_loop` notices that the time is up.
+        # An application that was frozen may get here before `_keep_alive_loop` notices that the
+        # time is up.
         if boottime() >= self._expires_at and not all(task.done() for task in self._tasks):
             self.mark_lost("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.

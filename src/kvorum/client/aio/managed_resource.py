@@ -55,8 +55,8 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         scope."""
 
     async def acquire(self) -> R:
-        """Acquire the resource, and hold it until you call `release` or close the client. If it is lost, the
-        running code is not cancelled."""
+        """Acquire the resource, and hold it until you call `release` or close the client. If it is
+        lost, the running code is not cancelled."""
         return await self._acquire(self._factory)
 
     async def _acquire(self, factory: Callable[[Any], Resource[Any]]) -> R:
@@ -65,7 +65,8 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         return value
 
     async def release(self) -> None:
-        """Release the resource. Raises LeaseLost if it was lost before, and RuntimeError if it is not held."""
+        """Release the resource. Raises LeaseLost if it was lost before, and RuntimeError if it is
+        not held."""
         if self in self._transport.acquired:
             self._transport.acquired.remove(self)
         await self.__aexit__(None, None, None)

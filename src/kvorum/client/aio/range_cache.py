@@ -41,7 +41,8 @@ class RangeCache:
         self._create_watch()
 
     async def start(self) -> None:
-        """Read all entries and start watching them. `apply_next_revision` applies the changes that follow."""
+        """Read all entries and start watching them. `apply_next_revision` applies the changes that
+        follow."""
         self.entries, self.revision = await self._transport.run(self._fetch_all())
         self._create_watch()
         with suppress(Compacted):  # `apply_next_revision` reads everything again

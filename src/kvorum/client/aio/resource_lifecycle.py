@@ -43,8 +43,8 @@ class Resource(Generic[T]):
         raise NotImplementedError
 
     async def close(self) -> None:
-        """Release everything that was acquired, even if `acquire` was interrupted. Can be called more
-        than once."""
+        """Release everything that was acquired, even if `acquire` was interrupted. Can be called
+        more than once."""
         raise NotImplementedError
 
 
@@ -57,8 +57,8 @@ class ResourceHandle(Generic[T]):
         self._task: asyncio.Task[None] | None = None
 
     async def acquire(self, on_lost: Callable[[], object]) -> T:
-        """Acquire the resource, and call ``on_lost`` if it is lost later. If this fails or is cancelled,
-        everything is released first."""
+        """Acquire the resource, and call ``on_lost`` if it is lost later. If this fails or is
+        cancelled, everything is released first."""
         acquired: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._task = self._transport.start_task(
             _run_lifecycle(weakref.ref(self), self._resource, acquired)

@@ -36,8 +36,8 @@ async def cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
 
 
 async def run_plan_with_retries(transport: Transport, make_plan: Any, description: str) -> Any:
-    """Run the plan that ``make_plan`` returns, and retry it until a server responds. Only for plans that
-    can safely be run twice."""
+    """Run the plan that ``make_plan`` returns, and retry it until a server responds. Only for plans
+    that can safely be run twice."""
     return await retry_while_unavailable(
         lambda: transport.run(make_plan()), OutageBackoff(description)
     )

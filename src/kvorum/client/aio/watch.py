@@ -22,7 +22,8 @@ class WatchSource(Protocol):
         start."""
 
     async def read(self, deadline: float | None) -> WatchBatch[Any]:
-        """Return the items that have arrived, or nothing if this is closed. Raises DeadlineExceeded."""
+        """Return the items that have arrived, or nothing if this is closed. Raises
+        DeadlineExceeded."""
 
     def resume_after(self, position: int) -> None:
         """Read the items after a position again, because an exception interrupted `read` and may

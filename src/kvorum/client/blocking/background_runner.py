@@ -1,7 +1,7 @@
 """The background thread of a blocking client, for everything that is held or mirrored.
 
-It stops when the client is closed, when nothing refers to the client any more, or when the application
-exits. Before that, it releases what it holds.
+It stops when the client is closed, when nothing refers to the client any more, or when the
+application exits. Before that, it releases what it holds.
 """
 
 from __future__ import annotations

@@ -395,8 +395,8 @@ class Client(Generic[V]):
         """Call ``func(tx, *args, **kwargs)``, commit the writes that it made with `tx`, and return
         its result.
 
-        If another client has changed a key that `func` read, nothing is written, and `func` is called
-        again. It must therefore have no other side effects. Raises Busy if there is still a
+        If another client has changed a key that `func` read, nothing is written, and `func` is
+        called again. It must therefore have no other side effects. Raises Busy if there is still a
         conflict when the client's timeout has passed.
         """
         backoff = ConflictBackoff(self._view)

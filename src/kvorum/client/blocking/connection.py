@@ -185,8 +185,8 @@ class Connection:
                 raise _translate_socket_error(error, started_at + self._socket_timeout) from None
 
     def _receive(self, deadline: float) -> None:
-        """Process what has arrived, or wait for it. Raises DeadlineExceeded, and ConnectionClosedError when the connection has
-        ended."""
+        """Process what has arrived, or wait for it. Raises DeadlineExceeded, and
+        ConnectionClosedError when the connection has ended."""
         if _DELAYS_SIGNALS:
             while deadline - monotonic() > _SIGNAL_CHECK_SECONDS and not self._poll_readable(
                 _SIGNAL_CHECK_SECONDS
@@ -245,11 +245,11 @@ def _make_read_poller(sock: socket.socket) -> Callable[[float], object]:
 def _translate_socket_error(
     error: OSError, deadline: float
 ) -> DeadlineExceeded | ConnectionClosedError:
-    """Return the exception for a socket error. ``deadline`` is when the socket's timeout ends, on the
-    monotonic clock.
+    """Return the exception for a socket error. ``deadline`` is when the socket's timeout ends, on
+    the monotonic clock.
 
-    Applications often limit their time with a signal handler that raises TimeoutError. If this error
-    comes neither from the system nor at the deadline, it is theirs, and is raised unchanged.
+    Applications often limit their time with a signal handler that raises TimeoutError. If this
+    error comes neither from the system nor at the deadline, it is theirs, and is raised unchanged.
     """
     is_early = monotonic() < deadline - _TIMER_SLACK_SECONDS
     if isinstance(error, TimeoutError) and error.errno is None and is_early:

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeAlias
 
 _AsyncioState: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any] | None"]
 _STATE_ATTRIBUTE: Final = "_kvorum_running"
-"""Set on each greenlet of a client, to the `_AsyncioState` that is not in effect: the greenlet's own
-while it is suspended, and that of the rest of the thread while it runs."""
+"""Set on each greenlet of a client, to the `_AsyncioState` that is not in effect: the greenlet's
+own while it is suspended, and that of the rest of the thread while it runs."""
 _traced_main_greenlets: Final[set[object]] = set()
 """The main greenlet of each thread in which switches are traced."""
 

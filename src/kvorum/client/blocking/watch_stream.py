@@ -131,8 +131,9 @@ class WatchStream(WatchState):
     def close(self) -> None:
         """Stop receiving changes. Anyone waiting in `read` gets an empty result."""
         self._closed.set()
-        # `cancel_call` would be wrong here. In the blocking form, another thread may be reading from the
-        # call's connection and would not notice. In a fork, the connection belongs to the parent.
+        # `cancel_call` would be wrong here. In the blocking form, another thread may be reading
+        # from the call's connection and would not notice. In a fork, the connection belongs to the
+        # parent.
         call = self._call
         if call is not None and self._pid == os.getpid():
             interrupt_read(call)

@@ -55,8 +55,8 @@ class SharedLeasePool:
 
 
 def resolve_lease_id(lease: Lease | int | None) -> int:
-    """Return the lease's ID, or 0 for None. Raises LeaseLost if the lease is no longer held, because the
-    key would be deleted immediately."""
+    """Return the lease's ID, or 0 for None. Raises LeaseLost if the lease is no longer held,
+    because the key would be deleted immediately."""
     if lease is None:
         return 0
     if isinstance(lease, int):

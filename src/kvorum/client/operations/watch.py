@@ -175,8 +175,9 @@ class WatchState:
         return batch
 
     def _handle_progress(self, response: pb.WatchResponse) -> WatchBatch[Any]:
-        """Handle a notice that nothing has changed up to a revision. Responses to `request_progress`
-        have no watch ID, and do not change the position: see `handle_response`."""
+        """Handle a notice that nothing has changed up to a revision. Responses to
+        `request_progress` have no watch ID, and do not change the position: see
+        `handle_response`."""
         revision = response.header.revision
         self.received_revision = max(self.received_revision, revision)
         if response.watch_id >= 0 and revision >= self._next_revision:

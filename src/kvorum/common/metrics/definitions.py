@@ -373,7 +373,8 @@ class MemoryMetrics:
 class BackupMetrics:
     """Backups.
 
-    Only members that create backups have these metrics, and only while they are responsible for them.
+    Only members that create backups have these metrics, and only while they are responsible for
+    them.
     """
 
     def __init__(self, r: MetricRegistry) -> None:

@@ -46,7 +46,8 @@ class Counter:
 
 
 class Gauge(Counter):
-    """A value that can increase and decrease: ``gauge.value = n``. It also supports `set_function`."""
+    """A value that can increase and decrease: ``gauge.value = n``. It also supports
+    `set_function`."""
 
 
 class Histogram:

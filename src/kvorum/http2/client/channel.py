@@ -153,8 +153,8 @@ class Channel:
         timeout: float,  # noqa: ASYNC109 - it is sent to the server
         metadata: Metadata,
     ) -> UnaryCall:
-        """Like `try_start_unary`, but wait until the connection can accept a call. If this is cancelled,
-        nothing was sent."""
+        """Like `try_start_unary`, but wait until the connection can accept a call. If this is
+        cancelled, nothing was sent."""
         deadline = self._loop.time() + timeout
         conn = await self._wait_for_connection(deadline)
         remaining = max(0.0, deadline - self._loop.time())
@@ -281,8 +281,8 @@ class Channel:
         self.on_state_change()
 
     def _record_connect_failure(self, reason: str) -> None:
-        """Record a failed attempt, and schedule the next. The backoff varies by 20%, so that clients
-        that lost the same server do not all reconnect at once."""
+        """Record a failed attempt, and schedule the next. The backoff varies by 20%, so that
+        clients that lost the same server do not all reconnect at once."""
         self._failure_message = format_connect_error(self._url, reason)
         self._retry_at = self._loop.time() + self._backoff * random.uniform(0.8, 1.2)
         self._backoff = min(self._backoff * _BACKOFF_MULTIPLIER, self.max_backoff)

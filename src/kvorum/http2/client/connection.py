@@ -162,8 +162,8 @@ class ClientCall(Stream):
             self.close_send()
 
     def _close(self, final_frames: bytes) -> None:
-        """Called when the backlog is sent. ``final_frames`` half-closes the stream, which stays open for
-        the response."""
+        """Called when the backlog is sent. ``final_frames`` half-closes the stream, which stays
+        open for the response."""
         self._final_frames = None
         self.conn.queue_frames(final_frames)
 
@@ -475,9 +475,9 @@ def format_connect_error(url: URL, reason: str) -> str:
 def explain_handshake_failure(
     url: URL, fault: Http2ConnectionError | None, transport_error: str
 ) -> str:
-    """Return why a connection ended before the server's SETTINGS arrived. ``transport_error`` is the
-    system or TLS error, if any. The details of the fault would only mislead, because they come from
-    reading another protocol as HTTP/2."""
+    """Return why a connection ended before the server's SETTINGS arrived. ``transport_error`` is
+    the system or TLS error, if any. The details of the fault would only mislead, because they come
+    from reading another protocol as HTTP/2."""
     if fault is None:
         closed = transport_error or "the server closed the connection"
         return closed if url.is_tls else f"{closed} (if it requires TLS, use https://)"

@@ -80,8 +80,8 @@ class ConnectionTimeoutTracker:
             self.schedule_timeout_check(now + limits.keepalive_interval)
 
     def enforce_backlog_limits(self, was_empty: bool) -> None:
-        """Enforce the limits of the backlog after it has grown. ``was_empty`` means that it was empty
-        before, because a single message may exceed ``max_send_backlog``."""
+        """Enforce the limits of the backlog after it has grown. ``was_empty`` means that it was
+        empty before, because a single message may exceed ``max_send_backlog``."""
         limits = self.limits
         if self.backlog > limits.max_send_backlog and not was_empty:
             self.terminate(_make_slow_reader_error())

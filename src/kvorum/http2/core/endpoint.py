@@ -65,8 +65,8 @@ _unpack_frame_header: Final = FRAME_HEADER.unpack_from
 _NEVER: Final = float("inf")
 
 WINDOW_CHANGES_PER_TOKEN: Final = 4096
-"""One token of ``Limits.overhead_frame_burst`` pays for changing the windows of this many open streams,
-which takes 0.2 ms."""
+"""One token of ``Limits.overhead_frame_burst`` pays for changing the windows of this many open
+streams, which takes 0.2 ms."""
 
 
 class Http2Endpoint(ConnectionTimeoutTracker):
@@ -81,8 +81,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self.received_at = now
         # The output for the next ``take_output``.
         self.out: list[bytes | memoryview] = []
-        # Set if the owner is not going to call ``take_output``, so that adding output requires a call of
-        # ``wake``.
+        # Set if the owner is not going to call ``take_output``, so that adding output requires a
+        # call of ``wake``.
         self.needs_wake = True
         # Set when no more input is read. The socket is closed once ``out`` is written.
         self.closed = False
@@ -95,8 +95,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self.streams: dict[int, Stream] = {}
         # The highest stream id so far. Only clients open streams, because server push is disabled.
         self.last_sid = 0
-        # Streams with a backlog and an open window, which wait for ``send_quota``. The first one sends
-        # next.
+        # Streams with a backlog and an open window, which wait for ``send_quota``. The first one
+        # sends next.
         self.ready_streams: OrderedDict[Stream, None] = OrderedDict()
         # Bytes of requests that are held in memory. Only servers count them.
         self.recv_backlog = 0
@@ -141,13 +141,14 @@ class Http2Endpoint(ConnectionTimeoutTracker):
     def receive(self, data: bytes, now: float, yield_at: float = _NEVER) -> None:
         """Process a piece of input, of any size, and run the calls that it completes.
 
-        After the time ``yield_at``, as measured by ``SharedServerContext.clock``, no more calls are started, but
-        at least one always is. Errors of the peer never raise an exception here: they end the
-        stream or the connection.
+        After the time ``yield_at``, as measured by ``SharedServerContext.clock``, no more calls are
+        started, but at least one always is. Errors of the peer never raise an exception here: they
+        end the stream or the connection.
         """
         if self.closed:
             return
-        # The owner calls ``take_output`` after this anyway, so nothing in here has to call ``wake``.
+        # The owner calls ``take_output`` after this anyway, so nothing in here has to call
+        # ``wake``.
         self.needs_wake = False
         self.has_pending_input = False
         self._yield_at = yield_at
@@ -269,7 +270,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self._on_wake()
 
     def _refill_send_quota(self) -> None:
-        """Permit the next ``send_burst`` bytes, by moving them from ``_reserved_window`` to ``send_quota``."""
+        """Permit the next ``send_burst`` bytes, by moving them from ``_reserved_window`` to
+        ``send_quota``."""
         if not self._writing_paused:
             total = self.send_quota + self._reserved_window
             self.send_quota = min(total, self.limits.send_burst)
@@ -656,14 +658,15 @@ class Http2Endpoint(ConnectionTimeoutTracker):
     # --- rate limits ----------------------------------------------------------------------------
 
     def count_reset(self) -> None:
-        """Count a reset. Raises Http2ConnectionError if there are too many (``Limits.reset_burst``)."""
+        """Count a reset. Raises Http2ConnectionError if there are too many
+        (``Limits.reset_burst``)."""
         if not self._reset_limiter.try_acquire(self.now):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many resets")
 
     def count_overhead_frame(self, name: str) -> None:
-        """Count a frame that causes work without being useful. Raises Http2ConnectionError if there are
-        too many (``Limits.overhead_frame_burst``). ``name`` is the plural name of such frames, for the
-        error."""
+        """Count a frame that causes work without being useful. Raises Http2ConnectionError if there
+        are too many (``Limits.overhead_frame_burst``). ``name`` is the plural name of such frames,
+        for the error."""
         if not self._overhead_limiter.try_acquire(self.now):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"too many {name}")
 
@@ -676,8 +679,8 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         if self.closed:
             return
         if self.has_pending_input:
-            # Nothing was read while ``has_pending_input`` was set, so the peer is not to blame for the
-            # silence. Its data may already be in the socket.
+            # Nothing was read while ``has_pending_input`` was set, so the peer is not to blame for
+            # the silence. Its data may already be in the socket.
             self.last_read = now
             self.schedule_timeout_check(now + self.limits.header_timeout)
         else:

@@ -19,8 +19,8 @@ _MAX_GZIP_MEMBERS: Final = 16
 member copies all bytes after it, so 100,000 empty members took 9 s."""
 _MAX_UNJOINED_PARTS: Final = 64
 """Number of received pieces to join at a time. Each piece uses about 40 bytes of memory in addition
-to its data, which ``buffered_bytes`` does not count. Otherwise, a message in frames of one byte would use
-forty times its size."""
+to its data, which ``buffered_bytes`` does not count. Otherwise, a message in frames of one byte
+would use forty times its size."""
 
 
 def encode_message_prefix(size: int) -> bytes:
@@ -34,8 +34,8 @@ def frame_message(message: bytes) -> bytes:
 
 
 class GrpcMessageDecoder:
-    """Splits the received bytes of a stream into messages. ``buffered_bytes`` is the number of bytes that
-    ``next_message`` has not returned yet.
+    """Splits the received bytes of a stream into messages. ``buffered_bytes`` is the number of
+    bytes that ``next_message`` has not returned yet.
 
     ``limit`` is the maximum size of a message in bytes, compressed or not. ``gzip`` is set if the
     headers have announced compressed messages (grpc-encoding).

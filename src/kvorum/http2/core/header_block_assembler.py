@@ -40,7 +40,8 @@ class HeaderBlockAssembler:
         """Process a HEADERS frame. Return the complete block, or None if CONTINUATION frames must
         follow.
 
-        Raises Http2ConnectionError for a malformed frame or a block above the limits, as does ``add_continuation_frame``.
+        Raises Http2ConnectionError for a malformed frame or a block above the limits, as does
+        ``add_continuation_frame``.
         """
         block = frames.strip_padding(flags, payload)
         if flags & PRIORITY_FLAG:

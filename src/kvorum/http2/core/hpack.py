@@ -132,8 +132,8 @@ class HpackDecoder:
         """Return the fields of a complete block, or None if they exceed ``max_list_size`` bytes.
 
         In both cases, all changes in the block are applied to the dynamic table, because later
-        blocks depend on them. Raises Http2ConnectionError (COMPRESSION_ERROR) for a block that violates
-        RFC 7541.
+        blocks depend on them. Raises Http2ConnectionError (COMPRESSION_ERROR) for a block that
+        violates RFC 7541.
         """
         try:
             fields = self._decode(block)

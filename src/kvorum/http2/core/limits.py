@@ -66,13 +66,13 @@ class Limits:
 
     time_slice_seconds: float = 0.002
     """Maximum time that a connection may use in one event loop iteration while others wait. The
-    rest of its input waits for a later iteration, and nothing more is read from its socket. At least one
-    call runs each time."""
+    rest of its input waits for a later iteration, and nothing more is read from its socket. At
+    least one call runs each time."""
 
     max_inflight_bytes: int = 8_388_608
     """Maximum size of a connection's in-flight unary calls. Each counts as the size of its request
-    plus ``CALL_OVERHEAD_BYTES``. Beyond this, the connection's input waits. This is enough for 1,000 small
-    requests, and even under full load, a batch of the log does not contain more."""
+    plus ``CALL_OVERHEAD_BYTES``. Beyond this, the connection's input waits. This is enough for
+    1,000 small requests, and even under full load, a batch of the log does not contain more."""
 
     congested_inflight_bytes: int = 81_920
     """The size of in-flight calls that a connection may have while the server's memory budget is

@@ -81,8 +81,9 @@ class Stream:
     # Events, implemented by subclasses
 
     def feed(self, data: bytes, end: bool) -> None:
-        """Called with received bytes of the body. ``end`` is set for the last ones. Call ``replenish_window``
-        for them at some point, because the peer has to stop sending when its window is used up."""
+        """Called with received bytes of the body. ``end`` is set for the last ones. Call
+        ``replenish_window`` for them at some point, because the peer has to stop sending when its
+        window is used up."""
         raise NotImplementedError
 
     def deliver_messages(self) -> None:
@@ -140,8 +141,8 @@ class Stream:
         self._enqueue(_pack_prefix(0, length), message)
 
     def finish_with_frames(self, final_frames: bytes) -> None:
-        """End this side of the stream. Once the backlog is sent, send ``final_frames``, which consists of
-        complete frames with END_STREAM or RST_STREAM, and forget the stream."""
+        """End this side of the stream. Once the backlog is sent, send ``final_frames``, which
+        consists of complete frames with END_STREAM or RST_STREAM, and forget the stream."""
         if self.backlog:
             self._final_frames = final_frames
         else:

@@ -1,7 +1,7 @@
 """Which frame types are allowed in which stream state: the receiving side of RFC 9113 section 5.1.
 
-``FRAME_RULES`` is the same for client and server. Combinations of frame type and state that it does not
-contain are allowed. ``endpoint`` applies the rules.
+``FRAME_RULES`` is the same for client and server. Combinations of frame type and state that it does
+not contain are allowed. ``endpoint`` applies the rules.
 """
 
 from __future__ import annotations
@@ -163,5 +163,5 @@ FRAME_RULE_TABLE: Final[tuple[FrameRule, ...]] = tuple(
     for frame_type in range(CONTINUATION + 1)
     for state_bits in range(1 << STATE_BITS)
 )
-"""``FRAME_RULES`` as a flat tuple, which allows faster lookups for every frame. The index is ``frame type
-<< STATE_BITS | state``."""
+"""``FRAME_RULES`` as a flat tuple, which allows faster lookups for every frame. The index is
+``frame type << STATE_BITS | state``."""

@@ -34,9 +34,10 @@ _HEADER_BLOCK: Final = encode_header_block(
 _OK_BLOCK: Final = encode_header_block([(b"grpc-status", b"0")])
 _OK_FLAGS: Final = END_HEADERS | END_STREAM
 
-# ``ServerCall.reply`` sends three pieces: the response headers together with the DATA frame's header and
-# the message's prefix; the message; and the trailers. Only the stream id and the lengths differ
-# between replies, so a single ``pack`` of a prepared ``Struct`` builds each of the small pieces.
+# ``ServerCall.reply`` sends three pieces: the response headers together with the DATA frame's
+# header and the message's prefix; the message; and the trailers. Only the stream id and the lengths
+# differ between replies, so a single ``pack`` of a prepared ``Struct`` builds each of the small
+# pieces.
 _REPLY_HEADERS: Final = Struct(f">IBI{len(_HEADER_BLOCK)}sIBIBI")
 _HEADERS_WORD: Final = len(_HEADER_BLOCK) << 8 | HEADERS
 _REPLY_TRAILERS: Final = Struct(f">IBI{len(_OK_BLOCK)}s")
@@ -52,7 +53,8 @@ MAX_REQUEST_PREFIX_BYTES: Final = 1024
 it."""
 
 MAX_BACKLOG_BYTES: Final = 1 << 20
-"""Unsent bytes of a stream at which it is no longer `ServerCall.can_write`. This is enough for a burst."""
+"""Unsent bytes of a stream at which it is no longer `ServerCall.can_write`. This is enough for a
+burst."""
 CALL_MEMORY_BYTES: Final = 4096
 """The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
@@ -384,8 +386,8 @@ class ServerCall(Stream):
         self._reserved += size
 
     def retain_memory(self, size: int) -> None:
-        """Keep ``size`` bytes until ``release_memory`` or the call's end, which is up to the client.
-        Raises MemoryBudgetExhausted."""
+        """Keep ``size`` bytes until ``release_memory`` or the call's end, which is up to the
+        client. Raises MemoryBudgetExhausted."""
         if self._done:
             return
         if not self.account.retain(size):
@@ -418,8 +420,8 @@ class ServerCall(Stream):
 
     def retain_request(self, *, may_refuse: bool = True) -> None:
         """Count the request as retained instead of running, because it joins a queue in which it
-        may wait a long time. Other clients' requests then do not have to wait for its memory. Raises
-        MemoryBudgetExhausted, but only if it ``may_refuse``."""
+        may wait a long time. Other clients' requests then do not have to wait for its memory.
+        Raises MemoryBudgetExhausted, but only if it ``may_refuse``."""
         size = self._reserved
         if may_refuse:
             self.retain_memory(size)
@@ -431,9 +433,9 @@ class ServerCall(Stream):
 
     def exclude_from_inflight(self, *, may_refuse: bool = True) -> None:
         """Like ``retain_request``, and exclude this call from those for which the connection's
-        input waits (``Limits.max_inflight_bytes``). Handlers that wait for other clients, such as Lock,
-        do this, because their client may have to make another call, such as Unlock, before this one
-        can end. So must calls that wait for their client's flow-control window."""
+        input waits (``Limits.max_inflight_bytes``). Handlers that wait for other clients, such as
+        Lock, do this, because their client may have to make another call, such as Unlock, before
+        this one can end. So must calls that wait for their client's flow-control window."""
         self.retain_request(may_refuse=may_refuse)
         self._resume_input()
 

@@ -20,7 +20,8 @@ class _LifetimeToken:
 
 
 class CanceledRequestTracker:
-    """The sizes of canceled requests, in bytes. ``freed`` is not empty if `pop_freed_bytes` has work."""
+    """The sizes of canceled requests, in bytes. ``freed`` is not empty if `pop_freed_bytes` has
+    work."""
 
     def __init__(self) -> None:
         # The garbage collector may append to this in any thread.
@@ -43,7 +44,8 @@ class CanceledRequestTracker:
         return total
 
     def pop_expired_bytes(self, now: float) -> int:
-        """Forget the requests that are older than `MAX_TRACKING_SECONDS`, and return their total size."""
+        """Forget the requests that are older than `MAX_TRACKING_SECONDS`, and return their total
+        size."""
         total = 0
         while (
             self._requests and next(iter(self._requests.values()))[1] <= now - MAX_TRACKING_SECONDS

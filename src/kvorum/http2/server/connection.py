@@ -2,8 +2,8 @@
 
 Nearly all requests are unary calls that arrive as one HEADERS frame and one DATA frame. These use
 the *fast path*: a single loop does the same for them as ``Http2Endpoint`` does for any frame, but
-faster. All other frames are handled by the general path in ``Http2Endpoint``. For the peer, both paths
-are equivalent, which tests/integration/http2/test_input_fragmentation.py verifies.
+faster. All other frames are handled by the general path in ``Http2Endpoint``. For the peer, both
+paths are equivalent, which tests/integration/http2/test_input_fragmentation.py verifies.
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ class ServerConnection(Http2Endpoint):
             SettingsParameter.INITIAL_WINDOW_SIZE: limits.stream_window,
             SettingsParameter.MAX_HEADER_LIST_SIZE: limits.max_header_list,
         }
-        # If there is no limit, the setting is omitted, as in grpc-go. ``MAX_STREAMS_HARD_LIMIT`` applies
-        # without being announced.
+        # If there is no limit, the setting is omitted, as in grpc-go. ``MAX_STREAMS_HARD_LIMIT``
+        # applies without being announced.
         if self.max_streams < MAX_STREAMS_HARD_LIMIT:
             values[SettingsParameter.MAX_CONCURRENT_STREAMS] = self.max_streams
         return frames.encode_settings(values) + frames.encode_initial_window_update(
@@ -147,8 +147,8 @@ class ServerConnection(Http2Endpoint):
             return 0
         pos = 0
         end = len(data)
-        # Frames that end before ``fast_path_end`` may use the fast path. This path does not check the
-        # connection window, which must be large enough for all of ``data`` (section 6.9.1).
+        # Frames that end before ``fast_path_end`` may use the fast path. This path does not check
+        # the connection window, which must be large enough for all of ``data`` (section 6.9.1).
         fast_path_end = (
             end
             if self.fast_path_enabled and self.recv_window >= end and not self._assembler.sid
@@ -217,8 +217,8 @@ class ServerConnection(Http2Endpoint):
         return pos
 
     def should_yield(self) -> bool:
-        """Whether to leave the rest of the input for a later iteration, because the connection's time is
-        used up, or because its client has too many in-flight calls."""
+        """Whether to leave the rest of the input for a later iteration, because the connection's
+        time is used up, or because its client has too many in-flight calls."""
         if self._clock() < self._yield_at and not self.has_too_many_requests():
             return False
         self.has_pending_input = not self.closed
@@ -270,8 +270,8 @@ class ServerConnection(Http2Endpoint):
             self.wake()
 
     def _deliver_pending_messages(self) -> bool:
-        """Deliver messages left over from earlier iterations. Return False if there is not enough time
-        in this iteration, either."""
+        """Deliver messages left over from earlier iterations. Return False if there is not enough
+        time in this iteration, either."""
         calls = self._undelivered
         while calls:
             call, _ = calls.popitem(last=False)
@@ -336,9 +336,9 @@ class ServerConnection(Http2Endpoint):
         return headers
 
     def _parse_fast_path_headers(self, sid: int, block: bytes) -> RequestHeaders:
-        """Process new headers like ``_parse_and_cache_headers``, for the fast path. An exception for a single stream
-        must not interrupt this path. So if the headers are malformed, the stream is reset here, and
-        ``_MALFORMED_HEADERS`` is returned."""
+        """Process new headers like ``_parse_and_cache_headers``, for the fast path. An exception
+        for a single stream must not interrupt this path. So if the headers are malformed, the
+        stream is reset here, and ``_MALFORMED_HEADERS`` is returned."""
         limits = self.limits
         if len(block) > min(limits.max_frame_size, limits.max_header_block):
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"headers of {len(block)} bytes")

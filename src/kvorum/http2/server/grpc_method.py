@@ -35,15 +35,15 @@ class GrpcMethod:
 
     The counters are plain ints, and are read by /metrics: ``started`` calls, ``handled[code]``
     completed calls by status, and ``received`` and ``sent`` messages. ``versions`` contains the
-    started calls by client version. Cached request headers contain their ``CallCounter``, so that calls
-    do not need a lookup.
+    started calls by client version. Cached request headers contain their ``CallCounter``, so that
+    calls do not need a lookup.
 
     ``observer`` is optional. It is called for each call that starts, and returns a function that is
     called when the call has ended.
 
     ``sampler`` is also optional, and is called in the same way, but only for calls that are due. It
-    also receives their `CallCounter`, in which it sets the next call to sample. So other calls have no
-    overhead. The function that it returns is called with the ``ObservedCall``. Set ``sampler``
+    also receives their `CallCounter`, in which it sets the next call to sample. So other calls have
+    no overhead. The function that it returns is called with the ``ObservedCall``. Set ``sampler``
     before the first call.
     """
 

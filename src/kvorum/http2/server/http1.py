@@ -573,8 +573,8 @@ class Http1Connection:
         self._request_flush()
 
     def on_response_complete(self, keep_alive: bool) -> None:
-        """Called when the current response is complete. ``keep_alive`` says whether the connection may
-        stay open."""
+        """Called when the current response is complete. ``keep_alive`` says whether the connection
+        may stay open."""
         writer, self._writer = self._writer, None
         if writer is not None:
             writer.release_request()
@@ -600,8 +600,8 @@ class Http1Connection:
         return not self._writing_paused
 
     def write_output_now(self, data: bytes) -> bool:
-        """Like `queue_output`, but write the output before this returns. Inside `receive`, this is not
-        possible, because the owner of the socket writes only afterwards."""
+        """Like `queue_output`, but write the output before this returns. Inside `receive`, this is
+        not possible, because the owner of the socket writes only afterwards."""
         if self._flush is None or not self._needs_wake:
             return self.queue_output(data)
         self.out.append(data)

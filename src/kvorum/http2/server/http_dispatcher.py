@@ -72,8 +72,8 @@ class HttpDispatcher:
             asyncio.get_running_loop().call_soon(self._run_waiting_requests)
         # No time is left while the request runs. The end of an HTTP/1.1 response starts the
         # connection's next request, which must wait until this request's time is counted.
-        # Otherwise, each of them would have a full time slice: once, 145 of 400 pipelined requests were
-        # handled in a single iteration.
+        # Otherwise, each of them would have a full time slice: once, 145 of 400 pipelined requests
+        # were handled in a single iteration.
         time_left, self._time_left = self._time_left, 0.0
         started_at = time.perf_counter()
         self._call_handler(writer, request)
@@ -125,8 +125,8 @@ class HttpDispatcher:
         self._ready.append((writer, request, result))
 
     def _send_ready_responses(self) -> None:
-        """Send deferred responses until the time of this iteration is used up. Building a response can
-        take a millisecond, and a thousand can be ready at the same time."""
+        """Send deferred responses until the time of this iteration is used up. Building a response
+        can take a millisecond, and a thousand can be ready at the same time."""
         ready, self._ready = self._ready, deque()
         deadline = time.perf_counter() + _TIME_SLICE_SECONDS
         while ready:

@@ -64,10 +64,10 @@ class RequestBodyStream:
     """A request body that is read as it arrives, for requests that are too large for memory.
 
     ``read`` returns the bytes that have arrived since the last call, which may be none. ``ended``
-    is set when the whole body has arrived, and ``aborted`` if the rest will never arrive. ``on_ready``
-    is called when any of these changes. ``unread_bytes`` is the number of bytes that wait for ``read``. If
-    it is too high, the connection stops reading from its socket. The handler sets ``unprocessed_bytes`` to the
-    number of bytes that it has read but not processed yet.
+    is set when the whole body has arrived, and ``aborted`` if the rest will never arrive.
+    ``on_ready`` is called when any of these changes. ``unread_bytes`` is the number of bytes that
+    wait for ``read``. If it is too high, the connection stops reading from its socket. The handler
+    sets ``unprocessed_bytes`` to the number of bytes that it has read but not processed yet.
     """
 
     def __init__(self, on_read: Callable[[], None]) -> None:
@@ -189,8 +189,8 @@ class DeferredHttpResponse:
     need a task.
 
     Call ``mark_ready`` once when the result is available. The response itself is built later, by
-    ``_create_response``, because the caller may be busy with other work, such as responding to other
-    clients. ``cancel`` is called if the client has disconnected.
+    ``_create_response``, because the caller may be busy with other work, such as responding to
+    other clients. ``cancel`` is called if the client has disconnected.
     """
 
     def __init__(self) -> None:

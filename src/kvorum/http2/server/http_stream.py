@@ -155,8 +155,8 @@ class HttpRequestStream(Stream):
             self._server.reset_stream(self.sid, ErrorCode.INTERNAL_ERROR)
 
     def _finish(self, final_frames: bytes) -> None:
-        """End the stream with ``final_frames``. If the client is still sending its request, ask it to
-        stop."""
+        """End the stream with ``final_frames``. If the client is still sending its request, ask it
+        to stop."""
         self._set_done()
         if not self.peer_done:
             final_frames += encode_rst_stream(self.sid, ErrorCode.NO_ERROR)

@@ -1,10 +1,11 @@
-"""Decides when connections continue with input that did not fit into an earlier event loop iteration.
+"""Decides when connections continue with input that did not fit into an earlier event loop
+iteration.
 
 A request cannot be interrupted, and the time for parsing and checking it grows with its size, to
 tens of milliseconds. In a single queue, a small request would wait for a large one from every other
 connection. So there is a queue for each class of sizes, and all queues get the same time. One that
-has used more than its time skips iterations, as in "Efficient Fair Queuing Using Deficit Round Robin"
-(Shreedhar and Varghese, 1995).
+has used more than its time skips iterations, as in "Efficient Fair Queuing Using Deficit Round
+Robin" (Shreedhar and Varghese, 1995).
 
 One more queue is for connections that have sent very little, like the sparse flows of RFC 8290. A
 client that waits for each response then does not queue behind those that flood the server.

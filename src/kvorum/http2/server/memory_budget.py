@@ -7,10 +7,11 @@ Each connection has an `MemoryAccount`. Memory is of three kinds, which differ i
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
-  available (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are closed.
+  available (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are
+  closed.
 
-Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever others do. If
-the total still exceeds the limit, connections are closed at once, as with Redis's
+Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever
+others do. If the total still exceeds the limit, connections are closed at once, as with Redis's
 ``maxmemory-clients``.
 
 The first two kinds are mostly small objects. Python cannot return a megabyte in which one of them
@@ -33,8 +34,8 @@ GUARANTEED_BYTES: Final = 64 << 10
 """Bytes that a connection may retain, and also buffer, even if the budget is used up."""
 STALL_SECONDS: Final = 3.0
 MIN_PROGRESS_BYTES: Final = 256 << 10
-"""A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not transferred
-this many bytes in `STALL_SECONDS`."""
+"""A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not
+transferred this many bytes in `STALL_SECONDS`."""
 CONGESTION_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
@@ -98,8 +99,9 @@ class MemoryBudget:
         return self.requests + self.retained + self.buffered
 
     def unreturned_heap_bytes(self, own_bytes: int) -> int:
-        """Return the freed bytes that are not available to a connection that has buffered ``own_bytes``.
-        If others have buffered little, that is 0, so that the largest response always fits."""
+        """Return the freed bytes that are not available to a connection that has buffered
+        ``own_bytes``. If others have buffered little, that is 0, so that the largest response
+        always fits."""
         if self.buffered - own_bytes <= self.limit // 8:
             return 0
         # Any busy process keeps some, which is no reason to close connections.
@@ -124,8 +126,8 @@ class MemoryBudget:
         return not self._is_stuck and self.requests > self._request_limit() // 2
 
     def reserve(self, size: int) -> bool:
-        """Add to ``requests``, or return False if the size does not fit. The caller subtracts the size
-        when the request ends, or passes it to `track_canceled_request`."""
+        """Add to ``requests``, or return False if the size does not fit. The caller subtracts the
+        size when the request ends, or passes it to `track_canceled_request`."""
         total = self.requests + size
         # The first condition lets a typical request skip the other checks.
         if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:

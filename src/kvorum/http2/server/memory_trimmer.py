@@ -17,8 +17,8 @@ BURST_BYTES: Final = 16 << 20
 SWEEPS_AFTER_BURST: Final = 8
 """For this many seconds afterwards, closed connections may still be freeing memory."""
 COLLECT_AT_SWEEPS_LEFT: Final = (4, 0)
-"""With this many sweeps left, garbage is collected if the process is still `GC_THRESHOLD_BYTES` larger than
-before the burst. This comes last, because it can stop the event loop for 100 ms."""
+"""With this many sweeps left, garbage is collected if the process is still `GC_THRESHOLD_BYTES`
+larger than before the burst. This comes last, because it can stop the event loop for 100 ms."""
 GC_THRESHOLD_BYTES: Final = 64 << 20
 
 

@@ -84,8 +84,8 @@ class RequestHeaders:
     """The validated headers of a request.
 
     ``method`` is set for a gRPC call, ``rejection`` for one that is rejected, and neither for plain
-    HTTP. ``fast_path_method`` is the method if its calls may use the fast path (see ``connection``),
-    which means that it is unary. ``timeout`` is in seconds. ``counter`` counts the
+    HTTP. ``fast_path_method`` is the method if its calls may use the fast path (see
+    ``connection``), which means that it is unary. ``timeout`` is in seconds. ``counter`` counts the
     calls with these headers. ``token`` is the client's authentication token, or None.
     """
 
@@ -161,8 +161,8 @@ def _decode_metadata_field(field: HeaderField) -> tuple[str, str]:
 
 
 def check_trailers(sid: int, fields: list[HeaderField] | None, end: bool) -> None:
-    """Raise Http2StreamError unless these fields are valid trailers of a request (RFC 9113 section 8.1):
-    they must end the stream, and have no pseudo-header fields."""
+    """Raise Http2StreamError unless these fields are valid trailers of a request (RFC 9113 section
+    8.1): they must end the stream, and have no pseudo-header fields."""
     if fields is None:
         raise Http2StreamError(sid, ErrorCode.FRAME_SIZE_ERROR, "trailers too large")
     if not end:
@@ -276,8 +276,9 @@ def _find_malformed_field(headers: RequestHeaders) -> str:
 
 
 def _describe_unknown_method(path: str, methods: Mapping[str, GrpcMethod]) -> str:
-    """Return why the method does not exist, with grpc-go's wording. A path without the leading slash
-    must not match a method, because the rules of proxies would not match it (CVE-2026-33186)."""
+    """Return why the method does not exist, with grpc-go's wording. A path without the leading
+    slash must not match a method, because the rules of proxies would not match it
+    (CVE-2026-33186)."""
     service, slash, method = path[1:].rpartition("/")
     if path[0] != "/" or not slash:
         return f"malformed method name: {quote(path)}"

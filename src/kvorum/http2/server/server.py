@@ -47,12 +47,13 @@ from kvorum.net.disconnect_detection import has_disconnected
 
 _SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
 _SLICES_PER_QUEUE: Final = 3
-"""Time per iteration for each of the `InputScheduler`'s queues, as a multiple of ``Limits.time_slice_seconds``.
-However many connections wait there, new input is handled soon."""
+"""Time per iteration for each of the `InputScheduler`'s queues, as a multiple of
+``Limits.time_slice_seconds``. However many connections wait there, new input is handled soon."""
 _NEW_INPUT_SLICES: Final = 15
-"""Time per iteration for connections with new input, as a multiple of ``Limits.time_slice_seconds``. For the
-same time again, each further connection runs its first request if that is small. All other input
-waits. Otherwise, hundreds of connections could make an iteration last for seconds."""
+"""Time per iteration for connections with new input, as a multiple of
+``Limits.time_slice_seconds``. For the same time again, each further connection runs its first
+request if that is small. All other input waits. Otherwise, hundreds of connections could make an
+iteration last for seconds."""
 _ACCEPTS_PER_ITERATION: Final = 8
 """Number of connections to accept per iteration and address. uvloop accepts one for each listening
 socket, so there are several copies of each socket. Otherwise, new connections could wait for
@@ -94,8 +95,8 @@ class ServerSocketProtocol(asyncio.Protocol):
         # The memory of the output that the socket has not accepted, and the sizes of its writes.
         self._unsent = 0
         self._unsent_writes: deque[int] = deque()
-        # The connection may use the event loop until ``_yield_at``, in the server's iteration ``_iteration``,
-        # for messages of up to ``_max_bytes``.
+        # The connection may use the event loop until ``_yield_at``, in the server's iteration
+        # ``_iteration``, for messages of up to ``_max_bytes``.
         self._iteration = -1
         self._yield_at = 0.0
         self._max_bytes = UNLIMITED_MESSAGE_BYTES
@@ -151,9 +152,9 @@ class ServerSocketProtocol(asyncio.Protocol):
             server.mark_for_flush(self)
         else:
             self.flush()
-            # Handlers collect work, such as entries for the log, and do it at the end of the iteration
-            # with ``call_soon``. This call schedules the flush after that work, so that its
-            # responses are sent before the event loop waits for input again.
+            # Handlers collect work, such as entries for the log, and do it at the end of the
+            # iteration with ``call_soon``. This call schedules the flush after that work, so that
+            # its responses are sent before the event loop waits for input again.
             server.schedule_flush()
 
     def _process_pending_input(self, max_bytes: int) -> None:
@@ -327,7 +328,8 @@ class ServerSocketProtocol(asyncio.Protocol):
         """Close the connection, because the memory budget is used up."""
         core, transport = self._core, self.transport
         if isinstance(core, Http1Connection):
-            core.close_and_drop_buffers()  # others may read a hundred megabytes before `connection_lost`
+            # Others may read a hundred megabytes before `connection_lost`.
+            core.close_and_drop_buffers()
         elif core is not None and not (self._abort_at or transport.is_closing()):
             reason = MemoryBudgetExhausted.message.encode()
             transport.write(encode_goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, reason))
@@ -480,11 +482,11 @@ class GrpcServer:
         self.connections: set[ServerSocketProtocol] = set()
         self.budget = budget or MemoryBudget()
         self.serves_peers = serves_peers
-        # Counts the event loop iterations in which connections were served. Each iteration has a new
-        # time limit.
+        # Counts the event loop iterations in which connections were served. Each iteration has a
+        # new time limit.
         self.iteration = 0
-        # When the time for new input in this iteration ends (``_NEW_INPUT_SLICES``), or 0 if there was none
-        # yet.
+        # When the time for new input in this iteration ends (``_NEW_INPUT_SLICES``), or 0 if there
+        # was none yet.
         self._new_input_deadline = 0.0
         self.scheduler = InputScheduler(
             self.limits.time_slice_seconds * _SLICES_PER_QUEUE, perf_counter
@@ -619,7 +621,8 @@ class GrpcServer:
         return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_INPUT_SLICES else 0
 
     def _defer(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` in a later iteration. All such work together gets the time of one connection."""
+        """Call ``callback`` in a later iteration. All such work together gets the time of one
+        connection."""
         if not self._deferred:
             self.loop.call_soon(self._run_deferred)
         self._deferred.append(callback)

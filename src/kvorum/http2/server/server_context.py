@@ -28,8 +28,8 @@ class SharedServerContext:
 
     ``http`` handles requests that are not gRPC. ``report`` receives exceptions from handlers,
     except for ``EtcdError``, which is a regular response. ``clock`` returns the current time.
-    Connections use it to check whether their time in an iteration is used up. ``defer`` runs a function
-    in a later iteration. Without it, all work is done at once.
+    Connections use it to check whether their time in an iteration is used up. ``defer`` runs a
+    function in a later iteration. Without it, all work is done at once.
     """
 
     def __init__(

@@ -92,8 +92,8 @@ class _ServiceSpec(NamedTuple):
         access: AccessLevel | None = None,
         learners: LearnerSupport | None = None,
     ) -> MethodSpec:
-        """Return a row of the table. ``gateway_paths`` contains the paths below ``/v3/``. The message
-        types and the kind come from the descriptor."""
+        """Return a row of the table. ``gateway_paths`` contains the paths below ``/v3/``. The
+        message types and the kind come from the descriptor."""
         method = get_descriptor_pool().FindServiceByName(self.name).methods_by_name[name]
         kind = StreamingKind.SERVER_STREAM if method.server_streaming else StreamingKind.UNARY
         return MethodSpec(

@@ -35,8 +35,8 @@ lg = get_logger()
 
 
 class PeerNetwork:
-    """Connects a server with the other members: ``create_transport`` creates its transport, and ``listen``
-    accepts their connections."""
+    """Connects a server with the other members: ``create_transport`` creates its transport, and
+    ``listen`` accepts their connections."""
 
     def __init__(
         self,

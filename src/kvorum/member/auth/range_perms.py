@@ -68,5 +68,6 @@ class UserPermissions:
             self.write.add(start, stop)
 
     def allows(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
-        """Whether the user can write (or read) all keys of a range (see `PermittedKeyRanges.covers`)."""
+        """Whether the user can write (or read) all keys of a range (see
+        `PermittedKeyRanges.covers`)."""
         return self.is_root or (self.write if write else self.read).covers(key, range_end)

@@ -7,8 +7,8 @@ restart, the member therefore knows exactly which entries of the raft log it mus
     in memory   x from entry 7, y from entry 8
     one commit  x, y, consistent_index = 8          after a crash, the log continues with entry 9
 
-``write_buffer.py`` explains how reads find uncommitted writes, ``committer.py`` when commits happen, and
-``defrag.py`` how the file is defragmented.
+``write_buffer.py`` explains how reads find uncommitted writes, ``committer.py`` when commits
+happen, and ``defrag.py`` how the file is defragmented.
 """
 
 from __future__ import annotations
@@ -86,9 +86,9 @@ class Backend(BackendReader):
     Buckets are specified by `Bucket` or as strings. Without an event loop, there are no commits
     in the background, and tools must call `commit_now`.
 
-    ``uncommitted_bytes`` is the approximate size of the puts that are only in memory, in bytes, including
-    those that are being committed. It does not include deletions by a compaction. These cannot pile
-    up, because a compaction waits for a commit after each batch.
+    ``uncommitted_bytes`` is the approximate size of the puts that are only in memory, in bytes,
+    including those that are being committed. It does not include deletions by a compaction. These
+    cannot pile up, because a compaction waits for a commit after each batch.
 
     The owner can set these hooks:
         pre_commit: called right before a commit takes the pending writes. It can add more.
@@ -99,9 +99,11 @@ class Backend(BackendReader):
         content, so that nothing cached from the old content is used with the new.
         on_fatal: called with an error after which the member must stop: a `CommitError`, after
         which nothing is committed any more, or a `CorruptIndexFileError`.
-        on_corruption: called with each error that a read is about to raise because of corruption. Any
+        on_corruption: called with each error that a read is about to raise because of corruption.
+            Any
         thread may call it.
-        wait_for_repair: waits until corrupt records can be read. Raises errors.DamagedRecord if they
+        wait_for_repair: waits until corrupt records can be read. Raises errors.DamagedRecord if
+            they
         cannot be repaired.
         on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
         key, and the new value or None.
@@ -192,8 +194,8 @@ class Backend(BackendReader):
     def put_tombstones(self, rev_keys: list[bytes], records: list[bytes]) -> None:
         """Put the tombstones of many deletions into bucket ``key``.
 
-        They are counted without `RECORD_OVERHEAD_BYTES`, so that a client cannot reach the quota by deleting
-        keys to free up space.
+        They are counted without `RECORD_OVERHEAD_BYTES`, so that a client cannot reach the quota by
+        deleting keys to free up space.
         """
         overlay = self._key_buffer.overlay
         for i, record in enumerate(records):
@@ -238,9 +240,9 @@ class Backend(BackendReader):
     ) -> T:
         """Commit, and run `read` in a thread with a view of everything that was committed.
 
-        `before_view` is called right before the view is created, with no await in between. If the view is
-        lost because the file had to grow, or a record had to be repaired, this starts again. `operation`
-        is the same as in `run_in_thread`. Raises errors.DamagedRecord.
+        `before_view` is called right before the view is created, with no await in between. If the
+        view is lost because the file had to grow, or a record had to be repaired, this starts
+        again. `operation` is the same as in `run_in_thread`. Raises errors.DamagedRecord.
         """
         while True:
             await self.commit()
@@ -256,8 +258,8 @@ class Backend(BackendReader):
     async def run_in_thread(self, func: Callable[[], T], operation: str = "") -> T:
         """Run `func` in one of the `READ_THREADS`, and return its result.
 
-        If `operation` is given, the `observe_duration` hook is called with it and the duration in seconds. Raises
-        BackendError if the backend is closed.
+        If `operation` is given, the `observe_duration` hook is called with it and the duration in
+        seconds. Raises BackendError if the backend is closed.
         """
         assert self._loop is not None, "a backend without a loop has no threads"
         if self._closed:

@@ -50,8 +50,8 @@ def update_bucket_checksums(
     dbs: BucketHandles,
     deltas: Mapping[Bucket, int],
 ) -> None:
-    """Update the totals at the end of a transaction. ``deltas`` has the change of each bucket's sum.
-    Raises CorruptError."""
+    """Update the totals at the end of a transaction. ``deltas`` has the change of each bucket's
+    sum. Raises CorruptError."""
     totals, _ = _read_bucket_checksums(txn, table)
     _write_bucket_checksums(
         txn, table, dbs, [total + deltas.get(bucket, 0) for bucket, total in totals.items()]

@@ -34,7 +34,8 @@ class CommitThread(Generic[T]):
         self._thread.start()
 
     def submit(self, func: Callable[[], T]) -> None:
-        """Run `func` in the thread. Wait for the call of `on_done` before submitting the next task."""
+        """Run `func` in the thread. Wait for the call of `on_done` before submitting the next
+        task."""
         assert self._result is None, "a result waits to be taken"
         self._queue.put(func)
 

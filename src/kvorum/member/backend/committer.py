@@ -143,7 +143,8 @@ class Committer:
         This works without an event loop, or after `stop`.
         """
         assert not self._committing, "a commit is under way in the thread"
-        # If the map were full, `_on_write_done` would pass the batches of this commit to the worker.
+        # If the map were full, `_on_write_done` would pass the batches of this commit to the
+        # worker.
         assert self._worker is None, "there is a thread for commits"
         self._raise_if_failed()
         self._take_pending_writes()
@@ -153,7 +154,8 @@ class Committer:
         self._next_waiters = []
         if self._batches:
             self._committing = True
-            # If the map is full, `_on_write_done` only enlarges it, and the same batches are tried again.
+            # If the map is full, `_on_write_done` only enlarges it, and the same batches are tried
+            # again.
             while self._committing:
                 self._on_write_done(self._try_write())
         self._wake_waiters(None)

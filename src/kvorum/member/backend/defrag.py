@@ -3,8 +3,8 @@
 1. A thread creates a compact copy of everything that is committed. Commits continue as usual, and
    are also added to a backlog.
 2. The copy is opened, and the backlog is written to it in several rounds, until little is left.
-3. Commits are paused, while writes collect in memory. The rest of the backlog is written to the copy.
-   The copy is renamed to replace the database, and the directory is synced.
+3. Commits are paused, while writes collect in memory. The rest of the backlog is written to the
+   copy. The copy is renamed to replace the database, and the directory is synced.
 4. Reads and commits continue with the copy. The old file exists until its last view is closed.
 
 The file at the database's path is complete at all times. First it is the old one. After the rename
@@ -70,8 +70,8 @@ def remove_defrag_leftovers(path: Path) -> None:
 class DefragJob:
     """One defragmentation of `database`.
 
-    Call ``add_to_backlog`` and ``take_backlog`` on the event loop, and all other methods in a thread. ``installed``
-    means that the copy has replaced the database, which cannot be undone.
+    Call ``add_to_backlog`` and ``take_backlog`` on the event loop, and all other methods in a
+    thread. ``installed`` means that the copy has replaced the database, which cannot be undone.
     """
 
     def __init__(self, database: Database) -> None:

@@ -74,9 +74,9 @@ class ChecksummedTable:
     """One table in a transaction. Its keys have 1 to `LMDB_MAX_KEY_BYTES` - 1 bytes.
 
     Each row ends with a checksum, which is verified when the row is read. If a key or the position
-    of a row is corrupt, a search may fail to find the row. But in this case, the corruption is right
-    next to where the row should be. Therefore, if a key is not found, and at both ends of
-    a range, the two rows before and after that position are also checked: they must be intact and in
+    of a row is corrupt, a search may fail to find the row. But in this case, the corruption is
+    right next to where the row should be. Therefore, if a key is not found, and at both ends of a
+    range, the two rows before and after that position are also checked: they must be intact and in
     order.
 
     All methods that read raise `CorruptIndexFileError`.
@@ -382,11 +382,12 @@ class PinnedReadTransaction:
 class DerivedIndexFile:
     """The file at `path`. It belongs to a backend, which closes it.
 
-    Another member can send its own file, which is stored at ``received_path`` until it is used. It fits any
-    database with the same records.
+    Another member can send its own file, which is stored at ``received_path`` until it is used. It
+    fits any database with the same records.
 
-    If there is an event loop, hold ``lock`` while using the file's thread. ``on_corruption`` is called
-    on the event loop after a `CorruptIndexFileError`, unless the file has been rebuilt since.
+    If there is an event loop, hold ``lock`` while using the file's thread. ``on_corruption`` is
+    called on the event loop after a `CorruptIndexFileError`, unless the file has been rebuilt
+    since.
     """
 
     def __init__(
@@ -509,7 +510,8 @@ class DerivedIndexFile:
         return 0 if self._env is None else int(self._env.info()["last_txnid"])
 
     def get_throttle(self, throttled: bool) -> Throttle:
-        """Return the function that adds pauses to work in the file's thread, if `throttled` is set."""
+        """Return the function that adds pauses to work in the file's thread, if `throttled` is
+        set."""
         return self._throttle if throttled else iter
 
     def _throttle(self, chunks: Iterator[T]) -> Iterator[T]:

@@ -2,7 +2,8 @@
 
 LMDB kills the process when it finds an invalid page. So the pages of a small file are first checked
 in Python. That is too slow for a large file, which is read by another process instead:
-``python -m kvorum.member.backend.integrity_check FILE KIND``. If that process crashes, the file is corrupt.
+``python -m kvorum.member.backend.integrity_check FILE KIND``. If that process crashes, the file is
+corrupt.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ def is_small_file(path: Path) -> bool:
 def check_file_integrity(path: Path, *, check_records: bool) -> None:
     """Raise CorruptError unless all pages of a file are valid, and all rows are in order.
 
-    With ``check_records``, the file must also be a database with all tables and valid checksums. Raises
-    OSError if the check cannot run.
+    With ``check_records``, the file must also be a database with all tables and valid checksums.
+    Raises OSError if the check cannot run.
     """
     if is_small_file(path) or not can_spawn_python():
         _check_pages(path)

@@ -83,8 +83,8 @@ def iter_verified_rows(
     hi: bytes | None,
     row_filter: Callable[[Iterator[KeyValuePair]], Iterator[KeyValuePair]] = iter,
 ) -> Iterator[KeyValuePair]:
-    """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter`` omits are
-    not checked, because they may be corrupt records whose repair is not committed yet."""
+    """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter``
+    omits are not checked, because they may be corrupt records whose repair is not committed yet."""
 
     def on_corrupt(key: bytes) -> BackendError:
         # A repair looks a record up by its key. If that finds no corruption, the key itself has

@@ -97,7 +97,8 @@ class ReadOnlyDatabase:
 
 
 class ReadOnlyIndexFile:
-    """A `DerivedIndexFile` of another process. It may not exist yet, and may be replaced at any time."""
+    """A `DerivedIndexFile` of another process. It may not exist yet, and may be replaced at any
+    time."""
 
     def __init__(self, path: Path, names: Iterable[str]) -> None:
         self._path = path

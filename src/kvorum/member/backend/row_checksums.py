@@ -1,7 +1,7 @@
 """Checksums of everything in the database, because LMDB has none.
 
-Each value is followed by the CRC-32C of its key and itself. The key is included because corruption next
-to a value can make LMDB return it for another key.
+Each value is followed by the CRC-32C of its key and itself. The key is included because corruption
+next to a value can make LMDB return it for another key.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ otherwise it would rewrite each page of the database many times. But it finds th
 order. A million revisions would need 70 MB of memory, so larger amounts are kept in a temporary
 file. The file has no name, and disappears when the process exits.
 
-In the file, every revision has `REVISION_BYTES` bytes. If it has no tombstone mark, it ends with a zero.
+In the file, every revision has `REVISION_BYTES` bytes. If it has no tombstone mark, it ends with a
+zero.
 """
 
 from __future__ import annotations

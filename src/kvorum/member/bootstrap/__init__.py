@@ -1,7 +1,8 @@
 """Starts a member: turns the flags and a data directory into the open files from which
 `server.assembly` creates a server.
 
-Start reading at ``startup_repair.py``, which takes one of these paths. Each of them returns a `BootState`.
+Start reading at ``startup_repair.py``, which takes one of these paths. Each of them returns a
+`BootState`.
 
 - The directory has a log: ``restart.py``, and if a new cluster is forced, ``force_new_cluster.py``.
 - There is no log, and the cluster is new: ``new_cluster.py``, optionally with DNS or v3 discovery.

@@ -73,8 +73,9 @@ class DnsResolver:
 async def discover_client_urls(
     resolver: DnsResolver, domain: str, suffix: str, *, allow_insecure: bool
 ) -> dict[URL, SrvRecord]:
-    """Return the client URLs that a domain lists, with their records. ``allow_insecure`` includes those
-    without TLS. ``suffix`` is etcd's ``--discovery-srv-name``. Raises OSError if there are none."""
+    """Return the client URLs that a domain lists, with their records. ``allow_insecure`` includes
+    those without TLS. ``suffix`` is etcd's ``--discovery-srv-name``. Raises OSError if there are
+    none."""
     records_by_url: dict[URL, SrvRecord] = {}
     problems = []
     for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client"))[

@@ -24,8 +24,8 @@ lg = get_logger()
 
 
 class ForcedClusterLog(NamedTuple):
-    """The new log: the entries ``retained`` from the old one, followed by those ``added``. The caller
-    must write ``added`` to the log, together with ``hard_state``."""
+    """The new log: the entries ``retained`` from the old one, followed by those ``added``. The
+    caller must write ``added`` to the log, together with ``hard_state``."""
 
     hard_state: HardState
     retained: list[Entry]
@@ -41,8 +41,8 @@ def build_forced_cluster_log(
 ) -> ForcedClusterLog:
     """Plan the log of a cluster that has only this member. This writes nothing.
 
-    ``log`` contains the entries after the snapshot ``snapshot``. ``cluster`` contains the members as
-    of the entry ``applied``; later entries may add and remove some.
+    ``log`` contains the entries after the snapshot ``snapshot``. ``cluster`` contains the members
+    as of the entry ``applied``; later entries may add and remove some.
 
     Raises:
         BadDataDirectory: the member was removed from its cluster, so its data may be old.

@@ -115,8 +115,8 @@ def write_initial_entries(wal: WAL, initial_members: Sequence[ClusterMember]) ->
     """Write one entry for each member in ``initial_members`` to the log, already committed.
 
     Every member of a new cluster writes the same entries in the same order, so they agree on them
-    without a vote. If ``initial_members`` is empty, the log is empty as well, and the leader of the running
-    cluster will fill it.
+    without a vote. If ``initial_members`` is empty, the log is empty as well, and the leader of the
+    running cluster will fill it.
     """
     storage = MemoryStorage()
     if not initial_members:

@@ -67,8 +67,8 @@ async def _load_initial_cluster(config: ServerConfig, resolver: DnsResolver) -> 
 
 
 async def _run_v3_discovery(config: ServerConfig, local_only: InitialCluster) -> InitialCluster:
-    """Return all members, once they have registered at the discovery service. ``local_only`` contains
-    only this member."""
+    """Return all members, once they have registered at the discovery service. ``local_only``
+    contains only this member."""
     from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
 
     lg.info("Bootstrapping cluster using v3 discovery.")

@@ -102,8 +102,8 @@ async def restart_from_data_dir(
     """Continue where the member in this directory stopped.
 
     Its ids are in the log, and the members of its cluster in the database. ``--initial-cluster``
-    and the flags for discovery are ignored. ``resolve_identity`` is called only if the first start was
-    interrupted before it had written an entry. It must return the same ids as in that start.
+    and the flags for discovery are ignored. ``resolve_identity`` is called only if the first start
+    was interrupted before it had written an entry. It must return the same ids as in that start.
 
     Raises:
         BadDataDirectory: the files do not belong together, or belong to another member.
@@ -229,8 +229,9 @@ def _open_wal_from_start(
 async def _run_in_thread_to_completion(
     loop: asyncio.AbstractEventLoop, function: Callable[[], None]
 ) -> None:
-    """Run ``function`` in a thread. If the start is cancelled, still wait for the thread. Otherwise,
-    the next start could follow immediately and find the thread working on the same files."""
+    """Run ``function`` in a thread. If the start is cancelled, still wait for the thread.
+    Otherwise, the next start could follow immediately and find the thread working on the same
+    files."""
     future = loop.run_in_executor(None, function)
     try:
         await asyncio.shield(future)
@@ -275,7 +276,8 @@ async def _finish_snapshot_install(files: _OpenDataDir) -> None:
         raise UnusableDatabaseError(
             f"the database {path} from the leader is damaged: {error}"
         ) from error
-    # Otherwise, the file is not what its name says, and `_check_log_matches_database` will refuse to start.
+    # Otherwise, the file is not what its name says, and `_check_log_matches_database` will refuse
+    # to start.
     if _read_applied_index_and_term(files)[0] >= index:
         files.snapshots.delete_dbs_before(index + 1)
 

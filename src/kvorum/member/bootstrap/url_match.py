@@ -46,8 +46,8 @@ class UrlMatcher:
         self._address_cache: dict[str, str] = {}  # addresses by host name
 
     async def describe_mismatch(self, left: Sequence[str], right: Sequence[str]) -> str:
-        """Return an empty string if both lists refer to the same endpoints, in any order. Otherwise,
-        return the difference, in etcd's words."""
+        """Return an empty string if both lists refer to the same endpoints, in any order.
+        Otherwise, return the difference, in etcd's words."""
         if len(left) != len(right):
             return f"len({format_quoted_list(left)}) != len({format_quoted_list(right)})"
         if urls_equal_without_dns(left, right):
@@ -114,8 +114,8 @@ def normalize_url(text: str) -> str:
 
 
 def _normalize_parsed_url(url: URL) -> URL:
-    """See `normalize_url`. For example, ``[0:0::1]`` becomes ``[::1]``, and ``[::ffff:10.0.0.1]`` becomes
-    ``10.0.0.1``."""
+    """See `normalize_url`. For example, ``[0:0::1]`` becomes ``[::1]``, and ``[::ffff:10.0.0.1]``
+    becomes ``10.0.0.1``."""
     if url.is_unix:
         return url
     ip = parse_ip(url.host)

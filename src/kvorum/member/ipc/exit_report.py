@@ -15,7 +15,8 @@ from kvorum.common.gocompat.json import parse_json
 EXIT_REPORT_PATH: Final = "/kvorum/last-words"
 """The path to which a member posts its exit report."""
 EXIT_REPORT_FILE: Final = "member/last-words"
-"""The file in the data directory. It has two lines: a `MemberIdentity`, then the `ExitReport`, if any."""
+"""The file in the data directory. It has two lines: a `MemberIdentity`, then the `ExitReport`, if
+any."""
 MAX_REPORT_BYTES: Final = 8192
 """Maximum size of an encoded exit report, in bytes."""
 MAX_TEXT_CHARS: Final = 300
@@ -117,8 +118,8 @@ def has_run_since_exit(identity: MemberIdentity, report: ExitReport) -> bool:
 
 
 def is_data_dir_unused(data_dir: str, identity: MemberIdentity) -> bool:
-    """Whether it is certain that no process runs the member. Kvorum locks `EXIT_REPORT_FILE`. etcd does not,
-    but it locks the files of the log."""
+    """Whether it is certain that no process runs the member. Kvorum locks `EXIT_REPORT_FILE`. etcd
+    does not, but it locks the files of the log."""
     try:
         with open(Path(data_dir, EXIT_REPORT_FILE), "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

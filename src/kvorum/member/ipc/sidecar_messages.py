@@ -90,8 +90,8 @@ class LeaseEvent(NamedTuple):
 
 
 class ActivityReport(NamedTuple):
-    """Everything since the last report. ``time`` is in Unix seconds. If ``sequence`` is not the next
-    one, reports were dropped because the sidecar did not keep up. ``is_complete`` is whether
+    """Everything since the last report. ``time`` is in Unix seconds. If ``sequence`` is not the
+    next one, reports were dropped because the sidecar did not keep up. ``is_complete`` is whether
     ``events`` and ``leases`` have everything."""
 
     sequence: int

@@ -7,8 +7,8 @@ On the other members, leases never expire. Callers pass in the time, in seconds 
 clock.
 
 Operations from the log (`Lessor.grant`, `revoke`, `checkpoint`) have the same effect on all
-members, so they do not use a clock. Their consequences on the primary follow in `Lessor.on_batch_applied`:
-new leases start to expire, and waiting callers are notified.
+members, so they do not use a clock. Their consequences on the primary follow in
+`Lessor.on_batch_applied`: new leases start to expire, and waiting callers are notified.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class NotPrimaryError(Exception):
 
 
 class LeaseExpiredError(Exception):
-    """Raised when a lease has expired but has not been revoked yet. See `Lessor.call_when_revoked`."""
+    """Raised when a lease has expired but has not been revoked yet. See
+    `Lessor.call_when_revoked`."""
 
 
 class CheckpointResetRequiredError(Exception):
@@ -99,9 +100,9 @@ class Lease:
     """One lease. Times are in seconds.
 
     ``ttl`` is the full duration. ``remaining`` is the time left at the last checkpoint, or 0 if
-    there was none. Only the primary uses ``expiry`` (when the lease expires) and ``queued_expiry`` (when
-    the expiry queue checks it next). Invariant: until the lease has expired, ``queued_expiry`` is not
-    after ``expiry``.
+    there was none. Only the primary uses ``expiry`` (when the lease expires) and ``queued_expiry``
+    (when the expiry queue checks it next). Invariant: until the lease has expired,
+    ``queued_expiry`` is not after ``expiry``.
     """
 
     def __init__(self, id: LeaseID, ttl: int, remaining: int = 0) -> None:
@@ -151,7 +152,8 @@ class Lessor:
         self._should_persist = persist
         self._leases: dict[LeaseID, Lease] = {}
         self._lease_by_key: dict[bytes, Lease] = {}
-        """The lease of each attached key. Invariant: the key is in the ``iter_key_batches`` of that lease."""
+        """The lease of each attached key. Invariant: the key is in the ``iter_key_batches`` of that
+        lease."""
         self._key_loader: LeaseKeyLoader = lambda lease: ()
         self._expiries = DeadlineQueue()
         self._checkpoint_times = DeadlineQueue()
@@ -161,9 +163,11 @@ class Lessor:
         """
         self._revoke_waiters: dict[LeaseID, list[RevokeCallback]] = {}
         self._granted: list[Lease] = []
-        """Leases that were granted since the last `on_batch_applied`, and have no expiry time yet."""
+        """Leases that were granted since the last `on_batch_applied`, and have no expiry time
+        yet."""
         self._checkpointed: list[Lease] = []
-        """Leases with a checkpoint since the last `on_batch_applied`, whose next one must be scheduled."""
+        """Leases with a checkpoint since the last `on_batch_applied`, whose next one must be
+        scheduled."""
         self._ready_callbacks: list[RevokeCallback] = []
         """Callbacks for leases that were revoked since the last `on_batch_applied`."""
         self._metrics = metrics or LeaseMetrics(MetricRegistry())
@@ -251,7 +255,8 @@ class Lessor:
         Raises:
             NotPrimary: only the primary can renew leases.
             errors.LeaseNotFound: the lease does not exist.
-            LeaseExpired: it is too late. Use `call_when_revoked` to respond when the lease is revoked.
+            LeaseExpired: it is too late. Use `call_when_revoked` to respond when the lease is
+                revoked.
             CheckpointFirst: the lease has a checkpoint, which must be reset to 0 first.
         """
         if not self.primary:
@@ -284,8 +289,8 @@ class Lessor:
         """Call ``callback`` with errors.LeaseNotFound once an expired lease has been revoked.
 
         If this member stops being the primary first, the error is NotPrimary. If either has already
-        happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests if too many
-        renewals are waiting for this lease.
+        happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests if too
+        many renewals are waiting for this lease.
         """
         if not self.primary or id not in self._leases:
             callback(errors.LeaseNotFound() if self.primary else NotPrimaryError())
@@ -311,8 +316,8 @@ class Lessor:
     def iter_key_batches(self, id: LeaseID, batch_size: int) -> Iterator[list[bytes]]:
         """Iterate over the keys attached to a lease, sorted.
 
-        If the lease does not exist, there are none. As in `iter_id_batches`, this processes `batch_size` keys at a
-        time, and some of the lists are empty.
+        If the lease does not exist, there are none. As in `iter_id_batches`, this processes
+        `batch_size` keys at a time, and some of the lists are empty.
         """
         lease = self.get(id)
         keys = list(lease.keys or ()) if lease is not None else []
@@ -341,9 +346,9 @@ class Lessor:
     def iter_id_batches(self, batch_size: int) -> Iterator[list[LeaseID]]:
         """Iterate over the IDs of all leases. As in etcd, the primary sorts them by remaining time.
 
-        Other members sort them by ID. There may be hundreds of thousands, so this processes `batch_size`
-        leases at a time, and some of the lists are empty. Leases can be added and removed in
-        between. The result contains those that existed when the first list was created.
+        Other members sort them by ID. There may be hundreds of thousands, so this processes
+        `batch_size` leases at a time, and some of the lists are empty. Leases can be added and
+        removed in between. The result contains those that existed when the first list was created.
         """
         leases, primary = list(self._leases.values()), self.primary
         # Keeping a tuple for each lease would make the garbage collector block the event loop.

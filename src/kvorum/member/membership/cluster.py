@@ -49,8 +49,8 @@ class RaftCluster:
     IDs in ``removed`` are never added again, because a removed member that is still running must
     not rejoin.
 
-    ``pending_replacement`` is a member that has yet to be added to replace one that was just removed. Any
-    other membership change cancels this.
+    ``pending_replacement`` is a member that has yet to be added to replace one that was just
+    removed. Any other membership change cancels this.
     """
 
     def __init__(

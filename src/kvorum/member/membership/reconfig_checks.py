@@ -1,7 +1,8 @@
 """The rules of ``--strict-reconfig-check``: would the cluster still have a quorum after a change?
 
 These are etcd's rules. Learners do not count. A member counts as started once it has published its
-name, and as connected if the local member has been connected to it for `HEALTH_INTERVAL_SECONDS` seconds.
+name, and as connected if the local member has been connected to it for `HEALTH_INTERVAL_SECONDS`
+seconds.
 
 For example, one of three voters is down. Adding a fourth voter would raise the quorum to three
 while only two are running, so the cluster could not commit anything until the new member has
@@ -20,7 +21,8 @@ HEALTH_INTERVAL_SECONDS: Final = 5.0
 """How long a member must have been connected to count as healthy, in seconds, as in etcd."""
 
 ConnectedPredicate = Callable[[MemberID], bool]
-"""Whether a member has been connected for `HEALTH_INTERVAL_SECONDS` seconds. True for the local member."""
+"""Whether a member has been connected for `HEALTH_INTERVAL_SECONDS` seconds. True for the local
+member."""
 
 
 def quorum_size(voters: int) -> int:

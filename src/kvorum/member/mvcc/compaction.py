@@ -54,8 +54,8 @@ class Compaction:
     """One compaction at revision `rev`.
 
     ``deleted`` counts the deleted records. ``done`` is set after the last phase, and ``abandoned``
-    if the compaction is stopped because the store's content was replaced. ``failpoint_delay`` is the time
-    that failpoints want the compaction to wait, in seconds.
+    if the compaction is stopped because the store's content was replaced. ``failpoint_delay`` is
+    the time that failpoints want the compaction to wait, in seconds.
     """
 
     def __init__(self, store: Store, rev: int, previous_rev: int, *, save_hash: bool) -> None:

@@ -46,9 +46,9 @@ class KeyValueHash(NamedTuple):
 class HashSpec(NamedTuple):
     """What a hash at revision ``rev`` must cover.
 
-    Of the revisions up to ``compact_rev``, those in ``superseded`` do not count, because a compaction at
-    ``rev`` would delete them. This includes such tombstones. If ``superseded`` is None, all revisions
-    count.
+    Of the revisions up to ``compact_rev``, those in ``superseded`` do not count, because a
+    compaction at ``rev`` would delete them. This includes such tombstones. If ``superseded`` is
+    None, all revisions count.
     """
 
     rev: int

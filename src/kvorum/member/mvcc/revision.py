@@ -12,8 +12,8 @@ bytes       field  meaning
 17          ``t``  the tombstone mark, only if the key was deleted
 ==========  =====  =============================================================
 
-Therefore ``a < b`` compares two revisions, and ``a < rev_lower_bound(n)`` means that the main revision of
-``a`` is below n.
+Therefore ``a < b`` compares two revisions, and ``a < rev_lower_bound(n)`` means that the main
+revision of ``a`` is below n.
 """
 
 from __future__ import annotations

@@ -308,9 +308,9 @@ class Store(StoreReader):
     async def _find_superseded(self, hash_rev: int, compact_rev: int) -> SortedRevisions | None:
         """Return the revisions up to `compact_rev` that do not count for a hash at `hash_rev`.
 
-        These are the revisions that a compaction at `hash_rev` would delete. But if it would not keep any
-        keys, everything counts that the last compaction has left. This is a quirk of etcd: see
-        hash.py. Returns None if there was no compaction yet.
+        These are the revisions that a compaction at `hash_rev` would delete. But if it would not
+        keep any keys, everything counts that the last compaction has left. This is a quirk of etcd:
+        see hash.py. Returns None if there was no compaction yet.
         """
         if compact_rev < 0:
             return None

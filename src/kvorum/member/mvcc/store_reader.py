@@ -55,8 +55,8 @@ class StoreSnapshot:
     """A snapshot of the store that contains all revisions below ``bound``.
 
     It lets a long read proceed in steps while writes continue. ``rev`` is the newest revision at
-    that time. The caller must keep a token in ``Store.active_reads`` until the read is finished, so that
-    later compactions wait for it.
+    that time. The caller must keep a token in ``Store.active_reads`` until the read is finished, so
+    that later compactions wait for it.
     """
 
     def __init__(self, store: StoreReader, rev: Revision, bound: bytes) -> None:
@@ -77,8 +77,8 @@ class StoreReader:
 
     ``rev`` is the newest revision, which is 1 in an empty store. ``compact_rev`` is the revision of
     the last compaction, and the oldest one that can be read. Invariant: ``compact_rev <= rev``.
-    ``max_record_size`` is the size of the largest record that was ever written or read from the log, in
-    bytes.
+    ``max_record_size`` is the size of the largest record that was ever written or read from the
+    log, in bytes.
     """
 
     def __init__(self, backend: BackendReader) -> None:
@@ -116,8 +116,8 @@ class StoreReader:
     def read_truncated_kvs(
         self, revs: Sequence[RevKey], max_value_bytes: int
     ) -> list[mvccpb.KeyValue]:
-        """Return the key-value pairs of these puts, with at least the first `max_value_bytes` bytes of each
-        value.
+        """Return the key-value pairs of these puts, with at least the first `max_value_bytes` bytes
+        of each value.
 
         Long keys, and the rest of long values, are omitted, so the time does not depend on their
         size.

@@ -23,9 +23,9 @@ MIN_CLUSTER_VERSION_HEADER: Final = "X-Min-Cluster-Version"
 RAFT_TO_HEADER: Final = "X-Raft-To"
 PEER_URLS_HEADER: Final = "X-PeerURLs"
 DB_FORMAT_HEADER: Final = "X-Kvorum-Database"
-"""The format of a database file (`kvorum.member.backend.raw_file_copy.RAW_COPY_FORMAT`). When a member opens a
-stream, this header says which format it can use in addition to bbolt's. With a snapshot, it says
-which format the file has. etcd ignores this header."""
+"""The format of a database file (`kvorum.member.backend.raw_file_copy.RAW_COPY_FORMAT`). When a
+member opens a stream, this header says which format it can use in addition to bbolt's. With a
+snapshot, it says which format the file has. etcd ignores this header."""
 HISTORY_HEADER: Final = "X-Kvorum-History"
 """The two numbers of the sender's `HistoryID`, separated by a space. etcd ignores this header."""
 

@@ -30,8 +30,8 @@ MAX_IDLE_CONNECTIONS: Final = 8
 IDLE_TIMEOUT_SECONDS: Final = 4.5
 """Seconds to keep an idle connection. etcd's peer port closes idle connections after 5 s. This
 client must close them earlier, because a request on a closing connection is lost, and only some
-requests can be retried. The time is longer than `TransportTiming.probe`, so that each probe can reuse the
-previous one's connection."""
+requests can be retried. The time is longer than `TransportTiming.probe`, so that each probe can
+reuse the previous one's connection."""
 
 _RETRYABLE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 """Methods that do not change anything, so that a lost request can be sent again."""
@@ -91,8 +91,8 @@ class HttpClient:
         one. If ``timeout`` is None, the caller has to limit the time.
 
         Raises ValueError if the URL, path or a header is malformed, and OSError if there is no
-        valid response: TimeoutError after ``timeout`` seconds, or ResponseTooLargeError if the body exceeds
-        ``max_body`` bytes.
+        valid response: TimeoutError after ``timeout`` seconds, or ResponseTooLargeError if the body
+        exceeds ``max_body`` bytes.
         """
         if self._closed:
             raise ConnectionAbortedError("the HTTP client is closed")
@@ -162,8 +162,8 @@ class _ConnectionPool:
         self, raw_headers: bytes, body: RequestBody, max_body: int, *, retryable: bool
     ) -> ClientResponse:
         """Send a request as soon as a connection is available."""
-        # Incremented before waiting for a connection, because `_remove_unused_pools` must not remove a
-        # pool with waiting requests.
+        # Incremented before waiting for a connection, because `_remove_unused_pools` must not
+        # remove a pool with waiting requests.
         self._active_requests += 1
         try:
             async with self._slots:
@@ -276,8 +276,8 @@ async def _stop_body_sender(sender: asyncio.Task[None], conn: HttpConnection) ->
 
 
 class _ResponseCollector:
-    """The `ResponseReceiver` of one request. ``response`` receives the response, or the error if there is
-    none."""
+    """The `ResponseReceiver` of one request. ``response`` receives the response, or the error if
+    there is none."""
 
     def __init__(self, max_body: int) -> None:
         self.response: asyncio.Future[ClientResponse] = asyncio.get_running_loop().create_future()
@@ -317,8 +317,8 @@ async def fetch_from_member(
     failure_message: str,
 ) -> T | None:
     """Send a request to each URL of a member until ``parse`` accepts a response. Return the result
-    of ``parse``, or None if no response is accepted. ``failure_message`` is logged for each URL that
-    fails."""
+    of ``parse``, or None if no response is accepted. ``failure_message`` is logged for each URL
+    that fails."""
     for url in member.peer_urls:
         try:
             return parse(await http.request("GET", url, path, timeout=timeout))

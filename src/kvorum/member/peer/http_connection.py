@@ -1,4 +1,5 @@
-"""A client's HTTP/1.1 connection. httptools parses the response, and a `ResponseReceiver` receives it.
+"""A client's HTTP/1.1 connection. httptools parses the response, and a `ResponseReceiver` receives
+it.
 
 A connection handles one request at a time. It has no timeouts, so the caller has to close it.
 """

@@ -97,7 +97,8 @@ def is_reverse_dial_upgrade(request: HttpRequest) -> bool:
 
 class PeerHttpHandler:
     """The HTTP handler of the peer port. `handle` serves the transport's own paths, and those added
-    with `mount`. The listener should use `PEER_LIMITS`, `should_stream_body` and `is_reverse_dial_upgrade`."""
+    with `mount`. The listener should use `PEER_LIMITS`, `should_stream_body` and
+    `is_reverse_dial_upgrade`."""
 
     def __init__(self, transport: RaftHttpTransport) -> None:
         self._transport = transport

@@ -20,8 +20,8 @@ class PostRejectedError(Exception):
 def check_post_response(
     ctx: TransportContext, peer_state: PeerState, response: ClientResponse, url: str
 ) -> None:
-    """Raise PostRejectedError unless the peer has accepted what was posted to the URL ``url``. Notify the
-    host if the peer reports that this member was removed from the cluster."""
+    """Raise PostRejectedError unless the peer has accepted what was posted to the URL ``url``.
+    Notify the host if the peer reports that this member was removed from the cluster."""
     if response.status == 204:
         return
     # Go ends error messages with a line break.

@@ -6,7 +6,8 @@ messages nor send it a database. If member A cannot connect to member B, B conne
 
 1. A writes a MsgUnreachable to the stream that B has opened. Members otherwise send this type only
    to themselves. It is never sent to etcd members.
-2. B connects to A at `REVERSE_PATH`, with the same headers as for a stream, and requests an upgrade.
+2. B connects to A at `REVERSE_PATH`, with the same headers as for a stream, and requests an
+   upgrade.
 3. A responds with 101. From then on, A is the client on this connection: B serves it as if A had
    connected to B's peer port.
 """
@@ -36,7 +37,8 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 class ReverseDialer(Dialer):
     """Connects to a peer by asking it to open the connection.
 
-    ``can_request_dial`` returns whether the peer can be asked now, and ``request_dial`` sends the request.
+    ``can_request_dial`` returns whether the peer can be asked now, and ``request_dial`` sends the
+    request.
     """
 
     def __init__(

@@ -148,8 +148,8 @@ class _IncomingSnapshot:
     async def save_and_deliver(
         self, first_chunk: bytes, chunks: AsyncIterator[bytes]
     ) -> HttpResponse:
-        """Store the database, which consists of ``first_chunk`` and then ``chunks``, and pass it to the
-        host."""
+        """Store the database, which consists of ``first_chunk`` and then ``chunks``, and pass it to
+        the host."""
         ctx = self._ctx
         if not self._is_index:
             self._log_start()
@@ -214,8 +214,8 @@ class _SnapshotTempFile:
     event loop. The thread runs one job at a time, so the file is never closed during a write."""
 
     def __init__(self, ctx: TransportContext, directory: Path, *, has_checksum: bool) -> None:
-        """With ``has_checksum``, the last 4 bytes are the CRC-32C of all bytes before them. They are
-        verified and removed."""
+        """With ``has_checksum``, the last 4 bytes are the CRC-32C of all bytes before them. They
+        are verified and removed."""
         self.size = 0
         """The current size of the file."""
         self._has_checksum = has_checksum

@@ -205,8 +205,8 @@ class SnapshotSender:
         }
         if snapshot.raw:
             headers[DB_FORMAT_HEADER] = RAW_COPY_FORMAT
-        # This is the timeout for connecting. While the body is being sent, `_SnapshotUploadBody` extends it,
-        # because a large database can take minutes.
+        # This is the timeout for connecting. While the body is being sent, `_SnapshotUploadBody`
+        # extends it, because a large database can take minutes.
         async with asyncio.timeout(ctx.timing.dial) as deadline:
             upload = _SnapshotUploadBody(snapshot, ctx.loop, deadline, ctx.timing.idle)
             return await http.request(

@@ -127,8 +127,8 @@ class StreamReader:
             stream = _IncomingStream(ctx, peer_state, conn, self._create_decoder())
             headers = ctx.identity.build_stream_headers(peer_state.member).items()
             conn.start_request(stream, encode_request_headers("GET", url, path, headers, 0))
-            # `_IncomingStream` closes a stream that receives no data, even before its headers. If the
-            # peer can connect instead, use a shorter timeout.
+            # `_IncomingStream` closes a stream that receives no data, even before its headers. If
+            # the peer can connect instead, use a shorter timeout.
             timeout = ctx.timing.dial if self._dialer.reverse.can_request_dial() else None
             async with asyncio.timeout(timeout):
                 await asyncio.shield(stream.started)
@@ -267,8 +267,8 @@ class _IncomingStream:
     # --- closing --------------------------------------------------------------------------------
 
     def _check_idle(self, grace_expired: bool) -> None:
-        """End a stream that has received no data for `TransportTiming.idle`. ``grace_expired`` is set once `_IDLE_GRACE_SECONDS`
-        has passed since then."""
+        """End a stream that has received no data for `TransportTiming.idle`. ``grace_expired`` is
+        set once `_IDLE_GRACE_SECONDS` has passed since then."""
         loop = self._ctx.loop
         deadline = self.last_received_at + self._ctx.timing.idle
         if deadline > loop.time():

@@ -100,8 +100,8 @@ class StreamWriter:
         return True
 
     def flush(self) -> None:
-        """Write waiting messages at once, up to `BURST_BYTES` bytes. Nothing is written while the peer
-        reads too slowly, or during a pause (`CATCH_UP_DELAY_FACTOR`)."""
+        """Write waiting messages at once, up to `BURST_BYTES` bytes. Nothing is written while the
+        peer reads too slowly, or during a pause (`CATCH_UP_DELAY_FACTOR`)."""
         response = self._response
         if (
             not self._queue
@@ -152,8 +152,8 @@ class StreamWriter:
     def _resume_writing(self) -> None:
         self._paused = False
         self.flush()
-        # `RaftHttpTransport.send` clears the encoded runs after its own flushes. This flush can happen at
-        # any time.
+        # `RaftHttpTransport.send` clears the encoded runs after its own flushes. This flush can
+        # happen at any time.
         self._ctx.entry_cache.clear()
 
     def _schedule_heartbeat(self) -> None:

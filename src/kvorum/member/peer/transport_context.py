@@ -1,4 +1,5 @@
-"""State shared by the parts of a transport: `TransportContext` for all of them, `PeerState` for one peer."""
+"""State shared by the parts of a transport: `TransportContext` for all of them, `PeerState` for one
+peer."""
 
 from __future__ import annotations
 
@@ -53,8 +54,8 @@ class TransportTiming(NamedTuple):
     lost or late. It must be the same on all members, because each sends heartbeats for the other's
     ``idle``."""
     redial: float = 0.1
-    """Minimum interval between two attempts to open the same stream, and the initial backoff while a
-    peer is not responding (`ReconnectBackoff`)."""
+    """Minimum interval between two attempts to open the same stream, and the initial backoff while
+    a peer is not responding (`ReconnectBackoff`)."""
     post: float = 5.0
     """Timeout for posting a message, including the response. etcd has none."""
     probe: float = 4.0

@@ -63,8 +63,8 @@ class TransportHost(Protocol):
         """Process a raft message from a peer. The host passes it to its state machine in this or
         the next event loop iteration.
 
-        Raises RemovedMemberError if the sender was removed from the cluster, and WrongRecipientError if the
-        message is addressed to another member.
+        Raises RemovedMemberError if the sender was removed from the cluster, and
+        WrongRecipientError if the message is addressed to another member.
         """
 
     async def receive_snapshot(self, message: Message, database: Path) -> None:
@@ -72,8 +72,8 @@ class TransportHost(Protocol):
         format. The host moves or deletes the file. If this raises an exception, the transport
         deletes the file if it still exists.
 
-        Raises RemovedMemberError and WrongRecipientError like `receive`, and SnapError or OSError if the
-        database cannot be used or stored.
+        Raises RemovedMemberError and WrongRecipientError like `receive`, and SnapError or OSError
+        if the database cannot be used or stored.
         """
 
     async def receive_key_index(self, message: Message, index: Path) -> None:

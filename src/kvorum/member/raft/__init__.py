@@ -46,8 +46,8 @@ The modules, in reading order
   log.
 - ``core``: a member's state and roles.
 - ``step``: selects the function that handles a message. These functions are in ``election``,
-  ``follower``, ``replication``, ``heartbeat``, ``read_index`` (with ``read_only``) and ``membership``
-  (with ``confchange``).
+  ``follower``, ``replication``, ``heartbeat``, ``read_index`` (with ``read_only``) and
+  ``membership`` (with ``confchange``).
 - ``rawnode``: the interface to the server.
 - ``message_validation``: the server's checks of messages from peers, before raft sees them.
 - ``codec``, ``protobuf_wire``, ``entry_size``: encoding, decoding and encoded sizes.

@@ -166,8 +166,8 @@ def on_vote_request(r: Raft, m: Message) -> None:
         r.send(Message(response_type, to=m.from_, term=r.term, reject=True))
         return
     r.logger.info(format_vote_log_line(r, m, "cast"))
-    # The response carries the term of the request. A pre-candidate requests votes for a term that no member
-    # has entered yet, and would ignore a response from an older term as late.
+    # The response carries the term of the request. A pre-candidate requests votes for a term that
+    # no member has entered yet, and would ignore a response from an older term as late.
     r.send(Message(response_type, to=m.from_, term=m.term))
     if m.type is MsgType.VOTE:
         assert r.vote in (NONE, m.from_), (r.vote, m.from_)

@@ -217,8 +217,8 @@ class RaftLog:
         return last
 
     def _find_first_new_index(self, log_slice: LogSlice) -> Index | None:
-        """Return the index of the first entry in ``log_slice`` that this log lacks, or None if it has
-        all."""
+        """Return the index of the first entry in ``log_slice`` that this log lacks, or None if it
+        has all."""
         if not log_slice.entries:
             return None
         # The common case: all entries come after the end of this log.
@@ -267,7 +267,8 @@ class RaftLog:
         if snapshot is not None and snapshot.metadata.index == index:
             self._logger.debug(f"entry at index {index} matched unstable snapshot; ignoring")
         elif not 0 <= position < len(self.unstable):
-            # This is normal, because several writes can cover the same entry (see ``PendingWrite``).
+            # This is normal, because several writes can cover the same entry (see
+            # ``PendingWrite``).
             self._logger.debug(f"entry at index {index} missing from unstable log; ignoring")
         elif (term := self.unstable[position].term) != last.term:
             self._logger.info(
@@ -299,9 +300,9 @@ class RaftLog:
     def maybe_commit(self, entry_id: EntryID) -> bool:
         """Commit entries up to ``entry_id`` if this log contains it.
 
-        Return whether the commit index has increased. ``entry_id.term`` is the leader's current term.
-        Entries from earlier terms are committed only indirectly, with a later entry of the current
-        term (section 5.4.2, figure 8).
+        Return whether the commit index has increased. ``entry_id.term`` is the leader's current
+        term. Entries from earlier terms are committed only indirectly, with a later entry of the
+        current term (section 5.4.2, figure 8).
         """
         if entry_id.index > self.committed and self.term(entry_id.index) == entry_id.term:
             self.committed = entry_id.index

@@ -1,8 +1,8 @@
 """Checks whether a message can really come from another member, before it is passed to raft.
 
 Raft trusts its messages. A term of 2**64 - 1, or a commit index beyond the log, would stop a
-member, and stop it again on every restart. ``validate_message`` detects messages that no member would send. It
-cannot detect forged messages that look like real ones.
+member, and stop it again on every restart. ``validate_message`` detects messages that no member
+would send. It cannot detect forged messages that look like real ones.
 """
 
 from __future__ import annotations

@@ -83,8 +83,8 @@ def iter_fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
             pos += _FIXED_SIZES[wire_type]
         else:
             raise DecodeError(f"wire type {wire_type} is not supported")
-        # Check the length before the caller uses the content, because a slice beyond the end would be
-        # too short without raising an error.
+        # Check the length before the caller uses the content, because a slice beyond the end would
+        # be too short without raising an error.
         if pos > end:
             raise DecodeError("truncated field")
         yield tag >> 3, 0, start, pos
@@ -104,8 +104,8 @@ def read_repeated_uints(buf: bytes, value: int, pos: int, end: int) -> list[int]
     """Return the values that one field adds to a repeated integer.
 
     Protobuf allows either one field per value, or a single field with all values ("packed").
-    ``value``, ``pos`` and ``end`` come from ``iter_fields``: the field's value, and the start and end of
-    its content.
+    ``value``, ``pos`` and ``end`` come from ``iter_fields``: the field's value, and the start and
+    end of its content.
     """
     # A field without content has a single value.
     if pos == end:

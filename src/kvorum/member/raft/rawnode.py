@@ -99,8 +99,8 @@ class RawNode:
     def step(self, m: Message) -> None:
         """Handle a message from a peer.
 
-        Raises StepPeerNotFoundError for a response from a member that is not in the configuration, and
-        ProposalDroppedError if a proposal cannot be accepted at the moment.
+        Raises StepPeerNotFoundError for a response from a member that is not in the configuration,
+        and ProposalDroppedError if a proposal cannot be accepted at the moment.
         """
         if m.type in RESPONSE_MSGS and m.from_ not in self.raft.tracker.progress:
             raise StepPeerNotFoundError
@@ -109,8 +109,8 @@ class RawNode:
     def read_index(self, context: bytes) -> None:
         """Request the index that must be applied before a linearizable read can be served.
 
-        ``take_read_states`` later returns it with the same ``context``. If there is no leader, or if a
-        message is lost, the response never comes, so retry after some time.
+        ``take_read_states`` later returns it with the same ``context``. If there is no leader, or
+        if a message is lost, the response never comes, so retry after some time.
         """
         step(self.raft, Message(MsgType.READ_INDEX, entries=[Entry(data=context)]))
 
@@ -141,7 +141,8 @@ class RawNode:
     # --- output
 
     def has_output(self) -> bool:
-        """Whether ``take_messages``, ``take_read_states`` or ``take_unstable`` would return anything."""
+        """Whether ``take_messages``, ``take_read_states`` or ``take_unstable`` would return
+        anything."""
         r = self.raft
         log, previous = r.log, self._hard_state
         return bool(

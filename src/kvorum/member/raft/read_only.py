@@ -22,8 +22,9 @@ from kvorum.member.raft.types import Message
 class ReadOnlyOption(Enum):
     """How a leader verifies that it is still the leader before it serves reads.
 
-    SAFE checks with a quorum. LEASE_BASED assumes that no other member is elected while the followers hear
-    from this leader. That is true only if the clocks of all members run at about the same speed.
+    SAFE checks with a quorum. LEASE_BASED assumes that no other member is elected while the
+    followers hear from this leader. That is true only if the clocks of all members run at about the
+    same speed.
     """
 
     SAFE = "safe"

@@ -22,9 +22,9 @@ def broadcast_append(r: Raft) -> None:
 def send_append(r: Raft, to: MemberID, *, send_if_empty: bool = True) -> bool:
     """Send ``to`` its missing entries, or a snapshot if these entries are compacted.
 
-    A member that has all entries gets an empty append with the commit index, unless ``send_if_empty`` is
-    false. Returns whether a message was sent. Nothing is sent while the member's progress is
-    paused.
+    A member that has all entries gets an empty append with the commit index, unless
+    ``send_if_empty`` is false. Returns whether a message was sent. Nothing is sent while the
+    member's progress is paused.
     """
     pr = r.tracker.progress[to]
     if pr.is_paused():
@@ -102,8 +102,8 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
     if m.reject:
         _on_append_rejected(r, m, pr)
         return
-    # A repeated acknowledgement does not increase ``match``. But if it responds to a probe, it confirms
-    # that the logs match there, so replication can start.
+    # A repeated acknowledgement does not increase ``match``. But if it responds to a probe, it
+    # confirms that the logs match there, so replication can start.
     probe_acked = pr.state is ProgressState.PROBE and pr.match == m.index
     if not pr.maybe_update_match(m.index) and not probe_acked:
         return

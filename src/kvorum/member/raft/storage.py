@@ -85,7 +85,8 @@ class MemoryStorage:
         self._hard_state = state
 
     def apply_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace everything with ``snapshot``. Raises SnapshotOutOfDateError if it is not newer."""
+        """Replace everything with ``snapshot``. Raises SnapshotOutOfDateError if it is not
+        newer."""
         meta = snapshot.metadata
         current_index = self._snapshot.metadata.index
         # At index 0 there is no log yet. A new member can receive its first configuration this way.
@@ -103,8 +104,8 @@ class MemoryStorage:
     ) -> Snapshot:
         """Create, store and return a snapshot at ``index``, which must have been applied.
 
-        By default, the previous snapshot's configuration is kept. Raises SnapshotOutOfDateError if the
-        previous snapshot is not older.
+        By default, the previous snapshot's configuration is kept. Raises SnapshotOutOfDateError if
+        the previous snapshot is not older.
         """
         current = self._snapshot.metadata
         if index <= current.index:
@@ -121,8 +122,8 @@ class MemoryStorage:
     def compact(self, index: Index) -> None:
         """Delete the entries up to and including ``index``, which must have been applied.
 
-        Raises LogCompactedError if they were already deleted. The cost is proportional to the number of
-        remaining entries, because the list moves them to its front.
+        Raises LogCompactedError if they were already deleted. The cost is proportional to the
+        number of remaining entries, because the list moves them to its front.
         """
         if index < self._first:
             raise LogCompactedError
@@ -138,8 +139,8 @@ class MemoryStorage:
     def append(self, entries: Sequence[Entry]) -> None:
         """Append consecutive ``entries``, replacing all stored entries from the first new index on.
 
-        Entries that are already compacted are skipped. Raises InvariantViolationError if there would be
-        a gap before the first one.
+        Entries that are already compacted are skipped. Raises InvariantViolationError if there
+        would be a gap before the first one.
         """
         if not entries:
             return

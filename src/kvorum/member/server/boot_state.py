@@ -65,8 +65,8 @@ class BootState:
 class BootstrappedCluster(NamedTuple):
     """The ids of a member without a log, and the members of its cluster.
 
-    In a new cluster, ``initial_members`` contains all members, including this one, sorted by id. In a running
-    cluster, ``initial_members`` is empty, and ``remotes`` contains the other members.
+    In a new cluster, ``initial_members`` contains all members, including this one, sorted by id. In
+    a running cluster, ``initial_members`` is empty, and ``remotes`` contains the other members.
     """
 
     member: MemberID

@@ -134,8 +134,9 @@ class EventDispatcher:
         self._state.header.set_term(term)
         if leader != self._last_leader:
             self._record_leader(leader, is_leader)
-        # The lessor becomes primary some time after the member becomes leader (`LeaseClockStarter`), but
-        # it must stop immediately: a new leader may already be renewing the same leases.
+        # The lessor becomes primary some time after the member becomes leader
+        # (`LeaseClockStarter`), but it must stop immediately: a new leader may already be renewing
+        # the same leases.
         if not is_leader and self._state.lessor.primary:
             self._call_and_report_errors(self._state.lessor.demote)
         if leader:
@@ -166,8 +167,8 @@ class EventDispatcher:
             self._call_and_report_errors(listener)
 
     def _call_and_report_errors(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` and report any exception. These functions serve clients, and an error in
-        one of them must not stop consensus."""
+        """Call ``callback`` and report any exception. These functions serve clients, and an error
+        in one of them must not stop consensus."""
         try:
             callback()
         except Exception as error:
@@ -273,8 +274,8 @@ class EventDispatcher:
         if self._peers.installer.is_installing:
             return
         self._maintenance.index_flush.flush_if_due()
-        # If the next commit has already begun, `_commit_point` belongs to that one, which is not on disk
-        # yet. It will be reported when it completes.
+        # If the next commit has already begun, `_commit_point` belongs to that one, which is not on
+        # disk yet. It will be reported when it completes.
         if backend.commit_count > self._prior_commits:
             index, term, conf_state = self._commit_point
             self._maintenance.snapshots.on_backend_commit(index, term, conf_state)

@@ -29,8 +29,8 @@ class TaskManager:
         self._stopped = False
 
     def call_every(self, seconds: float, callback: Callable[[], None]) -> None:
-        """Call ``callback`` every ``seconds``. Like Go's ticker, this keeps its phase: a late call does
-        not delay the next one, and missed calls are skipped."""
+        """Call ``callback`` every ``seconds``. Like Go's ticker, this keeps its phase: a late call
+        does not delay the next one, and missed calls are skipped."""
         due = self._loop.time() + seconds
 
         def on_timer() -> None:
@@ -85,8 +85,8 @@ class TaskManager:
                 caller.fail(Code.UNKNOWN, str(error))
 
         task = self.spawn(run_and_report_errors())
-        # If the task is canceled before its first step, `run_and_report_errors` never awaits `coroutine`, and Python
-        # would warn about a coroutine that was never awaited.
+        # If the task is canceled before its first step, `run_and_report_errors` never awaits
+        # `coroutine`, and Python would warn about a coroutine that was never awaited.
         task.add_done_callback(lambda _: coroutine.close())
         return task
 

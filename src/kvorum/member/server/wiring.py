@@ -282,8 +282,8 @@ def make_consensus_components(
         proposer=proposer,
         reads=reads,
         observer=deps.events,
-        # `make_peer_components` replaces this with the real transport. That transport calls a `ServerTransportHost`,
-        # which needs this object.
+        # `make_peer_components` replaces this with the real transport. That transport calls a
+        # `ServerTransportHost`, which needs this object.
         transport=NullTransport(),
         loop=loop,
     )
@@ -506,8 +506,8 @@ def subscribe_to_applied_batches(
     """Subscribe every component that reacts to applied batches.
 
     The order matters. `Responder` comes first, so that a client receives the response to its write
-    before watchers see the change. `Responder` also pins the revisions that large responses have yet
-    to read, and `CompactionRunner`, which comes later, must not delete these.
+    before watchers see the change. `Responder` also pins the revisions that large responses have
+    yet to read, and `CompactionRunner`, which comes later, must not delete these.
     """
     state, consensus, maintenance = components.state, components.consensus, components.maintenance
     raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed

@@ -65,8 +65,8 @@ def export_view_to_bolt(
 ) -> None:
     """Write the whole content of a view to a new bolt file, and sync it.
 
-    ``extra_items`` contains items to add at the end of each bucket. `kvorum.member.snap.bolt_export`
-    produces the same file as a stream of bytes.
+    ``extra_items`` contains items to add at the end of each bucket.
+    `kvorum.member.snap.bolt_export` produces the same file as a stream of bytes.
 
     Raises:
         FileExistsError: ``target`` already exists.

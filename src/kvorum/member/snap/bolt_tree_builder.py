@@ -1,9 +1,9 @@
 """Lays out the pages of a bolt tree from sorted keys.
 
 Items arrive in batches and are processed in columns (all keys, all sizes). Processing them one at a
-time would take a microsecond each in Python, or several seconds per gigabyte. `PageAllocator` only counts
-pages, to find out how large a file will be. `PageEncoder` also produces their content. Both lay
-out the same items in the same way.
+time would take a microsecond each in Python, or several seconds per gigabyte. `PageAllocator` only
+counts pages, to find out how large a file will be. `PageEncoder` also produces their content. Both
+lay out the same items in the same way.
 """
 
 from __future__ import annotations
@@ -180,8 +180,8 @@ class BranchPageBuilder:
 class PageAllocator:
     """Assigns page numbers, starting at ``first_page``, in the order in which pages are added.
 
-    This class does not produce their content. ``next_page`` is the number of the next page. ``root`` is
-    the root page of the whole file, or 0 until `add_root_bucket` has added it.
+    This class does not produce their content. ``next_page`` is the number of the next page.
+    ``root`` is the root page of the whole file, or 0 until `add_root_bucket` has added it.
     """
 
     validates_items = False

@@ -1,12 +1,13 @@
-"""Exports a backend as a bolt file in a separate process: ``python -m kvorum.member.snap.export_subprocess``.
+"""Exports a backend as a bolt file in a separate process: ``python -m
+kvorum.member.snap.export_subprocess``.
 
-Exporting a gigabyte takes several seconds of CPU time. In a thread of the member, this would compete with the
-event loop for the interpreter. A separate process can use another CPU core.
+Exporting a gigabyte takes several seconds of CPU time. In a thread of the member, this would
+compete with the event loop for the interpreter. A separate process can use another CPU core.
 
 Arguments: the path of the database, and the size of its memory map in bytes. Standard output: an
 empty line once the view is open (until then, the member must not replace the file); then a line of
-JSON with the size of the bolt file in bytes and the content of the metadata buckets in hex; then the
-bolt file.
+JSON with the size of the bolt file in bytes and the content of the metadata buckets in hex; then
+the bolt file.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ def encode_export_header(size: int, contents: BucketContents) -> bytes:
 
 
 def decode_export_header(line: bytes) -> tuple[int, BucketContents]:
-    """Decode a line from `encode_export_header`: the size of the bolt file, and the metadata buckets.
+    """Decode a line from `encode_export_header`: the size of the bolt file, and the metadata
+    buckets.
 
     Raises ValueError for any other line, such as an empty one from a process that has exited.
     """

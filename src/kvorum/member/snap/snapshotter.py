@@ -194,8 +194,8 @@ class SnapshotFiles:
 def read_snapshot(path: Path) -> Snapshot:
     """Return the snapshot in a ``.snap`` file.
 
-    Raises `CorruptSnapshotError` if the file is unreadable, empty or truncated, or does not match its
-    checksum.
+    Raises `CorruptSnapshotError` if the file is unreadable, empty or truncated, or does not match
+    its checksum.
     """
     try:
         content = path.read_bytes()

@@ -20,8 +20,8 @@ def create_first_segment(directory: Path, header: bytes, segment_size: int) -> i
     kept, such as ``lost+found`` if the directory is a mount point.
 
     The segment is synced before it gets its final name, but the name itself is not synced. Returns
-    the locked file descriptor. Raises `LogExistsError`, `SegmentLockedError`, `WALWriteError` or OSError. If a
-    ``.tmp`` file remains after an error, the next attempt reuses it.
+    the locked file descriptor. Raises `LogExistsError`, `SegmentLockedError`, `WALWriteError` or
+    OSError. If a ``.tmp`` file remains after an error, the next attempt reuses it.
     """
     if segment_names.wal_exists(directory):
         raise LogExistsError(directory, "the directory already contains a log")

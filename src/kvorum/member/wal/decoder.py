@@ -77,8 +77,8 @@ class Decoder:
     the chain's value there. CRC records are checked, but not returned.
 
     Raises `UnexpectedEOFError` for corruption at the end that an interrupted write can cause, and
-    `CorruptLogError` for all other corruption. In both cases, ``offset`` is the end of the last intact
-    record.
+    `CorruptLogError` for all other corruption. In both cases, ``offset`` is the end of the last
+    intact record.
     """
 
     def __init__(self, sources: list[ReadableSegment]) -> None:
@@ -117,8 +117,8 @@ class Decoder:
         """Iterate over the records of one segment.
 
         A member reads its whole log here at startup, so records are not parsed. Instead, the bytes
-        before the data are compared with those of a valid record. If they differ, `_parse_and_verify_frame`
-        parses the record.
+        before the data are compared with those of a valid record. If they differ,
+        `_parse_and_verify_frame` parses the record.
         """
         read = source.file.read
         while (header := read(FRAME_HEADER_SIZE)) and header != _END_MARKER:
@@ -160,9 +160,9 @@ class Decoder:
     ) -> tuple[int, bytes]:
         """Parse a record that does not have the usual encoding, and return (type, data).
 
-        Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the corruption. That is
-        possible only in the last segment, because the others were synced before the next one was
-        created.
+        Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the
+        corruption. That is possible only in the last segment, because the others were synced before
+        the next one was created.
         """
         try:
             return self._parse_and_verify_record(body[:length])

@@ -54,7 +54,8 @@ class CRCMismatchError(CorruptLogError):
 class UnexpectedEOFError(WALError):
     """Raised when a segment ends in the middle of a record, as after an interrupted write.
 
-    `repair` removes such a record from the last segment. In an earlier segment, it means corruption.
+    `repair` removes such a record from the last segment. In an earlier segment, it means
+    corruption.
     """
 
 

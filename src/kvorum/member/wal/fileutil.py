@@ -73,7 +73,8 @@ def open_preallocated(path: Path, size: int) -> int:
     """
     fd = open_locked(path, os.O_RDWR | os.O_CREAT)
     try:
-        # A previous process may have written the header of a segment here without renaming the file.
+        # A previous process may have written the header of a segment here without renaming the
+        # file.
         os.ftruncate(fd, 0)
         preallocate(fd, size)
     except OSError:

@@ -1,8 +1,8 @@
 """Caches the parts of an entry's frame that depend only on the length of the entry.
 
 For entries of the same length, the bytes around them are the same except for the checksum. Fifteen
-out of sixteen checksums take five bytes as a varint, and the cached layouts assume this. Frames with
-shorter checksums are written by `record.encode_frame` and read by `record.parse_record`.
+out of sixteen checksums take five bytes as a varint, and the cached layouts assume this. Frames
+with shorter checksums are written by `record.encode_frame` and read by `record.parse_record`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _CRC_END: Final = 3 + _CRC_SIZE
 class WriteFrameLayout(NamedTuple):
     """The bytes around an entry of a certain length.
 
-    A frame consists of ``header``, checksum, ``data_header``, encoded entry and ``padding``. Its total
-    size is ``size`` bytes.
+    A frame consists of ``header``, checksum, ``data_header``, encoded entry and ``padding``. Its
+    total size is ``size`` bytes.
     """
 
     header: bytes
@@ -41,10 +41,10 @@ class WriteFrameLayout(NamedTuple):
 class ReadFrameLayout(NamedTuple):
     """What a length word says about the record after it.
 
-    The record has ``length`` bytes, or ``padded_length`` including padding. If its checksum takes five
-    bytes, it is followed by ``data_header``, which is the tag and length of the data, and the data
-    starts at ``data_start``. Some lengths are impossible for such a record. For these, ``data_header`` never
-    matches.
+    The record has ``length`` bytes, or ``padded_length`` including padding. If its checksum takes
+    five bytes, it is followed by ``data_header``, which is the tag and length of the data, and the
+    data starts at ``data_start``. Some lengths are impossible for such a record. For these,
+    ``data_header`` never matches.
     """
 
     length: int
@@ -91,7 +91,8 @@ class ReadFrameLayoutCache(dict[bytes, ReadFrameLayout]):
 
 
 def _locate_record_data(record_length: int) -> tuple[int, bytes]:
-    """Return ``data_start`` and ``data_header`` of the `ReadFrameLayout` for a record of this length."""
+    """Return ``data_start`` and ``data_header`` of the `ReadFrameLayout` for a record of this
+    length."""
     # The length of the data depends on how many bytes that length itself takes.
     for varint_size in range(1, 9):
         length = record_length - _CRC_END - 1 - varint_size

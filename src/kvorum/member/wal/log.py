@@ -13,7 +13,8 @@ itself::
     ...                                         # call fdatasync(fd) and measure the time
     written, synced = log.finish_external_sync(seconds, None)
 
-Responses and messages that depend on a batch must wait until ``write`` or ``finish_external_sync`` has returned.
+Responses and messages that depend on a batch must wait until ``write`` or ``finish_external_sync``
+has returned.
 """
 
 from __future__ import annotations
@@ -112,7 +113,8 @@ class WAL:
 
         Only the last one, the tail, is written.
         """
-        # `release_locks_to` runs on the event loop while a cut may add a segment in the log's thread.
+        # `release_locks_to` runs on the event loop while a cut may add a segment in the log's
+        # thread.
         self._segments_lock = threading.Lock()
         self._segment_size = segment_size
         self._no_fsync = unsafe_no_fsync
@@ -139,8 +141,8 @@ class WAL:
         """Create a log that is ready for appending.
 
         A rename makes it visible only when it is complete. ``metadata`` is repeated in every
-        segment. ``segment_size`` is in bytes. Raises `LogExistsError`, or `WALWriteError` if the disk
-        reports an error.
+        segment. ``segment_size`` is in bytes. Raises `LogExistsError`, or `WALWriteError` if the
+        disk reports an error.
         """
         encoder = Encoder(metadata, segment_size=segment_size)
         # As in etcd, every log starts with the record of a snapshot at index 0.
@@ -191,9 +193,9 @@ class WAL:
     def read_all(self) -> ReadResult:
         """Read the log to its end, and make it ready for appending.
 
-        Raises `UnexpectedEOFError` for a torn record at the end, which `repair_torn_tail` removes, and other kinds
-        of `WALError` for corruption that must not be repaired. Everything after the last record is
-        overwritten with zeros.
+        Raises `UnexpectedEOFError` for a torn record at the end, which `repair_torn_tail` removes,
+        and other kinds of `WALError` for corruption that must not be repaired. Everything after the
+        last record is overwritten with zeros.
 
         When this returns, everything that was read is on disk. That may not have been the case
         before, because the previous process may have stopped between a write and its sync. Without
@@ -280,8 +282,8 @@ class WAL:
         """Write batches in the given order, with a single write and a single sync if there is no
         cut.
 
-        Raises `WALWriteError`. After that, the log refuses all writes, because it is unknown how much
-        of the failed write is on disk. A new process must read the log again.
+        Raises `WALWriteError`. After that, the log refuses all writes, because it is unknown how
+        much of the failed write is on disk. A new process must read the log again.
         """
         return self._run_write_operation(lambda: self._write_batches(batches))
 
@@ -289,13 +291,15 @@ class WAL:
         """Write batches, and leave the sync to the caller.
 
         At least one batch must need a sync, and none may contain a cut. Returns the file descriptor
-        to sync. The next call that writes must be `finish_external_sync`. Raises `WALWriteError`, like `write_all`.
+        to sync. The next call that writes must be `finish_external_sync`. Raises `WALWriteError`,
+        like `write_all`.
         """
         self._run_write_operation(lambda: self._write_unsynced(batches))
         return self._segments[-1].fd
 
     def finish_external_sync(self, seconds: float, error: OSError | None) -> WriteSyncDurations:
-        """Record that the sync requested by `begin_external_sync` took ``seconds``, or failed with ``error``.
+        """Record that the sync requested by `begin_external_sync` took ``seconds``, or failed with
+        ``error``.
 
         Raises `WALWriteError`, like `write_all`.
         """
@@ -364,8 +368,8 @@ class WAL:
         self._offset = offset
         self._preallocator = Preallocator(self.directory, self._segment_size)
         if offset == 0:
-            # `repair_torn_tail` has truncated the tail completely. Every segment needs its header, because a
-            # later start may read the log from here.
+            # `repair_torn_tail` has truncated the tail completely. Every segment needs its header,
+            # because a later start may read the log from here.
             self._buffer_chunks([header := encoder.encode_segment_header()], len(header))
 
     def _run_write_operation(self, operation: Callable[[], None]) -> WriteSyncDurations:
@@ -450,8 +454,8 @@ class WAL:
         assert cut.name.sequence == tail.name.sequence + 1, (cut.name, tail.name)
         # As in etcd, a finished segment ends with its last record.
         os.ftruncate(tail.fd, cut.size)
-        # The old segment must be complete on disk before a new one exists, because `repair_torn_tail` only
-        # repairs the end of the last one.
+        # The old segment must be complete on disk before a new one exists, because
+        # `repair_torn_tail` only repairs the end of the last one.
         self._fdatasync(tail)
         temp_path, fd = self._preallocator.take_file()
         segment = Segment(cut.name, fd)
@@ -558,7 +562,8 @@ def open_log(
 
 
 def _lock_segments(directory: Path, selected: list[SegmentName]) -> list[Segment]:
-    """Open and lock the ``selected`` segments. Raises `SegmentLockedError` if one is already locked."""
+    """Open and lock the ``selected`` segments. Raises `SegmentLockedError` if one is already
+    locked."""
     segments: list[Segment] = []
     with ExitStack() as stack:
         for name in selected:

@@ -15,9 +15,9 @@ lg = get_logger()
 class Preallocator:
     """Keeps one file of ``size`` bytes ready, which it creates in a separate thread.
 
-    The files alternate between the names ``0.tmp`` and ``1.tmp``, because the next file is created while the
-    previous one still has its temporary name. ``last_error`` is the error of the last attempt in the
-    thread, or None.
+    The files alternate between the names ``0.tmp`` and ``1.tmp``, because the next file is created
+    while the previous one still has its temporary name. ``last_error`` is the error of the last
+    attempt in the thread, or None.
     """
 
     def __init__(self, directory: Path, size: int) -> None:

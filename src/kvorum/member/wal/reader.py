@@ -68,8 +68,8 @@ class RecordCollector:
     def collect(self) -> None:
         """Read all records.
 
-        Raises the decoder's errors, and `CorruptLogError`, `EntryGapError`, `MetadataConflictError` or
-        `SnapshotMismatchError` if the records are inconsistent.
+        Raises the decoder's errors, and `CorruptLogError`, `EntryGapError`, `MetadataConflictError`
+        or `SnapshotMismatchError` if the records are inconsistent.
         """
         # Look up the method only once, because this loop may read a million entries at startup.
         add_entry = self._add_entry
@@ -84,8 +84,8 @@ class RecordCollector:
                 raise self._make_decode_error(kind, error) from error
 
     def build_result(self) -> ReadResult:
-        """Return the result. Raises `CorruptLogError` if there was no metadata, and `SnapshotNotFoundError`
-        if there was no record of ``start``."""
+        """Return the result. Raises `CorruptLogError` if there was no metadata, and
+        `SnapshotNotFoundError` if there was no record of ``start``."""
         start = self._start_snapshot
         if self._metadata is None:
             raise self._make_corruption_error("the log has no metadata record")
@@ -215,8 +215,8 @@ def verify_complete_history(directory: Path) -> None:
 
 
 def find_latest_snapshot(directory: Path) -> SnapshotRecord:
-    """Return the newest recorded snapshot up to the log's commit index, or `INITIAL_SNAPSHOT` if there is
-    none.
+    """Return the newest recorded snapshot up to the log's commit index, or `INITIAL_SNAPSHOT` if
+    there is none.
 
     As in etcd, snapshots above the commit index are ignored, because the log does not confirm that
     the entries they replace are committed. Raises `WALError` or OSError.

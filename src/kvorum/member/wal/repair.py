@@ -19,8 +19,8 @@ def repair_torn_tail(directory: Path) -> bool:
     """Truncate the last segment after its last intact record. Keep a copy as ``<name>.broken``.
 
     Returns whether anything was removed. Raises `CorruptLogError`, without changing anything, if an
-    interrupted write cannot explain the corruption. Also raises `LogNotFoundError`, `SegmentLockedError` and
-    OSError.
+    interrupted write cannot explain the corruption. Also raises `LogNotFoundError`,
+    `SegmentLockedError` and OSError.
     """
     path = directory / str(segment_names.list_segments(directory)[-1])
     # The lock prevents this from modifying the log of a running member, whose last record may be

@@ -80,8 +80,8 @@ def select_segments_after(directory: Path, index: int) -> list[SegmentName]:
     created, the log ended at or before ``index``, so older segments contain no later entries that
     are still valid.
 
-    Raises `LogNotFoundError` if the oldest segment starts too late, and `MissingSegmentError` if one is
-    missing.
+    Raises `LogNotFoundError` if the oldest segment starts too late, and `MissingSegmentError` if
+    one is missing.
     """
     assert index >= 0, index
     names = list_segments(directory)

@@ -68,8 +68,9 @@ class TlsAcceptor:
         allow_plaintext: bool = False,
     ) -> ProtocolFactory:
         """Return the protocol factory for a listener that does not handle TLS itself. Once
-        accepted, a connection continues with a protocol created by ``protocol_factory``. With ``allow_plaintext``,
-        clients without TLS are accepted, too, because etcd can serve http and https on one port."""
+        accepted, a connection continues with a protocol created by ``protocol_factory``. With
+        ``allow_plaintext``, clients without TLS are accepted, too, because etcd can serve http and
+        https on one port."""
         return lambda: PendingConnection(
             self, protocol_factory, can_accept, allow_plaintext=allow_plaintext
         )
@@ -192,8 +193,8 @@ class PendingConnection(asyncio.Protocol):
             self._acceptor.queue_handshake(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        # Without a timer, there were too many connections, which `can_accept` has already counted for
-        # the log.
+        # Without a timer, there were too many connections, which `can_accept` has already counted
+        # for the log.
         if self._timer is not None:
             self._reject(exc)
 

@@ -32,8 +32,8 @@ def find_trusted_chain_expiry(
     """Return the time until which a CA in ``trusted`` vouches for the certificate, or None if none
     does or if the certificate could sign others.
 
-    ``peer_chain`` contains the intermediate CAs that came with it. All certificates are in DER. Raises
-    various errors if one is malformed.
+    ``peer_chain`` contains the intermediate CAs that came with it. All certificates are in DER.
+    Raises various errors if one is malformed.
     """
     leaf = x509.load_der_x509_certificate(certificate)
     if _can_sign_certificates(leaf):
@@ -73,8 +73,8 @@ class _ChainVerifier:
     def find_chain_expiry(
         self, certificate: x509.Certificate, peer_chain: list[x509.Certificate], depth: int
     ) -> datetime | None:
-        """Return when the first CA above ``certificate`` expires, or None if its chain does not lead to a
-        trusted CA."""
+        """Return when the first CA above ``certificate`` expires, or None if its chain does not
+        lead to a trusted CA."""
         for issuer in self._trusted:
             if self._is_valid_issuer(issuer, depth) and _has_signed_certificate(
                 issuer, certificate

@@ -1,4 +1,5 @@
-"""Why TLS connections were rejected: the text that etcd logs, and a hint on how to fix the problem."""
+"""Why TLS connections were rejected: the text that etcd logs, and a hint on how to fix the
+problem."""
 
 from __future__ import annotations
 
@@ -10,8 +11,8 @@ from kvorum.common.types import Certificate
 from kvorum.net.tls.san_verification import AddressMismatchError, get_dns_names, get_ip_addresses
 
 MAX_LINES_PER_SECOND: Final = 10
-"""Maximum number of rejections to log per second. Further ones are only counted, so that a flood does
-not fill the disk."""
+"""Maximum number of rejections to log per second. Further ones are only counted, so that a flood
+does not fill the disk."""
 
 lg = get_logger()
 

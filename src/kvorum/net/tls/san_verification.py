@@ -72,9 +72,9 @@ def _normalize_ip(text: str) -> str:
 
 
 async def verify_peer_address(certificate: Certificate, address: str) -> None:
-    """Raise AddressMismatchError unless the certificate is valid for the address: it must contain the
-    address, or a host name that has this address. A certificate without addresses and host names is
-    valid everywhere.
+    """Raise AddressMismatchError unless the certificate is valid for the address: it must contain
+    the address, or a host name that has this address. A certificate without addresses and host
+    names is valid everywhere.
 
     As in etcd, a host name matches if either the forward or the reverse lookup says so. Forward
     lookups come first, because names that the cluster uses resolve quickly.

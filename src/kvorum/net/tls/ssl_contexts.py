@@ -57,7 +57,8 @@ encrypt anything before it has accepted the server's certificate. OpenSSL's serv
 
 
 class ClientSslObject(AlertSendingSslObject):
-    """The TLS state of an outgoing connection. ``check_certificate`` is set right after its creation."""
+    """The TLS state of an outgoing connection. ``check_certificate`` is set right after its
+    creation."""
 
     check_certificate: Callable[[ssl.SSLObject], None]
 

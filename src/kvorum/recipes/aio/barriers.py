@@ -60,12 +60,12 @@ class AsyncBarrier:
         """Wait for the other parties. Return a number from 0 to ``parties - 1``, which is different
         for each party.
 
-        Raises WaitTimeout, which is a TimeoutError, if they have not all arrived within `timeout` seconds;
-        by default, this waits indefinitely. This party then does not count.
+        Raises WaitTimeout, which is a TimeoutError, if they have not all arrived within `timeout`
+        seconds; by default, this waits indefinitely. This party then does not count.
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
-        whether it was released in the meantime, and otherwise arrives again. It may have been counted
-        if it raises LeaseLost, because that history was compacted, or Unavailable.
+        whether it was released in the meantime, and otherwise arrives again. It may have been
+        counted if it raises LeaseLost, because that history was compacted, or Unavailable.
         """
         context = RecipeCallContext(self._db, f"barrier {self._name!r}", timeout)
         arrivals: list[tuple[str, int]] = []

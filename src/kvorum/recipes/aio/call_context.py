@@ -96,7 +96,8 @@ class RecipeCallContext:
                 continue
 
     async def sleep_within_deadline(self, duration: float) -> None:
-        """Wait for this many seconds, or for the time that is left. Raises WaitTimeout if none is left."""
+        """Wait for this many seconds, or for the time that is left. Raises WaitTimeout if none is
+        left."""
         await sleep(self._clamp_to_deadline(duration))
 
     async def back_off(self) -> None:
@@ -123,8 +124,9 @@ class RecipeCallContext:
     # --- waiting for a server -------------------------------------------------------------------
 
     async def wait_before_retry(self, error: Error) -> None:
-        """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the time
-        is up or the client has never reached a server, in which case its address may be wrong."""
+        """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the
+        time is up or the client has never reached a server, in which case its address may be
+        wrong."""
         if not self._view.session.revision:
             raise convert_error(error, Unavailable) from None
         self._check_lease()
@@ -227,7 +229,8 @@ class RecipeCallContext:
                 async with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
                     self.lease = lease
                     acquired = await acquire(lease)
-                    # Before the check, so that no loss goes unnoticed by both the check and `notify_lost`.
+                    # Before the check, so that no loss goes unnoticed by both the check and
+                    # `notify_lost`.
                     entered.append(lease)
                     if lease.held:
                         yield acquired

@@ -35,9 +35,9 @@ class AsyncCounter:
     async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Add `amount`, which may be negative, and return the new value.
 
-        This waits for up to `timeout` seconds; by default, indefinitely. It then raises WaitTimeout if
-        other processes were always quicker, Unavailable if no server responded, or OutcomeUnknown
-        if it could not find out whether the amount was added.
+        This waits for up to `timeout` seconds; by default, indefinitely. It then raises WaitTimeout
+        if other processes were always quicker, Unavailable if no server responded, or
+        OutcomeUnknown if it could not find out whether the amount was added.
         """
         amount = check_int("amount", amount, INT64_MIN)
         context = RecipeCallContext(self._db, self._description, timeout)

@@ -40,9 +40,9 @@ class AsyncPartitions:
                 for partition in await share.rebalance():
                     process(partition.number)
 
-    A running worker gives up partitions only in `AsyncPartitionAssignment.rebalance`, so a handover never
-    interrupts its work. Partitions move only when that makes the shares more even. If a worker
-    dies, its partitions become free after ``ttl`` seconds.
+    A running worker gives up partitions only in `AsyncPartitionAssignment.rebalance`, so a handover
+    never interrupts its work. Partitions move only when that makes the shares more even. If a
+    worker dies, its partitions become free after ``ttl`` seconds.
 
     A worker that freezes for longer than ``ttl`` may continue without its partitions; `Place`
     explains how to prevent late writes. All workers must use the same `count`, which can be up to
@@ -110,9 +110,9 @@ class AsyncPartitionAssignment:
         and return those that it now has, in order. Call this regularly, between units of work,
         because new workers get no partitions until the others have called it.
 
-        If the worker has no partition, this waits for one, and raises WaitTimeout after `timeout` seconds;
-        by default, it waits indefinitely. Raises LeaseLost if the worker's lease was lost. After an
-        error, continue only with partitions that are still ``held``.
+        If the worker has no partition, this waits for one, and raises WaitTimeout after `timeout`
+        seconds; by default, it waits indefinitely. Raises LeaseLost if the worker's lease was lost.
+        After an error, continue only with partitions that are still ``held``.
         """
         context = RecipeCallContext(
             self._db, f"a partition of {self._name!r}", timeout, self._lease

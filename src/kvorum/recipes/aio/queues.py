@@ -174,8 +174,8 @@ class AsyncQueue(Generic[V]):
             while True:
                 change = await context.wait_for_event(changes)
                 is_job = change.key.startswith(f"{self._name}/jobs/")
-                # A worker that has finished a job deletes it and then its marker, in one transaction.
-                # If only the marker is deleted, the job is free again.
+                # A worker that has finished a job deletes it and then its marker, in one
+                # transaction. If only the marker is deleted, the job is free again.
                 if change.entry is None:
                     if is_job:
                         finished_id = _parse_job_id(change.key)

@@ -40,8 +40,8 @@ class AsyncRateLimiter:
     async def wait(self, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait until the limit allows one more call, even through outages, and count that call.
 
-        Raises WaitTimeout, which is a TimeoutError, if that does not happen within `timeout` seconds. By
-        default, this waits indefinitely; 0 checks once.
+        Raises WaitTimeout, which is a TimeoutError, if that does not happen within `timeout`
+        seconds. By default, this waits indefinitely; 0 checks once.
         """
         context = RecipeCallContext(self._db, f"the rate limit {self._name!r}", timeout)
         # Calls are numbered, and each has a key with its time. This key holds the next number.

@@ -25,10 +25,10 @@ class AsyncSemaphore:
     Permits are granted in the order in which they were requested. If a holder dies, its permit
     becomes free after ``ttl`` seconds.
 
-    All processes must use the same number of `permits`. A holder that freezes for longer than ``ttl``
-    may continue without its permit; `Claim` explains how to prevent late writes. Every waiting
-    process is notified whenever another one joins or leaves the queue, so no more than a few
-    hundred should wait. Do not create other keys that start with ``name + "/"``.
+    All processes must use the same number of `permits`. A holder that freezes for longer than
+    ``ttl`` may continue without its permit; `Claim` explains how to prevent late writes. Every
+    waiting process is notified whenever another one joins or leaves the queue, so no more than a
+    few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
@@ -45,9 +45,10 @@ class AsyncSemaphore:
     ) -> AbstractAsyncContextManager[Claim]:
         """Wait for a free permit, and hold it while the ``async with`` block runs.
 
-        Raises WaitTimeout if there is none within `timeout` seconds. By default, this waits indefinitely;
-        0 tries once. If the process dies, the permit becomes free after `ttl` seconds. If the permit
-        is lost during the block, `on_lost` is called, and the end of the block raises LeaseLost.
+        Raises WaitTimeout if there is none within `timeout` seconds. By default, this waits
+        indefinitely; 0 tries once. If the process dies, the permit becomes free after `ttl`
+        seconds. If the permit is lost during the block, `on_lost` is called, and the end of the
+        block raises LeaseLost.
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, the process
         continues at the end of the queue.
@@ -128,8 +129,8 @@ async def _acquire_in_order(
     timeout: float | None,  # noqa: ASYNC109
     on_lost: Callable[[], object] | None,
 ) -> AsyncIterator[Claim]:
-    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than ``permits`` keys
-    under ``blocker_prefix`` are older than that key."""
+    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than
+    ``permits`` keys under ``blocker_prefix`` are older than that key."""
     context = RecipeCallContext(db, f"a place in {own_prefix!r}", timeout)
 
     async def enqueue_and_wait(lease: Lease) -> Claim:

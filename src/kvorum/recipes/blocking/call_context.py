@@ -220,7 +220,8 @@ class RecipeCallContext:
                 with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
                     self.lease = lease
                     acquired = acquire(lease)
-                    # Before the check, so that no loss goes unnoticed by both the check and `notify_lost`.
+                    # Before the check, so that no loss goes unnoticed by both the check and
+                    # `notify_lost`.
                     entered.append(lease)
                     if lease.held:
                         yield acquired

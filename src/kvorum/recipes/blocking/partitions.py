@@ -41,9 +41,9 @@ class Partitions:
                 for partition in share.rebalance():
                     process(partition.number)
 
-    A running worker gives up partitions only in `PartitionAssignment.rebalance`, so a handover never
-    interrupts its work. Partitions move only when that makes the shares more even. If a worker
-    dies, its partitions become free after ``ttl`` seconds.
+    A running worker gives up partitions only in `PartitionAssignment.rebalance`, so a handover
+    never interrupts its work. Partitions move only when that makes the shares more even. If a
+    worker dies, its partitions become free after ``ttl`` seconds.
 
     A worker that freezes for longer than ``ttl`` may continue without its partitions; `Place`
     explains how to prevent late writes. All workers must use the same `count`, which can be up to

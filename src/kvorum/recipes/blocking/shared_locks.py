@@ -26,10 +26,10 @@ class Semaphore:
     Programs get a place in the order in which they asked for it. If a holder dies, its place
     becomes free after ``ttl`` seconds.
 
-    All programs must use the same number of `permits`. A holder that freezes for longer than ``ttl``
-    may continue without its place; `Claim` explains how to prevent late writes. Every waiting
-    program is notified whenever another one joins or leaves the queue, so no more than a few
-    hundred should wait. Do not create other keys that start with ``name + "/"``.
+    All programs must use the same number of `permits`. A holder that freezes for longer than
+    ``ttl`` may continue without its place; `Claim` explains how to prevent late writes. Every
+    waiting program is notified whenever another one joins or leaves the queue, so no more than a
+    few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: Client[Any], name: str, permits: int) -> None:
@@ -129,8 +129,8 @@ def _acquire_in_order(
     timeout: float | None,
     on_lost: Callable[[], object] | None,
 ) -> Iterator[Claim]:
-    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than ``permits`` keys
-    under ``blocker_prefix`` are older than that key."""
+    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than
+    ``permits`` keys under ``blocker_prefix`` are older than that key."""
     context = RecipeCallContext(db, f"a place in {own_prefix!r}", timeout)
 
     def enqueue_and_wait(lease: Lease) -> Claim:

@@ -33,7 +33,7 @@ timeline. If that is impossible, because changes were lost or the cluster was re
 backup, it starts a new one. MARK is a checksum of revision LAST. Members compare it with their own
 history to check that they can continue the timeline.
 
-Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a revision),
-``increment_codec.py`` (changes as bytes), ``archive.py``, ``signing.py``, ``listing.py`` (which objects
-are authentic), ``merged_view.py`` (these objects as one database), ``download.py``.
+Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a
+revision), ``increment_codec.py`` (changes as bytes), ``archive.py``, ``signing.py``, ``listing.py``
+(which objects are authentic), ``merged_view.py`` (these objects as one database), ``download.py``.
 """

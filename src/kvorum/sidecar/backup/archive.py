@@ -160,8 +160,8 @@ class Archive:
         return True
 
     async def upload_and_verify(self, backup: BackupObject, source: Path) -> BackupObject:
-        """Write a file as a new object, then read it back to verify what the store has saved. Return
-        the backup with its name and size.
+        """Write a file as a new object, then read it back to verify what the store has saved.
+        Return the backup with its name and size.
 
         If reading fails, the next call for the same backup only retries the read. Otherwise, a
         store that can be written but not read would fill up with copies.
@@ -170,8 +170,8 @@ class Archive:
             backup, source
         )
         try:
-            # `_read_and_verify` verifies the checksum. The content itself is not needed, so ``len`` discards
-            # it.
+            # `_read_and_verify` verifies the checksum. The content itself is not needed, so ``len``
+            # discards it.
             await self._read_and_verify(written, len)
         except ArchiveError:
             self._unverified[backup] = written
@@ -339,8 +339,8 @@ def _list_subdirectories(archive: Path) -> list[str]:
 
 
 def _walk_local_files(archive: Path, directory: str) -> Iterator[StoredObjectInfo]:
-    """List the files in a directory of an archive, except symbolic links. Their time is the system's
-    ctime, because owners can set the modification time freely."""
+    """List the files in a directory of an archive, except symbolic links. Their time is the
+    system's ctime, because owners can set the modification time freely."""
     pending = [directory]
     while pending:
         parent = pending.pop()

@@ -75,9 +75,9 @@ def _summarize_timeline(timeline: Timeline) -> pb.BackupTimeline:
 
 
 def _find_restorable_window(timeline: Timeline) -> tuple[int, int, int]:
-    """Return the start, the end and the last revision of the newest period in which any point in time can
-    be restored. It starts with a full backup, and no changes are missing from it. Of older periods,
-    only full backups may have been kept."""
+    """Return the start, the end and the last revision of the newest period in which any point in
+    time can be restored. It starts with a full backup, and no changes are missing from it. Of older
+    periods, only full backups may have been kept."""
     newest = timeline.fulls[-1]
     later = list(iter_contiguous_increments(newest, timeline.changes, timeline.last_revision))
     last = max(backup.last for backup in (newest, *later))

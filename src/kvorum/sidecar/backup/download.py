@@ -35,8 +35,8 @@ lg = get_logger()
 class BackupDownloader:
     """Downloads backups to ``directory``, except those that are already there.
 
-    ``on_downloaded`` is called with the size of each object that has arrived. With ``keep_free_space``, some disk
-    space is left free for a member that uses the same disk.
+    ``on_downloaded`` is called with the size of each object that has arrived. With
+    ``keep_free_space``, some disk space is left free for a member that uses the same disk.
     """
 
     def __init__(

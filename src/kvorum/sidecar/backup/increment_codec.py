@@ -39,13 +39,13 @@ _WIRE_LENGTH_DELIMITED: Final = 2
 
 
 class ChangeBatch(NamedTuple):
-    """Everything written after revision ``after``, up to ``last``. ``revision_crc`` is the checksum of
-    revision ``last``.
+    """Everything written after revision ``after``, up to ``last``. ``revision_crc`` is the checksum
+    of revision ``last``.
 
-    ``iter_records`` are the records, in lists. If leases were not tracked continuously, ``leases`` starts
-    with a complete list, as of revision ``leases_at``. ``users`` has the buckets of users and roles
-    if they changed, as of revision ``users_at``. ``has_more`` is set if further changes are ready to be
-    taken.
+    ``iter_records`` are the records, in lists. If leases were not tracked continuously, ``leases``
+    starts with a complete list, as of revision ``leases_at``. ``users`` has the buckets of users
+    and roles if they changed, as of revision ``users_at``. ``has_more`` is set if further changes
+    are ready to be taken.
     """
 
     after: int

@@ -292,8 +292,8 @@ def _write_full_backup(view: ReadView, revision: int, target: Path) -> None:
 
 
 def _read_key_records(view: ReadView, after: int, until: int) -> list[KeyValuePair]:
-    """Return records after a revision, up to ``until``: complete revisions only, and about `READ_BATCH_BYTES`
-    bytes. Raises BackupError if the database has lost some of them."""
+    """Return records after a revision, up to ``until``: complete revisions only, and about
+    `READ_BATCH_BYTES` bytes. Raises BackupError if the database has lost some of them."""
     records: list[KeyValuePair] = []
     size = 0
     previous: bytes = encode_rev_key(after)

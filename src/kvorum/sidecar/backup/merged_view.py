@@ -23,8 +23,8 @@ RECORDS_PER_BATCH: Final = 2000
 class MergedBackupView:
     """The database of the full backup ``base`` with ``changes`` applied, as of ``revision``.
 
-    The full backup is complete up to revision ``base_revision``. Only keys that start with ``prefix``
-    are included.
+    The full backup is complete up to revision ``base_revision``. Only keys that start with
+    ``prefix`` are included.
 
     Changes are read on demand, so that only part of one object is in memory at a time.
     """

@@ -113,7 +113,8 @@ class BackupSource(Protocol):
         Raises Missed."""
 
     async def take_changes(self) -> ChangeBatch:
-        """Return the changes since the last call. After Missed, `start_collecting` must be called again."""
+        """Return the changes since the last call. After Missed, `start_collecting` must be called
+        again."""
 
     def stop_collecting(self) -> None:
         """Stop collecting changes until the next `start_collecting`."""
@@ -324,8 +325,8 @@ class BackupScheduler:
             ):
                 return
             if self.state.pending_bytes >= MAX_PENDING_UPLOAD_BYTES:
-                # Nothing is taken, so ``flush_needed`` stays set. Without this pause, `_collect_changes_loop` would
-                # loop without waiting.
+                # Nothing is taken, so ``flush_needed`` stays set. Without this pause,
+                # `_collect_changes_loop` would loop without waiting.
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
                 return
             try:
@@ -408,7 +409,8 @@ class BackupScheduler:
         self._newest_full = timeline.fulls[-1] if timeline.fulls else None
         self.state.last_full_at = self._newest_full.time if self._newest_full else 0
         if self.state.corruption:
-            # The member that found the corruption may have stopped before it took another full backup.
+            # The member that found the corruption may have stopped before it took another full
+            # backup.
             self._requested.add(BackupKind.FULL)
         lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
 

@@ -120,11 +120,11 @@ class MemberBackupService:
     async def _should_take_backups(self) -> bool:
         """Whether this member should take the backups. A follower is preferred to the leader, and
         the member that already takes them to others of the same rank. It continues until its
-        replacement has started. So some changes may be stored twice, but none are lost if the archive
-        is not responding at that time."""
+        replacement has started. So some changes may be stored twice, but none are lost if the
+        archive is not responding at that time."""
         now = self._context.loop.time()
-        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS` seconds. Do not poll the
-        # other members each time.
+        # During heavy writing, this is called more often than every `POLL_INTERVAL_SECONDS`
+        # seconds. Do not poll the other members each time.
         if now - self._polled_at >= POLL_INTERVAL_SECONDS - 1:
             self._polled_at = now
             request = pb.BackupsRequest(local=True)

@@ -4,8 +4,8 @@ Without signatures, anyone with write access to an archive could decide what a r
 names are signed, because the name of an object describes it and contains a digest of its content.
 So a listing shows which objects are authentic before any of them is read.
 
-Members also sign each other's keys. These endorsements are stored in the archive, so that one key is
-enough to verify the backups of all members.
+Members also sign each other's keys. These endorsements are stored in the archive, so that one key
+is enough to verify the backups of all members.
 """
 
 from __future__ import annotations
@@ -96,8 +96,8 @@ class SigningKey:
         return backup._replace(name=name, signer=signer, is_signed=True)
 
     def endorse_key(self, cluster: int, key: str) -> str:
-        """Return the object name of an endorsement, which states that anyone who trusts this key can also trust
-        ``key``."""
+        """Return the object name of an endorsement, which states that anyone who trusts this key
+        can also trust ``key``."""
         text = f"{cluster:016x}/{KEYS_DIRECTORY}/{key}-{self.public_key}"
         return f"{text}-{self._sign_text(text)}"
 

@@ -1,7 +1,7 @@
 """Read a complete backup in a separate process, and compare it with the cluster.
 
-Arguments: URL, trusted keys, cluster, timeline, revision, compacted revision, directory. Output: the
-hash of all keys, or the names of the corrupt objects.
+Arguments: URL, trusted keys, cluster, timeline, revision, compacted revision, directory. Output:
+the hash of all keys, or the names of the corrupt objects.
 """
 
 from __future__ import annotations

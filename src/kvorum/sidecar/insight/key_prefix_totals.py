@@ -125,8 +125,8 @@ def compute_subtree_sizes(sizes: Mapping[Prefix, float]) -> dict[bytes, float]:
 def sum_under_prefixes(
     totals: Mapping[Prefix, SumT], prefixes: Iterable[bytes], factory: Callable[[], SumT]
 ) -> dict[bytes, SumT]:
-    """Return the total under each of these prefixes, which must be results of `get_parent_prefix`. ``factory``
-    creates an empty sum."""
+    """Return the total under each of these prefixes, which must be results of `get_parent_prefix`.
+    ``factory`` creates an empty sum."""
     result = {prefix: factory() for prefix in prefixes}
     for name, total in totals.items():
         ancestor: Prefix | None = name

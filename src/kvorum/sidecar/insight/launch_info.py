@@ -1,7 +1,7 @@
 """How each member was started, so that ``doctor`` can say how to start it again.
 
-A member that is down cannot report this. So each member queries its peers whenever they connect, and
-stores their responses in a file, because the whole cluster may be restarted in the meantime.
+A member that is down cannot report this. So each member queries its peers whenever they connect,
+and stores their responses in a file, because the whole cluster may be restarted in the meantime.
 """
 
 from __future__ import annotations

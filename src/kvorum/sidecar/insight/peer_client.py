@@ -1,7 +1,7 @@
 """Requests between members, over HTTP on their peer addresses.
 
-The path is `INSIGHT_PATH_PREFIX` followed by the name of the method. The request and the response are the method's
-messages. etcd members return status 404, and are reported as unavailable.
+The path is `INSIGHT_PATH_PREFIX` followed by the name of the method. The request and the response
+are the method's messages. etcd members return status 404, and are reported as unavailable.
 """
 
 from __future__ import annotations

@@ -47,8 +47,8 @@ class StorageUsage:
 
 
 class PrefixSizeTable(dict[Prefix, StorageUsage]):
-    """Sizes by key or prefix. Small sizes are added to a shorter prefix, so up to ``max_error`` bytes
-    may be missing from each size."""
+    """Sizes by key or prefix. Small sizes are added to a shorter prefix, so up to ``max_error``
+    bytes may be missing from each size."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -65,8 +65,8 @@ class SpaceUsageScan:
             yield
 
     def _scan_key_versions(self, name: bytes, batch_size: int) -> Iterator[None]:
-        """Count the versions of a key, a few at a time. `on_key_changed` adds versions that are written in
-        the meantime."""
+        """Count the versions of a key, a few at a time. `on_key_changed` adds versions that are
+        written in the meantime."""
         usage = StorageUsage()
         versions = self._store.index.iter_key_revisions(name, self._store.compact_rev)
         next_version: RevKey | None = None
@@ -80,8 +80,8 @@ class SpaceUsageScan:
     def _add_version_sizes(
         self, usage: StorageUsage, revs: Sequence[RevKey], next_version: RevKey | None
     ) -> None:
-        """Add some versions of a key, the newest first. ``next_version`` is the version after them, or
-        None if they start with the latest one."""
+        """Add some versions of a key, the newest first. ``next_version`` is the version after them,
+        or None if they start with the latest one."""
         read = self._store.reader.get_revision
         for rev in revs:
             record = read(rev)  # None if it has been compacted in the meantime

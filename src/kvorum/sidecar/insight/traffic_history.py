@@ -159,8 +159,8 @@ def make_traffic_period(
 
 
 class TrafficHistory:
-    """The recorded traffic, the oldest first. ``intervals`` has the latest intervals, and ``minutes``
-    the last hours."""
+    """The recorded traffic, the oldest first. ``intervals`` has the latest intervals, and
+    ``minutes`` the last hours."""
 
     def __init__(self) -> None:
         self.intervals: deque[TrafficPeriod] = deque(
@@ -179,8 +179,8 @@ class TrafficHistory:
         """Add an interval. This object then owns ``usages``."""
         if start - start % SECONDS_PER_MINUTE != self._minute_start:
             self._flush_minute(start - start % SECONDS_PER_MINUTE)
-        # Do this before adding the sums to those of the minute, because `make_traffic_period` copies the current
-        # values.
+        # Do this before adding the sums to those of the minute, because `make_traffic_period`
+        # copies the current values.
         interval = make_traffic_period(start, seconds, usages, slowest)
         self.intervals.append(interval)
         self._slowest += interval.slowest

@@ -167,8 +167,8 @@ class TrafficRecorder:
         ]
 
     def _estimate_usage_by_sender(self, call_counts: Mapping[str, int]) -> UsageBySender:
-        """Return what each sender has sent in this interval. ``call_counts`` is the number of finished
-        calls of each method."""
+        """Return what each sender has sent in this interval. ``call_counts`` is the number of
+        finished calls of each method."""
         sampled_calls: dict[str, float] = defaultdict(float)
         for sender, usage in self._sampled.items():
             sampled_calls[sender.method] += usage.calls

@@ -52,7 +52,7 @@ def real_start_sync() -> StartSyncMethod:
         return kernel is not None
 
     require_prerequisite(asyncio.run(is_supported()), "native asynchronous I/O is not available")
-    return AioFileSyncer.start_call
+    return AioFileSyncer.start
 
 
 @pytest.mark.slow
@@ -69,7 +69,7 @@ async def test_restarts_do_not_leak_file_descriptors(
         syncs += 1
         real_start_sync(self, fd, on_done)
 
-    monkeypatch.setattr(AioFileSyncer, "start_call", start_and_count)
+    monkeypatch.setattr(AioFileSyncer, "start", start_and_count)
     for number in range(4):
         async with run_member_with_config(config) as (_, client):
             puts = [client.put(b"%d/%d" % (number, n), b"v") for n in range(CONCURRENT_PUTS)]
@@ -95,7 +95,7 @@ async def test_failed_sync_stops_member(
         real_start_sync(self, fd, lambda _: on_done(OSError(errno.EIO, os.strerror(errno.EIO))))
 
     with monkeypatch.context() as patch:
-        patch.setattr(AioFileSyncer, "start_call", start_and_fail)
+        patch.setattr(AioFileSyncer, "start", start_and_fail)
         failed_puts = [
             asyncio.ensure_future(client.expect_error(PUT, key=b"k%d" % n))
             for n in range(CONCURRENT_PUTS)

@@ -46,7 +46,7 @@ def test_sequential_syncs_complete(runner: Any, tmp_path: Path) -> None:
         for _ in range(100):
             os.write(fd, b"x" * 5000)
             future = loop.create_future()
-            syncer.start_call(fd, future.set_result)
+            syncer.start(fd, future.set_result)
             assert not future.done()
             assert await asyncio.wait_for(future, 10) is None
 
@@ -63,11 +63,11 @@ def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
             assert error is None
             remaining -= 1
             if remaining:
-                syncer.start_call(fd, on_synced)
+                syncer.start(fd, on_synced)
             else:
                 done.set()
 
-        syncer.start_call(fd, on_synced)
+        syncer.start(fd, on_synced)
         await asyncio.wait_for(done.wait(), 10)
 
     run_scenario(runner, tmp_path, scenario)
@@ -77,9 +77,9 @@ def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
 def test_wait_blocks_until_callback_has_run(runner: Any, tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         results: list[OSError | None] = []
-        syncer.wait_for_data()  # no sync is pending
-        syncer.start_call(fd, results.append)
-        syncer.wait_for_data()
+        syncer.wait()  # no sync is pending
+        syncer.start(fd, results.append)
+        syncer.wait()
         assert results == [None]
         await asyncio.sleep(0)  # the event loop must not run the callback again
         assert results == [None]
@@ -91,14 +91,14 @@ def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         reader, writer = os.pipe()
         with pytest.raises(OSError, match="EINVAL"):
-            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
+            syncer.start(writer, lambda error: pytest.fail("unexpected callback"))
         os.close(reader)
         os.close(writer)
         with pytest.raises(OSError, match="EBADF"):
-            syncer.start_call(writer, lambda error: pytest.fail("unexpected callback"))
+            syncer.start(writer, lambda error: pytest.fail("unexpected callback"))
         results: list[OSError | None] = []
-        syncer.start_call(fd, results.append)  # other files can still be synced
-        syncer.wait_for_data()
+        syncer.start(fd, results.append)  # other files can still be synced
+        syncer.wait()
         assert results == [None]
 
     run_scenario(asyncio.run, tmp_path, scenario)
@@ -110,9 +110,9 @@ def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         for result in (2**64 - 5, -5):
             results: list[OSError | None] = []
-            syncer.start_call(fd, results.append)
+            syncer.start(fd, results.append)
             syncer._operation.set_callback(lambda _, result=result: syncer._results.append(result))
-            syncer.wait_for_data()
+            syncer.wait()
             (error,) = results
             assert error is not None
             assert (error.errno, error.strerror) == (5, "Input/output error")
@@ -133,7 +133,7 @@ def test_full_aio_queue_raises_blocking_io_error(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         context, syncer._context = syncer._context, FullAioContext()
         with pytest.raises(BlockingIOError):
-            syncer.start_call(fd, lambda error: pytest.fail("unexpected callback"))
+            syncer.start(fd, lambda error: pytest.fail("unexpected callback"))
         syncer._context = context
 
     run_scenario(asyncio.run, tmp_path, scenario)
@@ -147,8 +147,8 @@ def test_close_does_not_leak_descriptors(tmp_path: Path) -> None:
         for _ in range(3):
             other = AioFileSyncer.open_if_supported(loop)
             assert other is not None
-            other.start_call(fd, lambda error: None)
-            other.wait_for_data()
+            other.start(fd, lambda error: None)
+            other.wait()
             other.close()
         gc.collect()
         assert len(os.listdir("/proc/self/fd")) <= before

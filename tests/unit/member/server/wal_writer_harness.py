@@ -79,7 +79,7 @@ class FakeAioSyncer:
     def busy(self) -> bool:
         return self._done is not None
 
-    def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
+    def start(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:
         assert self._done is None, "a sync is already in progress"
         assert not self.close_count
         if self.start_error is not None:
@@ -93,7 +93,7 @@ class FakeAioSyncer:
         assert done is not None
         done(error)
 
-    def wait_for_data(self) -> None:
+    def wait(self) -> None:
         self.complete_sync()
 
     def close(self) -> None:

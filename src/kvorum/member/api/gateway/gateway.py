@@ -260,7 +260,8 @@ class JsonGateway:
         # Run the call even if the client seems to have disconnected: it may have closed only its
         # sending side, and still read (see `HttpRequest.half_closed`).
         call.run_unary(message)
-        # The client may have disconnected while its request was read, before ``on_half_close`` was set.
+        # The client may have disconnected while its request was read, before ``on_half_close`` was
+        # set.
         if request.half_closed:
             call.cancel_on_disconnect()
         return sink
@@ -308,8 +309,8 @@ class JsonGateway:
         sink: JsonLinesSink,
         feed_requests: Callable[[InProcessCall], None],
     ) -> HttpResponse:
-        """Start the call of a stream, and return its response. ``feed_requests`` passes the messages to the
-        call. The call is cancelled if the client disconnects."""
+        """Start the call of a stream, and return its response. ``feed_requests`` passes the
+        messages to the call. The call is cancelled if the client disconnects."""
         call = sink.call = InProcessCall(sink, headers, self._traffic, request)
         if headers.timeout and headers.timeout < _MIN_TIMEOUT_SECONDS:
             call.expire()

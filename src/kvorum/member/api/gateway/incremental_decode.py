@@ -2,7 +2,8 @@
 
 A few megabytes of JSON can contain a million values, even if no method has fields for them.
 `jsonpb` reads a short text at once. In a longer one, objects and lists are read value by value, and
-`JsonMessageDecoder.decode_next` returns after a number of values, so that other clients can be served.
+`JsonMessageDecoder.decode_next` returns after a number of values, so that other clients can be
+served.
 """
 
 from __future__ import annotations
@@ -90,8 +91,8 @@ class JsonMessageDecoder:
         or if ``ended`` is set.
 
         Raises JsonError if the text is not valid JSON or does not match the message type,
-        `MessageTooLargeError` if the message exceeds the size limit of requests, and TooManyOps if it has more
-        parts than any method accepts.
+        `MessageTooLargeError` if the message exceeds the size limit of requests, and TooManyOps if
+        it has more parts than any method accepts.
         """
         if self._steps is None:
             if len(self._text) - self._offset > MAX_SHORT_TEXT_CHARS:

@@ -1,8 +1,8 @@
 """Convert encoded messages to JSON, in steps if they are long.
 
 The response to a transaction can contain millions of keys, at any depth. `jsonpb` converts a short
-message in one step. In a longer one, `iter_json_chunks` finds the fields by their tags, so that no long
-message is parsed or converted at once, whichever method it belongs to.
+message in one step. In a longer one, `iter_json_chunks` finds the fields by their tags, so that no
+long message is parsed or converted at once, whichever method it belongs to.
 """
 
 from __future__ import annotations
@@ -154,7 +154,8 @@ def _encode_repeated_field(
 
 
 def _encode_large_value(field: JsonFieldCodec, data: bytes, offset: int, end: int) -> JsonParts:
-    """Convert the long value of the field that starts at ``offset``: a message, bytes or a string."""
+    """Convert the long value of the field that starts at ``offset``: a message, bytes or a
+    string."""
     _, offset = read_varint(data, offset)
     _, offset = read_varint(data, offset)
     descriptor = field.descriptor

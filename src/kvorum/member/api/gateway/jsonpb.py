@@ -159,8 +159,8 @@ def _make_field_writer(field: FieldDescriptor) -> Callable[[Any], str]:
 
 
 def read_json_value(text: str, offset: int) -> tuple[Any, int]:
-    """Read the JSON value that starts at ``offset``. Return it in the form that `fill_message` expects, and the
-    position after it.
+    """Read the JSON value that starts at ``offset``. Return it in the form that `fill_message`
+    expects, and the position after it.
 
     Raises JsonError if the text at this position is not valid JSON.
     """

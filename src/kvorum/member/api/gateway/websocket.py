@@ -63,8 +63,8 @@ class _WebSocketProtocolError(Exception):
 
 
 class WebSocketReader:
-    """Reads a client's frames one by one, with messages of up to ``max_bytes`` bytes. Once ``closed`` is
-    set, nothing more is read."""
+    """Reads a client's frames one by one, with messages of up to ``max_bytes`` bytes. Once
+    ``closed`` is set, nothing more is read."""
 
     def __init__(self, max_bytes: int) -> None:
         self.message: bytes | None = None

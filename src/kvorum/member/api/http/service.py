@@ -1,5 +1,5 @@
-"""Non-gRPC HTTP on the client port. The service checks the host name and the origin of each request,
-and passes it to the handler of its path.
+"""Non-gRPC HTTP on the client port. The service checks the host name and the origin of each
+request, and passes it to the handler of its path.
 
 The JSON gateway is added with `HttpService.mount`, so that this module does not depend on gRPC.
 """

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 MAX_STACKS: Final = 20_000
-"""Maximum number of different stacks. Samples of further stacks are attributed to `OVERFLOW_STACK`."""
+"""Maximum number of different stacks. Samples of further stacks are attributed to
+`OVERFLOW_STACK`."""
 
 
 class StackFrame(NamedTuple):

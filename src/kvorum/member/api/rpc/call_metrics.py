@@ -120,8 +120,8 @@ def install_call_timers(
     config: ServerConfig, metrics: GrpcMetrics, methods: Mapping[str, GrpcMethod]
 ) -> None:
     """Measure the duration of calls: of all calls with ``--metrics=extensive``, and of unary ones
-    to warn about slow ones. Calls that go through the log are measured by `SlowRequestLogger` instead,
-    unless the threshold is below a tick."""
+    to warn about slow ones. Calls that go through the log are measured by `SlowRequestLogger`
+    instead, unless the threshold is below a tick."""
     slow_threshold = config.warning_unary_request_duration
     for path, method in methods.items():
         labels = METHODS[path].labels

@@ -134,8 +134,8 @@ class InterceptorChain:
         streams, self._require_leader_streams = self._require_leader_streams, set()
         for call in streams:
             send_error(call, errors.NoLeader)
-            # `send_error` informs the client, but not the handler, which would keep running, for example
-            # with its watches.
+            # `send_error` informs the client, but not the handler, which would keep running, for
+            # example with its watches.
             if call.on_cancel is not None:
                 call.on_cancel()
 

@@ -49,7 +49,8 @@ class LargeDeleteQueue:
         self, call: ServerCall, steps: TxnSteps, propose: Callable[[], None], cost: int
     ) -> None:
         """Prepare the largest delete of a write, and then call ``propose``, unless the call was
-        canceled. Call it at once if there is little to delete. ``cost`` is for `ServerCall.charge_extra_cost`."""
+        canceled. Call it at once if there is little to delete. ``cost`` is for
+        `ServerCall.charge_extra_cost`."""
         key_count, key, end = self._find_largest_delete(steps)
         if key_count < LARGE_DELETE_MIN_KEYS:
             propose()

@@ -120,8 +120,8 @@ class _SnapshotStreamer:
 
     def bytes_per_second(self) -> float:
         """Return the bytes per second that the client read while the server waited for it. Infinite
-        until the server has waited for `SLOW_CLIENT_GRACE_SECONDS` seconds, so that a client does not count as slow
-        when the server's disk is."""
+        until the server has waited for `SLOW_CLIENT_GRACE_SECONDS` seconds, so that a client does
+        not count as slow when the server's disk is."""
         waited = self._waited_seconds
         if self._waiting_since is not None:
             waited += self._clock() - self._waiting_since
@@ -178,8 +178,8 @@ def _update_digest(digest: hashlib._Hash, blocks: list[bytes]) -> None:
 
 
 async def _split_into_blocks(chunks: AsyncIterable[bytes]) -> AsyncIterator[list[bytes]]:
-    """Cut the data into blocks of `BLOCK_BYTES` bytes, and yield several at a time. The last block may be
-    shorter."""
+    """Cut the data into blocks of `BLOCK_BYTES` bytes, and yield several at a time. The last block
+    may be shorter."""
     remainder = b""
     async for chunk in chunks:
         data = remainder + chunk

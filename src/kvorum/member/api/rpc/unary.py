@@ -67,7 +67,8 @@ def check_field_count(
 def make_unary_method(
     request_type: type[RequestT], handler: RequestHandler, max_steps: int = MAX_TOTAL_TXN_OPS
 ) -> GrpcMethod:
-    """Return a method that takes one request of this type. ``max_steps`` is for `check_field_count`."""
+    """Return a method that takes one request of this type. ``max_steps`` is for
+    `check_field_count`."""
     parse = _select_parser(request_type)
     is_flat = get_message_layout(request_type.DESCRIPTOR).is_flat
 
@@ -155,7 +156,8 @@ def expect_single_request(
             call.fail(
                 Code.INTERNAL, f"{_CARDINALITY_ERROR_PREFIX}received multiple request messages"
             )
-            # The handler is still working on the first request, and `ServerCall.fail` does not stop it.
+            # The handler is still working on the first request, and `ServerCall.fail` does not stop
+            # it.
             if call.on_cancel is not None:
                 call.on_cancel()
             return

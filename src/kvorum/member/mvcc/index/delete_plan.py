@@ -44,8 +44,8 @@ class DeleteBatch:
 
 
 class RangeDeletePlan:
-    """The ``batches`` of a range, in key order. Together with ``unread_ranges``, they always cover the
-    whole range exactly once."""
+    """The ``batches`` of a range, in key order. Together with ``unread_ranges``, they always cover
+    the whole range exactly once."""
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.unread_ranges: list[KeyRange] = [(start, end)]

@@ -22,9 +22,9 @@ meta     ``state``                       what the index covers
 Fences are used to count the keys in a range. There are three levels. The fences of the first level
 are between the live keys, those of the second level are between the fences of the first, and so on.
 Each fence contains the number of live keys up to the next fence on its level, and the number of
-rows on the level below, which is at most `MAX_ROWS_PER_FENCE`. Finding out how many keys precede a given key
-therefore requires reading only a few hundred rows. A write to the file changes only the fences next
-to its keys, however many keys there are.
+rows on the level below, which is at most `MAX_ROWS_PER_FENCE`. Finding out how many keys precede a
+given key therefore requires reading only a few hundred rows. A write to the file changes only the
+fences next to its keys, however many keys there are.
 """
 
 from __future__ import annotations
@@ -117,8 +117,8 @@ class IndexCheckpoint(NamedTuple):
 
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
     whether the index matches the database. ``main`` is the store's revision at that time.
-    ``max_record_size`` is the size of the largest record in bytes. ``database_id`` is the ID of the database (see
-    ``file_identity.py``).
+    ``max_record_size`` is the size of the largest record in bytes. ``database_id`` is the ID of the
+    database (see ``file_identity.py``).
     """
 
     last_rev: RevKey
@@ -155,10 +155,11 @@ class DiskIndex:
     def read_range(
         self, start: bytes, end: bytes | None, size: int, *, include_deleted: bool, reverse: bool
     ) -> list[KeyValueColumns]:
-        """Return the first keys of a range with their entries (with `reverse`: the last ones), at most
-        `size`.
+        """Return the first keys of a range with their entries (with `reverse`: the last ones), at
+        most `size`.
 
-        The first list contains the live keys. With `include_deleted`, a second list contains the deleted ones.
+        The first list contains the live keys. With `include_deleted`, a second list contains the
+        deleted ones.
         """
         tables = [self._live, self._dead] if include_deleted and self._has_deleted else [self._live]
         if reverse:
@@ -346,8 +347,8 @@ def _flush_part(
 ) -> None:
     """Write the entries of some keys.
 
-    ``pending_checkpoint`` is set for the first part, and ``final_checkpoint`` for the last. ``progress`` is saved as a record
-    of what has been written.
+    ``pending_checkpoint`` is set for the first part, and ``final_checkpoint`` for the last.
+    ``progress`` is saved as a record of what has been written.
     """
     if progress:
         tables[META_TABLE].put([(_FLUSH_PROGRESS_KEY, progress)])
@@ -486,8 +487,8 @@ def scan_superseded_revisions(
 ) -> tuple[list[RevKey], bytes | None]:
     """Return some of the revisions up to `max_rev` that a compaction at `main` need not keep.
 
-    These are revisions that had been superseded by then, and tombstones before `main`. A tombstone at
-    `main` must stay, because a watch may start there and must receive the delete. Also returns
+    These are revisions that had been superseded by then, and tombstones before `main`. A tombstone
+    at `main` must stay, because a watch may start there and must receive the delete. Also returns
     where to continue, or None at the end.
     """
     revisions: list[RevKey] = []

@@ -31,8 +31,8 @@ _identity_struct: Final = Struct(">8s8sQ")
 class DatabaseIdentity(NamedTuple):
     """What a database records about its index.
 
-    ``id`` is its own ID. ``previous_id`` is the ID that the index had at the last start, when it had
-    been written ``write_count`` times.
+    ``id`` is its own ID. ``previous_id`` is the ID that the index had at the last start, when it
+    had been written ``write_count`` times.
     """
 
     id: bytes = NO_DATABASE_ID

@@ -9,8 +9,8 @@ records. Two conditions must therefore hold at all times, even after a power fai
   restart would find a key at a revision that no longer exists. Therefore the index is written
   before a compaction deletes anything.
 
-Both files contain an ID that shows that they belong together (``file_identity.py``). Long operations are
-split into steps, and others can write to the file between two steps.
+Both files contain an ID that shows that they belong together (``file_identity.py``). Long
+operations are split into steps, and others can write to the file between two steps.
 """
 
 from __future__ import annotations
@@ -329,8 +329,8 @@ class IndexFileManager:
         """Write the index, and find the revisions up to `max_rev` that a compaction at `main` need
         not keep.
 
-        See `stored.scan_superseded_revisions`. Raises ViewLostError if the store's content is replaced in the
-        meantime.
+        See `stored.scan_superseded_revisions`. Raises ViewLostError if the store's content is
+        replaced in the meantime.
         """
         await self.flush()
         await self.commit_database_id()

@@ -34,7 +34,8 @@ Encoding them takes 2 ms, during which no other thread can run.
 
 
 class SubprocessIndexWriter:
-    """Sends requests to the subprocess. The methods raise OSError, like `IndexSubprocess.send_request`."""
+    """Sends requests to the subprocess. The methods raise OSError, like
+    `IndexSubprocess.send_request`."""
 
     def __init__(self, file: DerivedIndexFile) -> None:
         self._subprocess = IndexSubprocess(file.path, __name__)
@@ -103,7 +104,8 @@ def worker(file: DerivedIndexFile) -> Callable[..., Any]:
 def run_compaction_step(
     file: DerivedIndexFile, name: str, *arguments: Any, paced: bool = False
 ) -> Any:
-    """Run one step of a compaction (`scan_superseded_revisions` or `prune_compacted_rows`) with the given arguments."""
+    """Run one step of a compaction (`scan_superseded_revisions` or `prune_compacted_rows`) with the
+    given arguments."""
     if name == scan_superseded_revisions.__name__:
         return file.read(
             lambda tables: scan_superseded_revisions(tables, *arguments), throttled=paced

@@ -15,8 +15,8 @@ bytes        field      meaning
 ===========  =========  =======================================================================
 
 For a key that was put once, without a lease, the entry consists only of the 17 bytes of the
-revision. Most keys are like this. The revision comes first, so ``entry < rev_lower_bound(n)`` compares whole
-entries.
+revision. Most keys are like this. The revision comes first, so ``entry < rev_lower_bound(n)``
+compares whole entries.
 
 Each later revision has a row in the table ``older``, which contains the previous entry of the key.
 The history of a key is therefore a linked list that starts at its end, and writing a key does not
@@ -106,7 +106,8 @@ def encode_tombstone_suffix(previous: KeyIndex) -> bytes:
     """Return what follows the tombstone in the entry of a key after a delete."""
     if len(previous) == REV_KEY_LEN:
         return _TOMBSTONE_COUNTERS[1]
-    # Compiled, this is several times as fast as `_unpack_header`, and one request can delete 100,000 keys.
+    # Compiled, this is several times as fast as `_unpack_header`, and one request can delete
+    # 100,000 keys.
     depth = 0
     for offset in range(_DEPTH_OFFSET, HEADER_BYTES):
         depth = depth * 256 + previous[offset]

@@ -112,8 +112,8 @@ class LayeredIndex:
 
     @property
     def flush_backlog(self) -> int:
-        """Like `unflushed_changes`, but without those of the largest delete, which has two for each key. A
-        single request says nothing about whether the file keeps up with the writes."""
+        """Like `unflushed_changes`, but without those of the largest delete, which has two for each
+        key. A single request says nothing about whether the file keeps up with the writes."""
         return len(self._active) - 2 * self._active.largest_delete
 
     def _memtables(self) -> tuple[Memtable, Memtable, Memtable]:
@@ -641,8 +641,8 @@ def _merge_sorted_runs(
 ) -> tuple[list[bytes], bytes | None]:
     """Merge the keys of several ascending lists, and return where to continue.
 
-    A list of `size` keys may be incomplete, so nothing is known beyond its last key (with `reverse`:
-    its first key).
+    A list of `size` keys may be incomplete, so nothing is known beyond its last key (with
+    `reverse`: its first key).
     """
     truncated = [run for run in runs if len(run) >= size]
     next_key: bytes | None = None

@@ -30,8 +30,8 @@ class EncodedResponse:
     ``header`` is the encoded header field. ``events`` contains the encoded events, and ``body`` the
     same bytes joined together. ``first_rev`` is the revision of the first event.
 
-    A response without events is a placeholder for those from ``first_rev`` on, which were too large to
-    be encoded now. If ``is_too_large`` is set, they can never be.
+    A response without events is a placeholder for those from ``first_rev`` on, which were too large
+    to be encoded now. If ``is_too_large`` is set, they can never be.
     """
 
     def __init__(self, header: bytes, events: list[bytes], first_rev: int) -> None:

@@ -164,8 +164,8 @@ class WatchHub:
         for watched in ranges:
             positions = watched.pending
             watched.pending = []
-            # Use a copy, here and in `_broadcast_responses`, because a send may close streams and remove their
-            # watchers.
+            # Use a copy, here and in `_broadcast_responses`, because a send may close streams and
+            # remove their watchers.
             for bucket in tuple(watched.buckets):
                 if batch.encoded_bytes > self.limits.step_bytes:
                     postponed += bucket.watchers
@@ -197,7 +197,8 @@ class WatchHub:
         get_prev_kv: PrevKvLookup,
         encode_header: HeaderEncoder,
     ) -> EventBatch:
-        """Create a batch of events from ``changes``. ``get_prev_kv`` finds the records before them."""
+        """Create a batch of events from ``changes``. ``get_prev_kv`` finds the records before
+        them."""
         self._step_bytes_left = self.limits.step_bytes
         return EventBatch(
             changes, last, encode_header=encode_header, get_prev_kv=get_prev_kv, limits=self.limits

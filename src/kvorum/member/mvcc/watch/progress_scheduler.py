@@ -16,10 +16,10 @@ class ProgressNotifyScheduler:
     """The watchers that receive a progress notification in every interval.
 
     As in etcd, the interval is extended by up to 10% at random, so that watches created at the same
-    time are not notified at the same time. Here it can have one of `QUEUE_COUNT` lengths. All watchers in
-    a queue have the same interval, and are therefore in the order in which their notifications are
-    due. This makes adding, removing and finding watchers equally fast, however many there are.
-    Times are in seconds on a monotonic clock.
+    time are not notified at the same time. Here it can have one of `QUEUE_COUNT` lengths. All
+    watchers in a queue have the same interval, and are therefore in the order in which their
+    notifications are due. This makes adding, removing and finding watchers equally fast, however
+    many there are. Times are in seconds on a monotonic clock.
     """
 
     def __init__(self, interval: float, rng: random.Random) -> None:

@@ -165,12 +165,12 @@ class Watcher:
     state, use the hub's revision plus one instead. ``id_field`` is the encoded watch_id field,
     which is empty for ID 0.
 
-    ``bucket`` is the watcher's position in its `WatcherGroup`. ``progress_queue`` is its position in the
-    `ProgressNotifyScheduler`, or -1 if it receives no progress notifications.
+    ``bucket`` is the watcher's position in its `WatcherGroup`. ``progress_queue`` is its position
+    in the `ProgressNotifyScheduler`, or -1 if it receives no progress notifications.
 
     Progress notifications are sent to watchers that had no events since the last notification was
-    due. ``received_history`` means that the watcher has received history since then (``bucket.sent_rev``
-    covers other events). ``progress_rev`` is the hub's revision at that time.
+    due. ``received_history`` means that the watcher has received history since then
+    (``bucket.sent_rev`` covers other events). ``progress_rev`` is the hub's revision at that time.
     """
 
     def __init__(
@@ -199,8 +199,8 @@ class Watcher:
 
     def set_state(self, state: WatcherState) -> None:
         """Record where the watcher is stored from now on, and update its stream's counters."""
-        # With these counters, `WatchStream.request_progress` knows immediately whether all watches are up
-        # to date.
+        # With these counters, `WatchStream.request_progress` knows immediately whether all watches
+        # are up to date.
         stream, previous = self.stream, self.state
         stream.synced += (state is WatcherState.SYNCED) - (previous is WatcherState.SYNCED)
         stream.compacted += (state is WatcherState.COMPACTED) - (previous is WatcherState.COMPACTED)

@@ -85,8 +85,8 @@ class UnsyncedWatchers(WatchersByRevision):
     def choose_start_revision(self, current_rev: int, slice_size: int) -> int:
         """Return the revision at which the next step must start.
 
-        ``current_rev`` is the hub's revision. ``slice_size`` is the number of changes in a slice, and
-        therefore roughly the number of its revisions.
+        ``current_rev`` is the hub's revision. ``slice_size`` is the number of changes in a slice,
+        and therefore roughly the number of its revisions.
         """
         # Alternate between the two ends. Otherwise, a constant stream of new watchers could prevent
         # those far behind from catching up.

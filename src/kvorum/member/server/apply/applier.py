@@ -1,8 +1,8 @@
 """Applies committed entries one by one, in log order.
 
-`state_machine` defines what each kind of request does, and nothing else changes the replicated state.
-`Applier.apply` returns the effects of the batch (`AppliedBatch`). Responses, watches and all other
-consequences are left to the subscribers of that value.
+`state_machine` defines what each kind of request does, and nothing else changes the replicated
+state. `Applier.apply` returns the effects of the batch (`AppliedBatch`). Responses, watches and all
+other consequences are left to the subscribers of that value.
 """
 
 from __future__ import annotations

@@ -22,9 +22,9 @@ lg = get_logger()
 class AuthApplier:
     """The handlers for auth entries. Each returns the body of the response, without the header.
 
-    ``get_applied_index`` returns the index of the last applied entry, which is the one before the entry being
-    applied. ``clock`` returns the time for ``tokens``. ``on_auth_toggled`` is called when
-    authentication was enabled or disabled.
+    ``get_applied_index`` returns the index of the last applied entry, which is the one before the
+    entry being applied. ``clock`` returns the time for ``tokens``. ``on_auth_toggled`` is called
+    when authentication was enabled or disabled.
     """
 
     auth: AuthStore

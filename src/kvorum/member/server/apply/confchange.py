@@ -17,8 +17,8 @@ lg = get_logger()
 
 
 class ConfChangeResult(NamedTuple):
-    """The outcome of a membership change entry. ``request_id`` is the id of the proposer's request. If
-    the change was not allowed, ``error`` is the error for the proposer, and ``change`` is
+    """The outcome of a membership change entry. ``request_id`` is the id of the proposer's request.
+    If the change was not allowed, ``error`` is the error for the proposer, and ``change`` is
     `NO_CHANGE`."""
 
     request_id: int

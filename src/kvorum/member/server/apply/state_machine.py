@@ -49,7 +49,8 @@ EntryHandler = Callable[[Any], bytes | DeferredResponse]
 
 If it raises an `EtcdError`, that is the response, and nothing was changed. The only exception is
 `errors.NoSpace` without an active NOSPACE alarm, which means that the request was fully applied.
-A `CorruptRecordError` before the first change delays the entry. Any other exception stops the member.
+A `CorruptRecordError` before the first change delays the entry. Any other exception stops the
+member.
 """
 
 _BLOCKED_BY_CORRUPT_ALARM: Final = frozenset(
@@ -288,7 +289,8 @@ class StateMachine:
         return b""
 
     def record_version_change(self, old_version: str) -> None:
-        """Notify the subscribers of the batch if the cluster version is no longer ``old_version``."""
+        """Notify the subscribers of the batch if the cluster version is no longer
+        ``old_version``."""
         new_version = self.cluster.version
         if new_version != old_version:
             lg.info("set cluster version", cluster_version=new_version)

@@ -21,9 +21,9 @@ from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.net.tls.san_verification import get_common_name
 
 AUTH_TICK_SECONDS: Final = 1.0
-"""Seconds that `Authenticator` caches a token without checking again whether it is still valid. So tokens
-may be accepted for up to a second after they expire, as in etcd. The owner calls `Authenticator.tick` at
-this interval."""
+"""Seconds that `Authenticator` caches a token without checking again whether it is still valid. So
+tokens may be accepted for up to a second after they expire, as in etcd. The owner calls
+`Authenticator.tick` at this interval."""
 
 MAX_TRACKED_USERS: Final = 10_000
 """Number of users whose last activity is recorded. There is a limit because certificates may
@@ -99,7 +99,8 @@ class Authenticator:
         return {user: max(0.0, now - seen) for user, seen in self._last_seen.items()}
 
     def authenticate(self, call: ServerCall) -> Principal:
-        """Like `identify_caller`, but raise errors.InvalidAuthToken if the call has an invalid token."""
+        """Like `identify_caller`, but raise errors.InvalidAuthToken if the call has an invalid
+        token."""
         principal = self.identify_caller(call)
         if principal is INVALID_TOKEN_PRINCIPAL:
             raise errors.InvalidAuthToken
@@ -128,8 +129,8 @@ class Authenticator:
         """Clear the cache, so that tokens are checked again, and drop expired tokens."""
         now = self.clock()
         self._revision = self.auth.revision
-        # Using a simple token extends its lifetime, and the uses since the last tick were served from
-        # the cache.
+        # Using a simple token extends its lifetime, and the uses since the last tick were served
+        # from the cache.
         for token in self._cache:
             self.tokens.find_principal(token, self._revision, now)
         self._cache.clear()

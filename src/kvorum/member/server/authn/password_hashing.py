@@ -32,8 +32,8 @@ T = TypeVar("T")
 class PasswordTooLong(
     EtcdError, code=Code.UNKNOWN, message="bcrypt: password length exceeds 72 bytes"
 ):
-    """Raised when a new password has more than `MAX_PASSWORD_BYTES` bytes. It is refused because any password
-    that starts with the same bytes would also be accepted."""
+    """Raised when a new password has more than `MAX_PASSWORD_BYTES` bytes. It is refused because
+    any password that starts with the same bytes would also be accepted."""
 
 
 def hash_password(password: str, cost: int) -> bytes:
@@ -62,8 +62,8 @@ def verify_password(password: str, hashed: bytes) -> bool:
 
 class PasswordHasher:
     """The threads that hash passwords. ``cost`` is ``--bcrypt-cost``; each increment doubles the
-    time. ``on_busy_change`` is called with true when hashing starts, and with false when no more passwords
-    are waiting. The methods need a ``client``, because clients are served round robin."""
+    time. ``on_busy_change`` is called with true when hashing starts, and with false when no more
+    passwords are waiting. The methods need a ``client``, because clients are served round robin."""
 
     def __init__(
         self, cost: int, loop: asyncio.AbstractEventLoop, *, on_busy_change: Callable[[bool], None]

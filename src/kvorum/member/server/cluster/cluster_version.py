@@ -74,8 +74,8 @@ class ClusterVersionMonitor:
 
     def update_if_needed(self) -> None:
         """Start checking whether the cluster version must change. This is called when this member
-        becomes the leader, and every `VERSION_CHECK_INTERVAL_SECONDS` seconds. It does nothing while an earlier call is
-        in progress."""
+        becomes the leader, and every `VERSION_CHECK_INTERVAL_SECONDS` seconds. It does nothing
+        while an earlier call is in progress."""
         if self._busy or self._is_at_final_version():
             return
         self._busy = True

@@ -70,7 +70,8 @@ class ClusterCoordinator:
         # Whether `expire_leases` is waiting for confirmation from a quorum.
         self._confirming = False
         if self.snapshots.get_entries_since_snapshot():
-            self._snapshot_if_log_has_v2_requests()  # the member may have stopped just after the upgrade
+            # The member may have stopped just after the upgrade.
+            self._snapshot_if_log_has_v2_requests()
 
     def get_periodic_tasks(self) -> list[tuple[float, Callable[[], None]]]:
         """Return the tasks that the server must run periodically, as (interval in seconds,
@@ -132,7 +133,8 @@ class ClusterCoordinator:
             # Some releases of etcd 3.5 do not keep the members' attributes in their database.
             self.publisher.republish()
         else:
-            self._snapshot_if_log_has_v2_requests()  # etcd 3.5 may have stopped before it set a version
+            # etcd 3.5 may have stopped before it set a version.
+            self._snapshot_if_log_has_v2_requests()
         self.migrate_storage_version()
 
     def _snapshot_if_log_has_v2_requests(self) -> None:

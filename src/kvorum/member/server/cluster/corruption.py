@@ -240,8 +240,8 @@ class CorruptionChecker:
     def _differs_from_majority(
         self, local_hash: KeyValueHash, others: list[KeyValueHash], member_count: int
     ) -> bool:
-        """Whether a majority of the ``member_count`` have the same hash, and this leader has a different
-        one. (etcd always trusts the leader, and reports one of the others.)"""
+        """Whether a majority of the ``member_count`` have the same hash, and this leader has a
+        different one. (etcd always trusts the leader, and reports one of the others.)"""
         comparable = Counter(
             other.hash for other in others if other.compact_rev == local_hash.compact_rev
         )

@@ -53,8 +53,8 @@ class LeaderTracker:
     def __post_init__(self) -> None:
         self._pause_threshold = MAX_MISSED_TICKS * self.tick
         self._last_tick = self.loop.time()
-        # The number of pauses longer than `_pause_threshold` between two ticks, and the value of this
-        # number when a quorum last confirmed this leader. The second never exceeds the first.
+        # The number of pauses longer than `_pause_threshold` between two ticks, and the value of
+        # this number when a quorum last confirmed this leader. The second never exceeds the first.
         self._pauses = 0
         self._confirmed_pauses = 0
         self._changed = asyncio.Event()  # for the current waiters; replaced after each change

@@ -41,8 +41,9 @@ _PROTOBUF_HEADERS: Final = {"Content-Type": "application/protobuf"}
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class LeaseForwarder:
-    """Renews and queries leases. ``fast_keep_alive`` is the feature gate FastLeaseKeepAlive: a lease that this
-    member knows is renewed without waiting until all committed entries have been applied."""
+    """Renews and queries leases. ``fast_keep_alive`` is the feature gate FastLeaseKeepAlive: a
+    lease that this member knows is renewed without waiting until all committed entries have been
+    applied."""
 
     lessor: Lessor
     proposer: Proposer
@@ -60,7 +61,8 @@ class LeaseForwarder:
 
         Raises:
             EtcdError: the leader could not be reached.
-            RequestFailedError: this member was the leader, and cannot determine whether it still is.
+            RequestFailedError: this member was the leader, and cannot determine whether it still
+                is.
         """
         return await self.forwarder.serve_or_forward(
             lambda: self.renew_as_leader(lease),

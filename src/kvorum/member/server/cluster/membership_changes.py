@@ -37,7 +37,8 @@ from kvorum.net.urls import NO_PEER_URL, parse_url
 
 PROMOTE_PATH: Final = "/members/promote/"
 MIN_LEARNER_PROGRESS: Final = 0.9
-"""The fraction of the leader's log that a learner must have before it can be promoted, as in etcd."""
+"""The fraction of the leader's log that a learner must have before it can be promoted, as in
+etcd."""
 RESPONSE_TIMEOUT_TICKS: Final = 5
 """Number of heartbeats to wait for a member's response. A healthy member responds sooner."""
 
@@ -173,7 +174,8 @@ class MembershipManager:
         return error
 
     def has_stable_connection(self, member: MemberID) -> bool:
-        """Whether a member has been connected for at least `quorum.HEALTH_INTERVAL_SECONDS` seconds."""
+        """Whether a member has been connected for at least `quorum.HEALTH_INTERVAL_SECONDS`
+        seconds."""
         if member == self.cluster.local:
             return True
         since = self.raft.transport.active_since(member)
@@ -202,9 +204,9 @@ class MembershipManager:
         other member forwards the request to the leader, with the caller's ``token``.
 
         Raises:
-            errors.LearnerNotReady: the learner has less than `MIN_LEARNER_PROGRESS` of the leader's log, or is
-                currently not replicating. (etcd also promotes a learner that is down or has lost
-                its data.)
+            errors.LearnerNotReady: the learner has less than `MIN_LEARNER_PROGRESS` of the leader's
+                log, or is currently not replicating. (etcd also promotes a learner that is down or
+                has lost its data.)
             errors.MemberNotFound, errors.MemberNotLearner: there is no such learner.
             errors.MemberNotEnoughStarted: too few of the other voters have started.
             errors.NoLeader, errors.Timeout: the leader could not be reached.

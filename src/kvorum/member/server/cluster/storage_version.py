@@ -53,7 +53,8 @@ def detect_storage_version(backend: MetaBackend, term: Term) -> Version | None:
 
 def get_target_storage_version(cluster_version: Version | None) -> Version | None:
     """Return the storage version for a cluster version. Return None while the cluster has no
-    version, or only `MIN_SUPPORTED_VERSION`, which it has until all members have reported their releases."""
+    version, or only `MIN_SUPPORTED_VERSION`, which it has until all members have reported their
+    releases."""
     return (
         None
         if cluster_version is None or cluster_version == MIN_SUPPORTED_VERSION
@@ -71,8 +72,8 @@ def migrate_storage_schema(
     release would have to read them.
 
     Raises:
-        StorageMigrationError: one of the versions is not supported, or ``target`` cannot read an entry in
-            the log.
+        StorageMigrationError: one of the versions is not supported, or ``target`` cannot read an
+            entry in the log.
     """
     if current is None:
         raise StorageMigrationError(

@@ -35,13 +35,14 @@ class AppliedBatch:
 
     ``requests`` contains the proposals in log order, each with its caller and its outcome.
     ``counts`` has the number of requests of each kind; refused requests are counted separately,
-    under the kind with the prefix `REJECTED_PREFIX`. ``changes`` are the changes to keys, for watchers.
+    under the kind with the prefix `REJECTED_PREFIX`. ``changes`` are the changes to keys, for
+    watchers.
 
-    ``has_non_kv_changes`` is true if the batch contains more than requests on keys: requests about leases,
-    compactions, users or alarms, or one of the following. ``member_changes`` are the changes to the
-    cluster's members. ``new_terms`` are the terms whose leader's first entry is in the batch.
-    ``version_changed`` means that the cluster version has changed, and ``auth_toggled`` that
-    authentication was enabled or disabled.
+    ``has_non_kv_changes`` is true if the batch contains more than requests on keys: requests about
+    leases, compactions, users or alarms, or one of the following. ``member_changes`` are the
+    changes to the cluster's members. ``new_terms`` are the terms whose leader's first entry is in
+    the batch. ``version_changed`` means that the cluster version has changed, and ``auth_toggled``
+    that authentication was enabled or disabled.
 
     ``blocked_by`` is set if the batch ends early, because the next entry needs corrupt records.
     """
@@ -106,7 +107,8 @@ class AppliedBatchFeed:
         self._subscribers = [other for other in self._subscribers if other is not subscriber]
 
     def subscribe_to_non_kv_changes(self, *subscribers: AppliedBatchSubscriber) -> None:
-        """Call these for batches with `AppliedBatch.has_non_kv_changes`, after the other subscribers."""
+        """Call these for batches with `AppliedBatch.has_non_kv_changes`, after the other
+        subscribers."""
         self._non_kv_subscribers.extend(subscribers)
 
     def publish(self, batch: AppliedBatch) -> None:

@@ -18,8 +18,8 @@ class RequestFailedError(Exception):
 
 
 class AwaitableCaller:
-    """A caller whose response can be awaited once, as in `propose_and_wait`. If the request fails, awaiting
-    it raises `EtcdError` or `RequestFailedError`."""
+    """A caller whose response can be awaited once, as in `propose_and_wait`. If the request fails,
+    awaiting it raises `EtcdError` or `RequestFailedError`."""
 
     def __init__(self, principal: Principal = ANONYMOUS) -> None:
         self.principal = principal

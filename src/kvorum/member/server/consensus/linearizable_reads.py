@@ -58,13 +58,14 @@ class _ReadIndexBatch:
 class LinearizableReadQueue:
     """Holds back reads until this member's state is new enough.
 
-    The owner sets ``request_read_index`` and ``wake``. ``request_read_index`` sends a ReadIndex request with a context, and the
-    response arrives through `on_read_index_response`. ``wake`` is called when the first read of a batch arrives,
-    so that the owner calls `maybe_send_read_index`. It is also called when there was not enough time to serve all
-    reads, so that the owner calls `serve_ready_reads` again.
+    The owner sets ``request_read_index`` and ``wake``. ``request_read_index`` sends a ReadIndex
+    request with a context, and the response arrives through `on_read_index_response`. ``wake`` is
+    called when the first read of a batch arrives, so that the owner calls `maybe_send_read_index`.
+    It is also called when there was not enough time to serve all reads, so that the owner calls
+    `serve_ready_reads` again.
 
-    While a read is being served, ``wait_seconds`` is the time that it has waited, in seconds. ``on_read_failed``
-    is called for reads that fail.
+    While a read is being served, ``wait_seconds`` is the time that it has waited, in seconds.
+    ``on_read_failed`` is called for reads that fail.
     """
 
     def __init__(

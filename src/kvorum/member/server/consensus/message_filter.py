@@ -42,8 +42,8 @@ lg = get_logger(__name__)
 class MessageFilter:
     """Checks messages and the entries in them. ``rejected`` counts the dropped messages.
 
-    ``last_catch_up_index`` is the index of the last entry that may have been committed long before it arrived: it
-    was in the log at the start, or the leader had committed it before sending it.
+    ``last_catch_up_index`` is the index of the last entry that may have been committed long before
+    it arrived: it was in the log at the start, or the leader had committed it before sending it.
     """
 
     def __init__(self, raft: Raft, validate_entry: EntryValidator) -> None:
@@ -172,8 +172,8 @@ class _RepetitionDetector:
         self._last_tick = 0
 
     def observe(self, claim: tuple[int, int, int], now: int) -> bool:
-        """Record that a claim was received at tick ``now``. Return whether it has been repeated long
-        enough."""
+        """Record that a claim was received at tick ``now``. Return whether it has been repeated
+        long enough."""
         if claim != self._claim or now - self._last_tick > self._timeout_ticks // 2:
             # A different claim, or a repetition after a pause: start counting from zero.
             self._claim, self._first_tick = claim, now

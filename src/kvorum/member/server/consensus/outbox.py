@@ -32,9 +32,9 @@ class Outbox:
 
     When a client's only put is committed, the followers must learn the new commit index. The next
     append also contains it, and follows soon if the client sends one put after another. So a
-    message that contains only a new commit index waits for `COMMIT_UPDATE_DELAY_SECONDS`. In such a case, this
-    saves each follower one message, one response and two event loop iterations, and the leader
-    twice as much.
+    message that contains only a new commit index waits for `COMMIT_UPDATE_DELAY_SECONDS`. In such a
+    case, this saves each follower one message, one response and two event loop iterations, and the
+    leader twice as much.
 
     A follower responds to such a message by repeating its last acknowledgement. That would only
     wake the leader and delay the follower's own client, so it is dropped. If the first

@@ -138,15 +138,15 @@ class Proposer:
     """Collects proposals, and keeps track of those that wait for a response.
 
     ``wake`` is called when the first proposal of a batch arrives; the owner, `RaftNode`, then calls
-    `take_batch`. ``clock`` returns seconds since any starting point. While ``apply_backlog_full`` is set,
-    requests are refused because too much of the log is waiting to be applied.
+    `take_batch`. ``clock`` returns seconds since any starting point. While ``apply_backlog_full``
+    is set, requests are refused because too much of the log is waiting to be applied.
 
     ``conf_changes`` contains the proposed membership changes, which the owner takes one by one.
     ``forwarded`` contains the proposals that were sent to the leader, by the bytes of their
     entries. When such an entry comes back in the leader's log, its decoded request is found here.
 
-    ``on_request_failed`` is called for each request that fails at this member, with its kind and the seconds
-    that it has waited.
+    ``on_request_failed`` is called for each request that fails at this member, with its kind and
+    the seconds that it has waited.
     """
 
     def __init__(
@@ -320,9 +320,9 @@ class Proposer:
         self._entries = remaining
 
     def expire(self, cutoff: float, classify_timeout: Callable[[float], type[EtcdError]]) -> None:
-        """Fail the requests that were made before a given time. ``classify_timeout`` receives the time at which
-        a request was made, and returns its error. Requests that Raft has already accepted may still
-        be applied; the others will not be."""
+        """Fail the requests that were made before a given time. ``classify_timeout`` receives the
+        time at which a request was made, and returns its error. Requests that Raft has already
+        accepted may still be applied; the others will not be."""
         expired = []
         for proposal in self.pending.values():
             # A dict keeps the order of insertion, so all remaining ones are newer.

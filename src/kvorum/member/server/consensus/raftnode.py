@@ -141,8 +141,8 @@ class RaftNode:
         self._transfer_term: Term | None = None  # the last term in which a transfer was started
         self.committed = Index(0)
         self.is_wal_stalled = False
-        """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`. During that time, writes
-        cannot complete, and linearizable reads are held back as well."""
+        """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`. During that
+        time, writes cannot complete, and linearizable reads are held back as well."""
         self.blocked_by: CorruptRecordError | None = (
             None  # set while the next entry waits for records
         )
@@ -617,7 +617,8 @@ class RaftNode:
             return
         index = snapshot.metadata.index
         if self._applier.index >= index:
-            # An earlier snapshot came with a newer database than this one (see `_apply_committed_entries`).
+            # An earlier snapshot came with a newer database than this one (see
+            # `_apply_committed_entries`).
             self._loop.call_soon(self.on_snapshot_installed, index)
         else:
             self._observer.install_snapshot(snapshot)

@@ -52,7 +52,7 @@ class AioFileSyncer:
             log_aio_unavailable(error)
             return None
 
-    def start_call(self, fd: int, on_done: SyncCallback) -> None:
+    def start(self, fd: int, on_done: SyncCallback) -> None:
         """Start an fdatasync of the file ``fd``. In a later event loop iteration, ``on_done`` is
         called with None, or with the error.
 
@@ -74,7 +74,7 @@ class AioFileSyncer:
         self._operation = operation
         self._on_done = on_done
 
-    def wait_for_data(self) -> None:
+    def wait(self) -> None:
         """Block until the current sync has finished and its ``done`` was called. Return immediately
         if there is none."""
         poller = select.poll()
@@ -96,7 +96,7 @@ class AioFileSyncer:
         try:
             self._context.poll()
         except BlockingIOError:
-            return  # `wait_for_data` has already read the event, and the loop reports it again
+            return  # `wait` has already read the event, and the loop reports it again
         self._context.process_events(1)
         if not self._results:
             return

@@ -34,8 +34,8 @@ class DiskThread:
         self._worker.start()
 
     def submit(self, job: DiskJob, on_done: DoneCallback) -> None:
-        """Run ``job`` in the thread. Then call ``on_done`` on the event loop with the result, or with
-        the exception that ``job`` has raised."""
+        """Run ``job`` in the thread. Then call ``on_done`` on the event loop with the result, or
+        with the exception that ``job`` has raised."""
         self._queue.put((job, on_done))
 
     def close(self) -> None:

@@ -48,8 +48,8 @@ most half of this before it waits for an acknowledgement."""
 class AsyncFileSyncer(Protocol):
     """See `AioFileSyncer`."""
 
-    def start_call(self, fd: int, on_done: Callable[[OSError | None], None]) -> None: ...
-    def wait_for_data(self) -> None: ...
+    def start(self, fd: int, on_done: Callable[[OSError | None], None]) -> None: ...
+    def wait(self) -> None: ...
     def close(self) -> None: ...
 
 
@@ -96,8 +96,8 @@ class WALWriter:
 
     @property
     def can_write_inline(self) -> bool:
-        """Whether writing and syncing on the event loop would probably take less than `MAX_INLINE_SECONDS`
-        seconds."""
+        """Whether writing and syncing on the event loop would probably take less than
+        `MAX_INLINE_SECONDS` seconds."""
         return (
             self._last_times.sync < MAX_INLINE_SECONDS and not self._busy and not failpoint.active
         )
@@ -110,8 +110,8 @@ class WALWriter:
             await self._job_done.wait()
 
     def write_inline(self, batch: WriteBatch) -> WriteSyncDurations:
-        """Write and sync a batch before returning. Call this only while `can_write_inline` is true. Raises
-        WALError."""
+        """Write and sync a batch before returning. Call this only while `can_write_inline` is true.
+        Raises WALError."""
         assert not self._busy, "one sync at a time"
         # If this was slow, the next batch is written in another way.
         self._last_times = self._wal.write(batch)
@@ -156,7 +156,7 @@ class WALWriter:
         aio, self._aio = self._aio, None  # from now on, the thread writes everything
         if aio is not None:
             if self._sync_callbacks:
-                aio.wait_for_data()
+                aio.wait()
             aio.close()
         # The thread runs all of it in order, so there is no need to wait here for each job.
         while self._queue:
@@ -224,7 +224,7 @@ class WALWriter:
             return
         self._sync_started_at = perf_counter()
         try:
-            aio.start_call(fd, self._on_aio_sync_done)
+            aio.start(fd, self._on_aio_sync_done)
         except OSError as error:
             # The kernel does not support syncing this file.
             if not isinstance(error, BlockingIOError):

@@ -62,7 +62,8 @@ lg = get_logger(__name__)
 
 class ResponseReceiver(Protocol):
     """The receiver of the response. It may have the attributes ``conn``, the client's connection,
-    and ``done``, which is true once the client has given up. Only a `ServerCall` has a memory budget."""
+    and ``done``, which is true once the client has given up. Only a `ServerCall` has a memory
+    budget."""
 
     def reply(self, message: bytes, /) -> None: ...
     def fail(self, code: int, message: str, /) -> None: ...
@@ -101,7 +102,8 @@ class _PendingResponse:
         self.read_steps: ReadSteps | None = None
         """The steps that read the response."""
         self.send_steps: Generator[bool | CorruptRecordError, None, None] | None = None
-        """The steps that send it afterwards. They yield True to wait for ``ServerCall.on_writable``."""
+        """The steps that send it afterwards. They yield True to wait for
+        ``ServerCall.on_writable``."""
         self.size = 0
         self.memory = 0
         self.was_applied = False

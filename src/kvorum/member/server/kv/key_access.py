@@ -22,8 +22,8 @@ NO_LEASE: Final = LeaseID(0)
 
 
 def get_key_accesses(kind: str, request: Any) -> Iterable[KeyAccess]:
-    """Return the ranges that a request touches. ``kind`` is one of `KV_REQUEST_KINDS`. A transaction
-    is passed as its `TxnSteps`."""
+    """Return the ranges that a request touches. ``kind`` is one of `KV_REQUEST_KINDS`. A
+    transaction is passed as its `TxnSteps`."""
     return _GETTERS_BY_REQUEST_KIND[kind](request)
 
 

@@ -79,7 +79,8 @@ class ReadLatencyRecorder:
         self._sampled_seconds = 0.0
 
     def start_range_timer(self, range_end: bytes) -> float:
-        """Start measuring a range up to ``range_end``. Return a value for `record_success` or `record_failure`."""
+        """Start measuring a range up to ``range_end``. Return a value for `record_success` or
+        `record_failure`."""
         # Reads of a single key take almost equally long. Reading the clock would be a noticeable
         # part of each.
         if not range_end and self._reads_until_sample > 0:
@@ -92,7 +93,8 @@ class ReadLatencyRecorder:
         if started_at:
             seconds = perf_counter() - started_at
             if not range_end:
-                # The next `READS_PER_SAMPLE` - 1 reads of a single key are counted with this duration.
+                # The next `READS_PER_SAMPLE` - 1 reads of a single key are counted with this
+                # duration.
                 self._sampled_seconds = seconds
                 self._reads_until_sample = READS_PER_SAMPLE - 1
         else:

@@ -28,8 +28,8 @@ class SimplePutRequest:
 def parse_put(message: bytes) -> SimplePutRequest | pb.PutRequest:
     """Parse a PutRequest. Raises DecodeError.
 
-    The result is a `SimplePutRequest` if the message has this form, with a key of 1 to 127 bytes and a
-    value of 1 to 16,383 bytes::
+    The result is a `SimplePutRequest` if the message has this form, with a key of 1 to 127 bytes
+    and a value of 1 to 16,383 bytes::
 
         0a length key 12 length value
 

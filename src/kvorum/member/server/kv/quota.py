@@ -30,10 +30,10 @@ class BackendQuota:
     """Compares the size of the backend, plus the cost of a request, with the limit.
 
     ``limit`` is ``--quota-backend-bytes``: 0 means the default of 2 GiB, and a negative number
-    means no limit. ``has_headroom`` is true while even a whole batch of requests could not reach the
-    limit, so that the cost of individual requests does not matter. The owner calls `update_headroom` after
-    each applied batch, and `refresh_size` after each commit, because only commits change the size of the
-    file.
+    means no limit. ``has_headroom`` is true while even a whole batch of requests could not reach
+    the limit, so that the cost of individual requests does not matter. The owner calls
+    `update_headroom` after each applied batch, and `refresh_size` after each commit, because only
+    commits change the size of the file.
     """
 
     def __init__(self, backend: SizedBackend, limit: int) -> None:

@@ -2,8 +2,9 @@
 RangeResponse.
 
 Ranges in the order of the keys, which are nearly all, are read and copied without decoding the
-records. Ranges that are filtered or sorted by another field go through `execute_range_in_steps`. It uses only the
-revisions in the index as long as possible, and decodes only the records whose content it needs.
+records. Ranges that are filtered or sorted by another field go through `execute_range_in_steps`. It
+uses only the revisions in the index as long as possible, and decodes only the records whose content
+it needs.
 """
 
 from __future__ import annotations
@@ -98,9 +99,9 @@ ResponseParts = list[bytes | ReloadableRecordChunk]
 ReadStep = int | ReloadableRecordChunk | CorruptRecordError | None
 ReadSteps = Generator[ReadStep, None, ResponseParts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
-``yield``), other requests may read and write. A step yields the `ReloadableRecordChunk` that it has read, which
-the caller may drop, or else the number of bytes by which its memory has grown or shrunk. If it
-yields a `CorruptRecordError`, the next step must wait for the repair."""
+``yield``), other requests may read and write. A step yields the `ReloadableRecordChunk` that it has
+read, which the caller may drop, or else the number of bytes by which its memory has grown or
+shrunk. If it yields a `CorruptRecordError`, the next step must wait for the repair."""
 
 
 def join_response_parts(parts: ResponseParts) -> bytes:
@@ -141,7 +142,8 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
     Raises:
         errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
             exists.
-        LargeRead: the range is too large to read at once, and must be read in steps (`execute_range_in_steps`).
+        LargeRead: the range is too large to read at once, and must be read in steps
+            (`execute_range_in_steps`).
     """
     key, end, rev = request.key, request.range_end, request.revision
     # The index knows the count, so no record is read.
@@ -219,7 +221,8 @@ def _is_constant_time_range(request: pb.RangeRequest, current_rev: Revision) -> 
 def _execute_range_without_yielding(
     store: Store, request: pb.RangeRequest
 ) -> tuple[bytes, Revision]:
-    """Execute a range with `_iter_range_steps` without a pause, for ranges that are known to be short."""
+    """Execute a range with `_iter_range_steps` without a pause, for ranges that are known to be
+    short."""
     slices = store.iter_revision_batches(request.key, request.range_end, request.revision)
     steps = _iter_range_steps(request, slices, store.read_records, _NO_LIMIT)
     while True:
@@ -241,8 +244,8 @@ def execute_range_in_steps(
 
 
 def compute_records_per_step(max_record_size: int) -> int:
-    """Return how many records may be read in one step if each of them could have ``max_record_size``
-    bytes."""
+    """Return how many records may be read in one step if each of them could have
+    ``max_record_size`` bytes."""
     return max(1, min(KEYS_PER_STEP, BYTES_PER_STEP // (max_record_size or 1)))
 
 

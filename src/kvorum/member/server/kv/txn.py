@@ -53,8 +53,8 @@ LeaseCheck = Callable[[LeaseID], bool]
 class DeferredOpResponse(NamedTuple):
     """The response to an operation that has too much data to read at once. ``steps`` read it after
     the transaction, from the operation's snapshot. ``field`` is the number of the operation's
-    response in ResponseOp, ``prefix`` is the part of the response that is already known, and ``rev``
-    is the revision for its header."""
+    response in ResponseOp, ``prefix`` is the part of the response that is already known, and
+    ``rev`` is the revision for its header."""
 
     field: int
     prefix: bytes
@@ -200,8 +200,8 @@ def execute_write_txn(
     call: ServerCall | None = None,
 ) -> bytes | DeferredResponse:
     """Execute a transaction that may write. Return the body of the TxnResponse, without the header,
-    which needs the revision after the transaction. With ``needs_response=False``, no client is waiting for
-    the response, and it is not built.
+    which needs the revision after the transaction. With ``needs_response=False``, no client is
+    waiting for the response, and it is not built.
 
     Raises:
         errors.EtcdError: as for `check_chosen_ops`. Nothing was written.

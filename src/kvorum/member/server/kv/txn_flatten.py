@@ -98,9 +98,9 @@ def flatten_txn(txn: pb.TxnRequest, max_steps: int = sys.maxsize) -> TxnSteps:
 
 
 def _iter_branch_ops(operations: Any, max_ops: int) -> Iterator[Any]:
-    """Return an iterator over the operations of a branch, which may have at most ``max_ops`` of them.
-    The number is checked before they are copied: a two-megabyte request can contain a million empty
-    operations, and copying them takes seconds."""
+    """Return an iterator over the operations of a branch, which may have at most ``max_ops`` of
+    them. The number is checked before they are copied: a two-megabyte request can contain a million
+    empty operations, and copying them takes seconds."""
     if len(operations) > max_ops:
         raise errors.TooManyOps
     return iter(operations[:])

@@ -107,9 +107,9 @@ def check_txn_cost_limits(
     live_size: Callable[[bytes, bytes], tuple[int, int]],
 ) -> int:
     """Return how many keys the transaction compares or deletes. Raise one of the errors in
-    `request_limits` if it would keep all other clients waiting for too long, because writes cannot be
-    interrupted. ``count_keys`` returns the number of keys in a range, and ``record_size`` the size of a key's
-    current record in bytes. ``live_size`` is the index's method of that name."""
+    `request_limits` if it would keep all other clients waiting for too long, because writes cannot
+    be interrupted. ``count_keys`` returns the number of keys in a range, and ``record_size`` the
+    size of a key's current record in bytes. ``live_size`` is the index's method of that name."""
     compared = compared_bytes = deleted = deleted_bytes = tombstones = rewritten_bytes = 0
     for kind, request, _ in steps:
         # Each of these checks ends the loop early, because the loop itself can take long.

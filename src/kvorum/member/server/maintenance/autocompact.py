@@ -23,8 +23,8 @@ HOUR_SECONDS: Final = 3600.0
 REVISION_INTERVAL_SECONDS: Final = 300.0
 """Seconds between two calls of `RevisionCompactionPolicy.get_due_revision`, as in etcd."""
 _SAMPLES_PER_PERIOD: Final = 10
-"""Number of revisions that `PeriodicCompactionPolicy` records per period, or per hour if the period is longer
-than an hour."""
+"""Number of revisions that `PeriodicCompactionPolicy` records per period, or per hour if the period
+is longer than an hour."""
 
 lg = get_logger()
 
@@ -107,8 +107,8 @@ class RevisionCompactionPolicy:
 class AutoCompactor:
     """Proposes the compactions that the policy requests, if this member leads.
 
-    The owner calls `compact_if_due` every ``interval`` seconds. ``mode`` is the name of the policy in log
-    lines.
+    The owner calls `compact_if_due` every ``interval`` seconds. ``mode`` is the name of the policy
+    in log lines.
     """
 
     policy: CompactionPolicy

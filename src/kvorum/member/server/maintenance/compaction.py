@@ -35,8 +35,8 @@ class CompactionRunner:
     """Runs the deletions of the store's compactions, one at a time.
 
     ``batch_limit`` and ``sleep_interval`` (seconds) are ``--compaction-batch-limit`` and
-    ``--compaction-sleep-interval``. ``on_fatal_error`` is called with an error after which the member must
-    stop.
+    ``--compaction-sleep-interval``. ``on_fatal_error`` is called with an error after which the
+    member must stop.
     """
 
     store: Store

@@ -22,8 +22,8 @@ IDLE_TIMEOUT_SECONDS: Final = 20.0
 class IndexFlushScheduler:
     """Runs the writes of the index, one at a time.
 
-    ``on_flushed`` is called after each write. ``on_fatal_error`` is called with an error after which the
-    member must stop.
+    ``on_flushed`` is called after each write. ``on_fatal_error`` is called with an error after
+    which the member must stop.
     """
 
     store: Store

@@ -58,9 +58,9 @@ class LeaseClockStarter:
 class ExpiredLeaseRevoker:
     """Proposes revocations and checkpoints for the leases that the lessor returns.
 
-    The owner calls `revoke_expired` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count`` counts the revoked leases.
-    ``get_principal`` returns the principal for the revocations, because they are authorized like
-    client requests.
+    The owner calls `revoke_expired` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count``
+    counts the revoked leases. ``get_principal`` returns the principal for the revocations, because
+    they are authorized like client requests.
     """
 
     lessor: Lessor

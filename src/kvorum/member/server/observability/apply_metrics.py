@@ -34,15 +34,15 @@ class ApplyMetricsRecorder:
             "hash_rev": telemetry.mvcc.hash_rev_seconds,
             "snapshot": telemetry.disk.snapshot,
         }
-        # Filled by `_create_histogram`, because etcd's /metrics does not include histograms without a
-        # value either.
+        # Filled by `_create_histogram`, because etcd's /metrics does not include histograms without
+        # a value either.
         self._apply_histograms: dict[str, Histogram] = {}
         self._snap = telemetry.snap
         self._leader_changes = telemetry.server.leader_changes
 
     def record_backend_latency(self, operation: str, seconds: float) -> None:
-        """Record that the backend took ``seconds`` for ``operation``: ``commit``, ``defrag``, ``hash``,
-        ``hash_rev`` or ``snapshot``."""
+        """Record that the backend took ``seconds`` for ``operation``: ``commit``, ``defrag``,
+        ``hash``, ``hash_rev`` or ``snapshot``."""
         self._durations[operation].observe(seconds)
 
     def record_snapshot_save(self, times: SaveDurations) -> None:
@@ -75,8 +75,8 @@ class ApplyMetricsRecorder:
         counted."""
 
     def _create_histogram(self, outcome: str) -> Histogram:
-        """Return the histogram for a kind of request, by its name in `AppliedBatch.counts`. Histograms
-        are cached, because the name has to be parsed."""
+        """Return the histogram for a kind of request, by its name in `AppliedBatch.counts`.
+        Histograms are cached, because the name has to be parsed."""
         kind = outcome.removeprefix(REJECTED_PREFIX)
         success = "true" if kind == outcome else "false"
         histogram = self._apply_seconds.with_labels("v3", get_operation_metric_label(kind), success)

@@ -33,9 +33,9 @@ UNKNOWN_REQUEST_FIELDS: Final[Mapping[str, object]] = {
 def build_request_stats_fields(
     request: Any, response: bytes, response_size: int
 ) -> Mapping[str, object]:
-    """Return the fields of the log line for a request and its encoded response. ``response_size`` is the
-    size of the response, or 0 if the request failed. If the response is too long to be decoded
-    again, it is passed as empty, and the fields that depend on it are -1."""
+    """Return the fields of the log line for a request and its encoded response. ``response_size``
+    is the size of the response, or 0 if the request failed. If the response is too long to be
+    decoded again, it is passed as empty, and the fields that depend on it are -1."""
     if not isinstance(request, _KV_REQUEST_TYPES):
         return UNKNOWN_REQUEST_FIELDS
     # The names of the fields are etcd's. A range writes nothing, so its request count is 0.
@@ -75,8 +75,8 @@ def _has_txn_succeeded(response: bytes) -> bool:
 
 
 def format_request(request: Any) -> str:
-    """Return the first `MAX_REQUEST_CHARS` characters of a request as one line of text. No more than that is
-    formatted, no matter how long the request is."""
+    """Return the first `MAX_REQUEST_CHARS` characters of a request as one line of text. No more
+    than that is formatted, no matter how long the request is."""
     fragments = []
     remaining = MAX_REQUEST_CHARS
     for fragment in _iter_request_fragments(request):

@@ -89,8 +89,8 @@ SlowRequestCallback = Callable[[SlowRequest, Sequence[tuple[str, float]]], None]
 
 @dataclass(eq=False, repr=False)
 class SlowRequestLogger:
-    """Logs writes that took more than ``threshold`` seconds without timing every write, and slow ranges
-    that are reported to it.
+    """Logs writes that took more than ``threshold`` seconds without timing every write, and slow
+    ranges that are reported to it.
 
     The owner calls `poll` every ``interval`` seconds. It marks the waiting proposals that could
     reach the limit before the next check, and only these are timed. With a limit of 0.3 s and an
@@ -100,8 +100,8 @@ class SlowRequestLogger:
 
     Many writes are often slow at the same time, for example all those that waited for a new leader.
     Their responses must not wait for log lines, so these are written during the next check. Each
-    line contains the ``steps`` that took long since its request started. ``on_slow_request`` is called with
-    each of these calls, and with the steps and their durations in seconds.
+    line contains the ``steps`` that took long since its request started. ``on_slow_request`` is
+    called with each of these calls, and with the steps and their durations in seconds.
     """
 
     proposer: Proposer
@@ -129,8 +129,8 @@ class SlowRequestLogger:
         *,
         waited: float | None = None,
     ) -> None:
-        """Report a slow call. After `MAX_MARKED_PROPOSALS` calls, further ones are dropped, as the logger
-        would do. The member's own requests are also dropped, because they have no client."""
+        """Report a slow call. After `MAX_MARKED_PROPOSALS` calls, further ones are dropped, as the
+        logger would do. The member's own requests are also dropped, because they have no client."""
         if len(self._finished) < MAX_MARKED_PROPOSALS and isinstance(call, CallInfo):
             self._finished.append(SlowRequest(call, seconds, request, response, waited=waited))
 

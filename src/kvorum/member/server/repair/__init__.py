@@ -3,8 +3,8 @@
 All modules here keep these invariants:
 
 1. **The result of an entry depends only on the log.** Corruption raises `CorruptRecordError` or
-   `CorruptDatabaseError`, which are not `EtcdError`s, so they can delay an entry or stop the member, but
-   never become a response.
+   `CorruptDatabaseError`, which are not `EtcdError`s, so they can delay an entry or stop the
+   member, but never become a response.
 2. **A database has one of two sources:** another member, whose copy is verified first, or this
    member's log, if the manifest says that the log holds the whole history.
 3. **A member that may have forgotten a vote or an entry does not take part under its old ID.**

@@ -67,8 +67,8 @@ def check_applied_entry_matches_log(backend: MetaBackend, entry: Entry) -> None:
 
 
 def has_applied_different_entry(stored: bytes | None, entry: Entry) -> bool:
-    """Whether a database with this value of `HISTORY_ID_KEY` has applied another entry in place of this
-    one."""
+    """Whether a database with this value of `HISTORY_ID_KEY` has applied another entry in place of
+    this one."""
     row = _decode_history_row(stored)
     return row.applied_index == entry.index and row.checksum != compute_entries_checksum([entry])
 

@@ -75,7 +75,8 @@ class PeerAckReport(NamedTuple):
 
 
 def parse_ack_report(response: ClientResponse | None) -> PeerAckReport | None:
-    """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid one."""
+    """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid
+    one."""
     try:
         fields: Any = parse_json_response(response)
         return PeerAckReport._make([int(fields[name]) for name in PeerAckReport._fields])
@@ -162,8 +163,8 @@ class LogLossDetector:
             self._stop_waiting_for([MemberID(report.member)])
 
     def abstain_until_peers_respond(self) -> None:
-        """Abstain from elections until all other members have responded to `check_with_peers`. A learner may
-        have been promoted, but a sole voter's start is not delayed for that."""
+        """Abstain from elections until all other members have responded to `check_with_peers`. A
+        learner may have been promoted, but a sole voter's start is not delayed for that."""
         if set(self.cluster.voters()) - self.ignored - {self.raft.id}:
             self._pending_peers = set(self.cluster.members) - self.ignored - {self.raft.id}
         self.raft.is_abstaining = bool(self._pending_peers)

@@ -69,7 +69,8 @@ def _is_valid_revision_key(rev: bytes) -> bool:
 async def fetch_peer_records(
     peers: PeerClient, name: str, urls: Iterable[str], batch: list[bytes]
 ) -> PeerRecordsResponse:
-    """Request up to `MAX_BATCH_RECORDS` records from the member with this name and these peer URLs."""
+    """Request up to `MAX_BATCH_RECORDS` records from the member with this name and these peer
+    URLs."""
     response = await peers.request(
         urls, RECORDS_PATH, [rev.hex() for rev in batch], max_body=1 << 31
     )
@@ -94,8 +95,8 @@ class RecordRepairer:
     """Repairs the records of a store. The owner sets these hooks:
 
     ``on_repaired`` is called with a revision and the name of the member that had a copy.
-    ``is_apply_blocked`` returns whether a committed entry is waiting for a repair, and ``can_rebuild``
-    whether the log has the whole history.
+    ``is_apply_blocked`` returns whether a committed entry is waiting for a repair, and
+    ``can_rebuild`` whether the log has the whole history.
     """
 
     def __init__(self, store: Store, cluster: RaftCluster, peers: PeerClient) -> None:
@@ -132,8 +133,8 @@ class RecordRepairer:
     def call_when_repaired(
         self, error: CorruptRecordError, on_done: Callable[[bool], None]
     ) -> None:
-        """Call ``on_done`` in a later iteration of the event loop: with true once the records can be
-        read, or with false if no member has sent them within `READ_WAIT_SECONDS`."""
+        """Call ``on_done`` in a later iteration of the event loop: with true once the records can
+        be read, or with false if no member has sent them within `READ_WAIT_SECONDS`."""
         self.queue_repair(error.revisions)
         deadline = self._loop.time() + READ_WAIT_SECONDS
         self._waiters.append(_RepairWaiter(frozenset(error.revisions), deadline, on_done))

@@ -2,8 +2,8 @@
 
 The old member may have forgotten a vote or an entry, and catching up does not undo that. So it asks
 another member to replace it, which takes two entries: one removes it, and one adds a member with a
-new ID and the same role. The first entry contains the second (`RaftCluster.pending_replacement`), so every
-member knows what is left to do, also after a restart.
+new ID and the same role. The first entry contains the second (`RaftCluster.pending_replacement`),
+so every member knows what is left to do, also after a restart.
 
 A voter is added as a voter right away. Until it has started, it counts like the stopped member that
 it replaces, so the cluster is never worse off than without the repair.
@@ -132,8 +132,8 @@ class MemberReplacer:
 
 
 class ClusterView(NamedTuple):
-    """The member list of the running member at ``url``. ``local_member`` is the member with this one's peer
-    URLs, if there is one."""
+    """The member list of the running member at ``url``. ``local_member`` is the member with this
+    one's peer URLs, if there is one."""
 
     url: str
     cluster_id: int
@@ -183,7 +183,8 @@ async def request_member_replacement(http: HttpClient, view: ClusterView) -> boo
 
 
 def check_disk_for_rejoin(config: ServerConfig) -> None:
-    """Raise CannotReplace unless the old files can be quarantined, and new ones fit next to them."""
+    """Raise CannotReplace unless the old files can be quarantined, and new ones fit next to
+    them."""
     database = Path(config.snap_dir) / DB_FILE_NAME
     log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
     sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}

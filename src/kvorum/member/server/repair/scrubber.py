@@ -73,8 +73,8 @@ lg = get_logger()
 @dataclass(eq=False, repr=False, kw_only=True)
 class DatabaseScrubber:
     """Scrubs every ``interval`` seconds, also across restarts. ``on_result`` receives the result
-    of each comparison. ``cloned_members`` is `PeerStateComparator.cloned_members`, and ``is_undisputed`` returns whether the
-    `PeerStateComparator` knows of no difference."""
+    of each comparison. ``cloned_members`` is `PeerStateComparator.cloned_members`, and
+    ``is_undisputed`` returns whether the `PeerStateComparator` knows of no difference."""
 
     store: Store
     cluster: RaftCluster

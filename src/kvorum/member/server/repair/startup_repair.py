@@ -9,7 +9,8 @@ outdated, corrupt or diverged            that an operator has added in this one'
 the log is missing, short or corrupt     a new member that the others, or an operator, add
 =======================================  ==========================================================
 
-Every step can be interrupted. The next start finds the same corruption, or the fault in the manifest.
+Every step can be interrupted. The next start finds the same corruption, or the fault in the
+manifest.
 """
 
 from __future__ import annotations

@@ -3,12 +3,14 @@
 Examining every call would cost a tenth of the member's throughput. Instead:
 
 - Each method counts its calls anyway.
-- The callers are determined from a sample (`sampling`). If a method has at most `SAMPLES_PER_SECOND` calls per
-  second, all of them are examined, and the numbers are exact.
-- Large requests and responses are rare but matter most, so all of them are reported (`LARGE_MESSAGE_BYTES`).
+- The callers are determined from a sample (`sampling`). If a method has at most
+  `SAMPLES_PER_SECOND` calls per second, all of them are examined, and the numbers are exact.
+- Large requests and responses are rare but matter most, so all of them are reported
+  (`LARGE_MESSAGE_BYTES`).
 - A stream counts its own messages and bytes, which are read regularly.
 
-The samples are only collected here. `kvorum.sidecar.insight.traffic_recorder` evaluates them in the sidecar.
+The samples are only collected here. `kvorum.sidecar.insight.traffic_recorder` evaluates them in the
+sidecar.
 """
 
 from __future__ import annotations
@@ -119,8 +121,8 @@ class CallSampler:
             )
 
     def record_large_message(self, call: object, path: str, key: bytes, size: int) -> None:
-        """Report a request or a response of ``size`` bytes, which is at least `LARGE_MESSAGE_BYTES`. ``key`` is
-        its first key."""
+        """Report a request or a response of ``size`` bytes, which is at least
+        `LARGE_MESSAGE_BYTES`. ``key`` is its first key."""
         if len(self._exact) < MAX_SAMPLES:
             self._exact.append(
                 (path, *_get_user_and_address(call), key[: MAX_PREFIX_BYTES + 1], 0, size, 0)

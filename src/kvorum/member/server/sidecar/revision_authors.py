@@ -22,9 +22,9 @@ _LEASE_REVOKE: Final = "lease_revoke"
 
 
 class RevisionAuthorRecorder:
-    """A subscriber of applied batches. ``get_position`` returns the last applied entry and the newest
-    revision. ``is_timely`` returns whether this member received an entry without delay. ``unix_time``
-    returns seconds since 1970."""
+    """A subscriber of applied batches. ``get_position`` returns the last applied entry and the
+    newest revision. ``is_timely`` returns whether this member received an entry without delay.
+    ``unix_time`` returns seconds since 1970."""
 
     def __init__(
         self,
@@ -50,8 +50,8 @@ class RevisionAuthorRecorder:
         """The writer IDs by user, then by address including the port."""
 
     def drain_segments(self) -> list[tuple[Any, ...]]:
-        """Return a `kvorum.member.ipc.sidecar_messages.RevisionAuthorBatch` for each period since the last
-        call."""
+        """Return a `kvorum.member.ipc.sidecar_messages.RevisionAuthorBatch` for each period since
+        the last call."""
         self._finish_segment(is_timely=self._segment_is_timely)
         segments, self._segments = self._segments, []
         return segments

@@ -14,9 +14,9 @@ SAMPLES_PER_SECOND: Final = 64
 
 
 class SamplingSchedule:
-    """Chooses which calls of a `CallCounter` to sample. Calls are divided into blocks, and one random
-    call represents its whole block. This avoids bias if the clients' calls have a regular pattern.
-    ``random`` returns random numbers from 0 up to, but not including, 1."""
+    """Chooses which calls of a `CallCounter` to sample. Calls are divided into blocks, and one
+    random call represents its whole block. This avoids bias if the clients' calls have a regular
+    pattern. ``random`` returns random numbers from 0 up to, but not including, 1."""
 
     def __init__(self, counter: CallCounter, random: Callable[[], float]) -> None:
         self._counter = counter

@@ -26,8 +26,8 @@ SIDECAR_MODULE: Final = "kvorum.sidecar"
 REPORT_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two reports."""
 MAX_UNACKED_REPORTS: Final = 30
-"""Number of reports that the sidecar may leave unacknowledged before it is killed. Time during which
-this process did not run does not count, because a suspended virtual machine stops both."""
+"""Number of reports that the sidecar may leave unacknowledged before it is killed. Time during
+which this process did not run does not count, because a suspended virtual machine stops both."""
 COMPACTION_WAIT_SECONDS: Final = 5.0
 """Maximum number of seconds for which a compaction waits for backups."""
 MAX_RETAINED_BYTES: Final = 4 << 20
@@ -156,8 +156,8 @@ class SidecarSupervisor:
                 )
 
     def tick(self) -> None:
-        """Send a report, and check whether the sidecar responds. Call this every `REPORT_INTERVAL_SECONDS`
-        seconds."""
+        """Send a report, and check whether the sidecar responds. Call this every
+        `REPORT_INTERVAL_SECONDS` seconds."""
         self._reporter.calls.tick()
         self.send_report()
         if self._connection is not None:

@@ -65,8 +65,8 @@ def convert_if_bolt(
     received: Path, converted: Path, *, should_stop: Callable[[], bool] = lambda: False
 ) -> Path:
     """Return the path of a received database in Kvorum's format. If the sender runs Kvorum, this is
-    ``received`` itself. An etcd database is first converted to ``converted``. `import_bolt_database`
-    lists the errors."""
+    ``received`` itself. An etcd database is first converted to ``converted``.
+    `import_bolt_database` lists the errors."""
     if is_lmdb_file(received):
         return received
     import_bolt_database(received, converted, should_stop=should_stop)

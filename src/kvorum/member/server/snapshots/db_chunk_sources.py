@@ -31,8 +31,8 @@ CHUNK_BYTES: Final = 256 << 10
 IMAGE_CHUNK_BYTES: Final = 1 << 20
 """Size of one chunk of a Kvorum file, in bytes. Such a file needs no conversion."""
 IMAGE_CHUNKS_PER_READ: Final = 4
-"""Number of chunks that a thread reads at once from a file of at least `LARGE_DATABASE_BYTES` bytes. Reading is
-fast, but on a busy machine the thread has to wait for a processor each time."""
+"""Number of chunks that a thread reads at once from a file of at least `LARGE_DATABASE_BYTES`
+bytes. Reading is fast, but on a busy machine the thread has to wait for a processor each time."""
 MAX_SPARSE_RATIO: Final = 2
 """A Kvorum file is sent only if it is at most this many times as large as its content. The rest are
 free pages."""

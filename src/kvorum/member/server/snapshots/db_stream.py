@@ -33,8 +33,8 @@ from kvorum.member.snap.export_subprocess import BucketContents
 MIN_VIEW_TIMEOUT_SECONDS: Final = 30.0
 """Minimum time in seconds that the view may stay open, even for a small database."""
 EXPECTED_BYTES_PER_SECOND: Final = 32 << 20
-"""Bytes per second. The view may stay open as long as a reader of this speed needs, plus `MIN_VIEW_TIMEOUT_SECONDS`
-seconds."""
+"""Bytes per second. The view may stay open as long as a reader of this speed needs, plus
+`MIN_VIEW_TIMEOUT_SECONDS` seconds."""
 
 T = TypeVar("T")
 

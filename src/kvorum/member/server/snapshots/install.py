@@ -174,7 +174,8 @@ class SnapshotInstaller:
 
     def _on_backend_replaced(self, snapshot: Snapshot) -> None:
         self.restore_state(snapshot)
-        # Cleared before `on_installed`, which applies entries whose results belong to the new state.
+        # Cleared before `on_installed`, which applies entries whose results belong to the new
+        # state.
         self.is_installing = self._pending is not None
         self.on_installed(snapshot.metadata.index)
 

@@ -5,8 +5,9 @@ includes at least that index. The index, term and members in the message are rea
 as the file, so they match it even if entries are applied in the meantime.
 
 After the snapshot, the receiver needs the entries that follow it. So the log in memory is not
-truncated while a snapshot is being sent, and for `LOG_RETENTION_SECONDS` afterwards. Otherwise, these
-entries could be gone when the receiver requests them, and it would need one snapshot after another.
+truncated while a snapshot is being sent, and for `LOG_RETENTION_SECONDS` afterwards. Otherwise,
+these entries could be gone when the receiver requests them, and it would need one snapshot after
+another.
 """
 
 from __future__ import annotations
@@ -111,7 +112,8 @@ class OutgoingSnapshotSource:
                 took = timedelta(seconds=self.loop.time() - started_at)
                 lg.info("sent merged snapshot", **log_fields, took=took)
         finally:
-            # `on_send_finished` is called a moment later, and extends this if the snapshot was delivered.
+            # `on_send_finished` is called a moment later, and extends this if the snapshot was
+            # delivered.
             self.loop.call_later(1.0, self._release_log)
 
 

@@ -106,8 +106,8 @@ class RaftSnapshotManager:
         self.last_snapshot_index = max(self.last_snapshot_index, index)
 
     def _is_snapshot_due(self, index: Index) -> bool:
-        """Whether to take a snapshot at ``index``. As in etcd, there are ``snapshot_count`` entries between
-        two snapshots: if it is 10, the snapshots are at 11, 22, 33..."""
+        """Whether to take a snapshot at ``index``. As in etcd, there are ``snapshot_count`` entries
+        between two snapshots: if it is 10, the snapshots are at 11, 22, 33..."""
         is_forced = self.last_snapshot_index < self._forced_index <= index
         return not self._saving and (
             is_forced or index - self.last_snapshot_index > self.snapshot_count
@@ -214,8 +214,8 @@ class RaftSnapshotManager:
         if self.must_retain_log():
             lg.debug("skip compaction since there is an inflight snapshot")
             return
-        # Example: 20,000 entries have been applied, and ``catchup_entries`` is 5,000. Entries up to 15,000 are
-        # dropped, and a follower that has only 14,000 entries gets a snapshot.
+        # Example: 20,000 entries have been applied, and ``catchup_entries`` is 5,000. Entries up to
+        # 15,000 are dropped, and a follower that has only 14,000 entries gets a snapshot.
         compact_index = Index(max(index - self.catchup_entries, self._compute_size_limit_cutoff()))
         assert compact_index <= storage.snapshot().metadata.index, (compact_index, index)
         if compact_index >= storage.first_index():

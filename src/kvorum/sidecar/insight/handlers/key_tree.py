@@ -43,7 +43,8 @@ class TooManyNamesToSortError(
     code=errors.Code.INVALID_ARGUMENT,
     message=f"kvorum: more than {MAX_SORTED_NAMES} names can only be sorted by name",
 ):
-    """Raised when a prefix has more than `MAX_SORTED_NAMES` names, and they are not sorted by name."""
+    """Raised when a prefix has more than `MAX_SORTED_NAMES` names, and they are not sorted by
+    name."""
 
 
 class KeyTreeEntry(NamedTuple):

@@ -29,7 +29,8 @@ LATENCY_WINDOW_SECONDS: Final = 20.0
 """Seconds. Older calls are not included in the current latency."""
 LINK_LIVENESS_SECONDS: Final = 0.8
 """Seconds without a heartbeat, or a response to one, after which a link no longer counts as live.
-It is less than `PEER_TIMEOUT_SECONDS`, so a member that froze before a probe is not live after it."""
+It is less than `PEER_TIMEOUT_SECONDS`, so a member that froze before a probe is not live after
+it."""
 
 
 class MembersHandler(InsightHandler):

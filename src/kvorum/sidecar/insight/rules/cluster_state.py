@@ -27,8 +27,8 @@ class WriteAvailability(Enum):
 class ClusterState(NamedTuple):
     """The cluster at the Unix time ``now``, in milliseconds. ``revision`` is the store's revision.
 
-    ``traffic`` covers the last minute, and ``baseline_traffic`` the last hour. These and ``space`` are None if
-    unknown.
+    ``traffic`` covers the last minute, and ``baseline_traffic`` the last hour. These and ``space``
+    are None if unknown.
     """
 
     members: Sequence[pb.MemberReport]

@@ -18,7 +18,8 @@ FLOOD_BYTES_PER_SECOND: Final = 20e6
 """Bytes per second."""
 READ_LOOP_THRESHOLDS: Final = (5, 5e6)
 """Requests and bytes per second that are too many together. On a busy machine, a loop that reads
-large values stays below `FLOOD_BYTES_PER_SECOND`. A single large response, such as a snapshot, is not a loop."""
+large values stays below `FLOOD_BYTES_PER_SECOND`. A single large response, such as a snapshot, is
+not a loop."""
 
 
 def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:

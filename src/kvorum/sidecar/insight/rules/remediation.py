@@ -39,7 +39,8 @@ def build_recovery_command(member: pb.MemberReport, members: Iterable[pb.MemberR
 
 
 def get_command_host(member: pb.MemberReport) -> str:
-    """Return the member on whose machine to run `build_recovery_command`; empty if any machine will do."""
+    """Return the member on whose machine to run `build_recovery_command`; empty if any machine will
+    do."""
     if member.launch.by == pb.Launch.KUBERNETES:
         return ""
     return member.launch.member or member.name
@@ -72,8 +73,8 @@ def build_restart_or_resume_command(launch: pb.Launch) -> str:
 
 
 def explain_resume_command(command: str) -> str:
-    """Explain a command from `build_restart_or_resume_command`, if it needs that. The text is empty or starts with a
-    space."""
+    """Explain a command from `build_restart_or_resume_command`, if it needs that. The text is empty
+    or starts with a space."""
     if not command.startswith("kill -CONT"):
         return ""
     otherwise = "; if the process is gone, the rest starts it again" if "||" in command else ""
@@ -106,13 +107,14 @@ def build_rejoin_command(replacement: pb.MemberReport, members: Iterable[pb.Memb
         tool, name = _SUPERVISOR_COMMANDS[launch.by], quote(launch.name)
         image = f"$({tool} inspect -f '{{{{.Image}}}}' {name})"
         write_marker = f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c {quote(write_marker)}"
-    # A supervisor may keep restarting the removed member, so `build_start_command` might do nothing.
+    # A supervisor may keep restarting the removed member, so `build_start_command` might do
+    # nothing.
     return f"{write_marker} && {build_restart_or_resume_command(launch) if launch.by in _SUPERVISOR_COMMANDS else build_start_command(launch)}"
 
 
 def explain_recovery_command(member: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:
-    """Return what `build_recovery_command` does if that is not obvious, or what to do if there is no command. The
-    text is empty or starts with a space."""
+    """Return what `build_recovery_command` does if that is not obvious, or what to do if there is
+    no command. The text is empty or starts with a space."""
     command = build_recovery_command(member, members)
     if member.silence == NEVER_STARTED:
         if command:

@@ -1,0 +1,1 @@
+"""The load generator: a minimal gRPC client that needs less CPU than the server."""

@@ -1,0 +1,1 @@
+"""``kvorumctl doctor``: collects diagnoses from the members and prints the findings."""

@@ -1,0 +1,1 @@
+"""Prometheus metric types, and the definitions of a member's metrics."""

@@ -1,0 +1,1 @@
+"""The key index, which maps each key to its revisions, like etcd's treeIndex."""

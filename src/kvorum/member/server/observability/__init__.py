@@ -1,0 +1,1 @@
+"""Metrics and log lines about the latency of requests and watches."""
