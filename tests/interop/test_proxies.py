@@ -107,7 +107,7 @@ def test_proxy_responses_match_member(
     def run_scenario(server: MemberProcess, prefix: str) -> RecordingClient:
         with (
             GrpcClient(server.endpoint) as client,
-            GrpcClient(harness.member_process.endpoint) as direct,
+            GrpcClient(harness.member.endpoint) as direct,
         ):
             recorder = RecordingClient(
                 client, direct, prefix.encode(), is_etcd_proxy=server is pair.etcd
@@ -116,7 +116,7 @@ def test_proxy_responses_match_member(
             return recorder
 
     member, etcd_proxy, kvorum_proxy = (
-        run_scenario(harness.member_process, ""),
+        run_scenario(harness.member, ""),
         *(run_scenario(proxy, namespace) for proxy in pair),
     )
     problems = []
@@ -250,7 +250,7 @@ def test_empty_txn_operation_crashes_only_etcd_proxy(harness: ProxyHarness) -> N
     pair = harness.start_proxies("grpc-proxy")
     request = pb.TxnRequest(success=[pb.RequestOp()]).SerializeToString()
     member_reply, etcd_reply, kvorum_reply = (
-        _call_server(server, TXN.path, request) for server in (harness.member_process, *pair)
+        _call_server(server, TXN.path, request) for server in (harness.member, *pair)
     )
     assert kvorum_reply == member_reply
     assert (etcd_reply.code, pair.etcd.wait_exit()) == ("UNAVAILABLE", 2)
@@ -370,7 +370,7 @@ def test_proxy_accepts_all_etcd_flags(harness: ProxyHarness, command: str, tmp_p
         assert proxy.wait_exit() == 0
         return set(re.findall(r"^ +(?:-\w, )?(--[\w-]+)", proxy.log_text(), re.MULTILINE))
 
-    etcd_flags, kvorum_flags = map(list_flags, harness.server_binaries)
+    etcd_flags, kvorum_flags = map(list_flags, harness.binaries)
     assert len(etcd_flags) > 5
     assert etcd_flags <= kvorum_flags
 
@@ -388,7 +388,7 @@ def test_etcdctl_output_is_the_same_through_proxies(
 ) -> None:
     commands = ["put ctl 1", "get ct --prefix", "lease revoke 404", "lock mutex echo locked"]
     servers = [
-        harness.member_process,
+        harness.member,
         *harness.get_shared_proxies("tenant/"),
         *harness.start_proxies("gateway"),
     ]

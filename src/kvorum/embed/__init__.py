@@ -40,16 +40,16 @@ else:
     # server, which takes three times as long to import as the client, and a member does not need
     # `join`.
     _LAZY_EXPORTS = {
-        "BackgroundMember": "embed.blocking",
+        "BackgroundMember": "embed.background_member",
         "Cluster": "embed.cluster",
         "Member": "embed.member",
-        "ServerConfig": "common.config",
-        "config": "common.config",
-        "join": "embed.joined",
-        "join_async": "embed.joined",
-        "log_to": "embed.logs",
-        "run": "embed.blocking",
-        "start": "embed.blocking",
+        "ServerConfig": "config",
+        "config": "config",
+        "join": "embed.cluster_join",
+        "join_async": "embed.cluster_join",
+        "log_to": "embed.logging_bridge",
+        "run": "embed.background_member",
+        "start": "embed.background_member",
     }
 
     def __getattr__(name):

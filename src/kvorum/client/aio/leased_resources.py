@@ -315,7 +315,7 @@ class LockResource(LeaseBackedResource[Lock]):
             log.warning("lease %x: its key is no longer watched: %s", lock.id, error)
 
 
-class EphemeralKeyResource(Resource["Announcing"]):
+class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
     """A key that exists as long as this is held, even if its lease expires or somebody else
     overwrites or deletes it. The exception is another client that announces the same key: its value
     is left alone."""

@@ -28,7 +28,7 @@ _MIN_TIMER_SECONDS: Final = 0.001
 """The shortest delay of a timer, in seconds."""
 
 
-class MirrorUpdater(Resource["Following"]):
+class MirrorUpdater(Resource["MirrorUpdater"]):
     """A `RangeCache` and the tasks that keep it up to date."""
 
     def __init__(

@@ -15,8 +15,8 @@ from kvorum.http2.core.grpc_headers import RpcError
 
 __all__ = [
     "READABLE_AFTER_INTERRUPT",
-    "Call",
     "Flag",
+    "StreamHandle",
     "cancel_orphaned_call",
     "interrupt_read",
     "read_message",

@@ -11,8 +11,8 @@ from typing import Final
 
 from kvorum.client.aio.streaming_calls import (
     READABLE_AFTER_INTERRUPT,
-    Call,
     Flag,
+    StreamHandle,
     cancel_orphaned_call,
     interrupt_read,
     read_message,
@@ -47,7 +47,7 @@ class WatchStream(WatchState):
     ) -> None:
         # This comes first because `__del__` reads it, even if an invalid ``after`` raises
         # ValueError below.
-        self._call: Call | None = None
+        self._call: StreamHandle | None = None
         super().__init__(view, key_range, after=after, previous=previous)
         self._transport = transport
         self._closed = Flag()
@@ -112,7 +112,7 @@ class WatchStream(WatchState):
             if await wait_for_flag(self._closed, delay):
                 return
 
-    def _set_call(self, call: Call) -> None:
+    def _set_call(self, call: StreamHandle) -> None:
         self.cancel_call()
         self._call = call
         # This may have been closed while the call was being opened, when there was no call to

@@ -102,14 +102,14 @@ def test_member_attributes_cluster_version_and_downgrade_info_are_applied(
     harness.propose_and_apply(
         membershippb.ClusterMemberAttrSetRequest(member_ID=LOCAL_ID, member_attributes=attributes)
     )
-    member = harness.process_cluster.members[LOCAL_ID]
+    member = harness.cluster.members[LOCAL_ID]
     assert (member.name, member.client_urls) == ("new", ("http://c:1",))
     harness.propose_and_apply(membershippb.ClusterVersionSetRequest(ver="3.7.0"))
-    assert harness.process_cluster.version == "3.7.0"
+    assert harness.cluster.version == "3.7.0"
     harness.propose_and_apply(membershippb.DowngradeInfoSetRequest(enabled=True, ver="3.6.0"))
-    assert harness.process_cluster.downgrade_target == "3.6.0"
+    assert harness.cluster.downgrade_target == "3.6.0"
     harness.propose_and_apply(membershippb.DowngradeInfoSetRequest(enabled=False))
-    assert harness.process_cluster.downgrade_target == ""
+    assert harness.cluster.downgrade_target == ""
 
 
 # Callers
@@ -472,12 +472,12 @@ def test_intermediate_commits_do_not_affect_state(
 
 
 def test_attributes_of_removed_or_unknown_member_are_ignored(harness: ApplierHarness) -> None:
-    harness.process_cluster.remove(LOCAL_ID)
+    harness.cluster.remove(LOCAL_ID)
     request = membershippb.ClusterMemberAttrSetRequest(member_ID=LOCAL_ID)
     harness.propose_and_apply(request)
-    assert harness.process_cluster.members == {}
+    assert harness.cluster.members == {}
     harness.propose_and_apply(membershippb.ClusterMemberAttrSetRequest(member_ID=MemberID(77)))
-    assert harness.process_cluster.members == {}
+    assert harness.cluster.members == {}
 
 
 @pytest.mark.parametrize("auth_enabled", [True, False])

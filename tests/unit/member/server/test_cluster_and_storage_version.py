@@ -123,7 +123,7 @@ async def test_cluster_version_is_lowest_member_version() -> None:
 @run_in_new_loop
 async def test_malformed_version_response_blocks_upgrade(document: str) -> None:
     harness = VersionHarness(SECOND_ID)
-    harness.process_cluster.set_version("3.5.0")
+    harness.cluster.set_version("3.5.0")
     harness.version_responses[make_peer_url(SECOND_ID)] = document
     assert await harness.run_version_check() == []
 
@@ -144,14 +144,14 @@ async def test_version_check_still_runs_after_cancellation() -> None:
 async def test_downgrade_lowers_cluster_version() -> None:
     harness = VersionHarness(SECOND_ID)
     harness.set_peer_version(SECOND_ID, "3.7.1")
-    harness.process_cluster.set_version("3.7.0")
-    harness.process_cluster.set_downgrade(True, "3.6.0")
+    harness.cluster.set_version("3.7.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
     assert await harness.run_version_check() == ["3.6.0"]
     harness.complete_proposal()
     assert await harness.run_version_check() == []
     harness.set_peer_version(SECOND_ID, "3.6.4")
     assert await harness.run_version_check() == []
-    harness.process_cluster.set_downgrade(False, "")
+    harness.cluster.set_downgrade(False, "")
     assert await harness.run_version_check() == []
     harness.set_peer_version(SECOND_ID, "3.7.1")
     assert await harness.run_version_check() == ["3.7.0"]
@@ -161,10 +161,10 @@ async def test_downgrade_lowers_cluster_version() -> None:
 async def test_invalid_downgrade_target_is_ignored() -> None:
     harness = VersionHarness(SECOND_ID)
     harness.set_peer_version(SECOND_ID, "3.7.1")
-    harness.process_cluster.set_version("3.7.0")
-    harness.process_cluster.set_downgrade(True, "3.5.0")
+    harness.cluster.set_version("3.7.0")
+    harness.cluster.set_downgrade(True, "3.5.0")
     assert await harness.run_version_check() == []
-    harness.process_cluster.set_downgrade(True, "3.6.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
     assert await harness.run_version_check() == ["3.6.0"]
 
 
@@ -190,9 +190,9 @@ async def test_downgrade_target_is_validated(
 ) -> None:
     harness = VersionHarness()
     if version:
-        harness.process_cluster.set_version(version)
+        harness.cluster.set_version(version)
     if active_target:
-        harness.process_cluster.set_downgrade(True, active_target)
+        harness.cluster.set_downgrade(True, active_target)
     if error is None:
         assert await harness.downgrades.validate(target) == version
     else:
@@ -206,7 +206,7 @@ async def test_downgrade_target_is_validated(
 @run_in_new_loop
 async def test_downgrade_is_enabled_and_canceled() -> None:
     harness = VersionHarness()
-    harness.process_cluster.set_version("3.7.0")
+    harness.cluster.set_version("3.7.0")
     task = asyncio.ensure_future(harness.downgrades.enable("3.6"))
     (proposal,) = await harness.wait_for_proposals()
     assert (proposal.kind, proposal.request.enabled, proposal.request.ver) == (
@@ -216,7 +216,7 @@ async def test_downgrade_is_enabled_and_canceled() -> None:
     )
     proposal.caller.reply(b"")
     assert await task == "3.7.0"
-    harness.process_cluster.set_downgrade(True, "3.6.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
     task = asyncio.ensure_future(harness.downgrades.cancel())
     (proposal,) = await harness.wait_for_proposals()
     assert proposal.request.SerializeToString() == b""
@@ -227,7 +227,7 @@ async def test_downgrade_is_enabled_and_canceled() -> None:
 @run_in_new_loop
 async def test_downgrade_requests_time_out_without_leader() -> None:
     harness = VersionHarness()
-    harness.process_cluster.set_version("3.7.0")
+    harness.cluster.set_version("3.7.0")
     harness.reads.close(errors.Timeout)
     for operation in (harness.downgrades.validate("3.6"), harness.downgrades.enable("3.6")):
         with pytest.raises(errors.Timeout):
@@ -237,16 +237,16 @@ async def test_downgrade_requests_time_out_without_leader() -> None:
 @run_in_new_loop
 async def test_leader_ends_downgrade_when_all_members_reach_target() -> None:
     harness = VersionHarness(SECOND_ID)
-    harness.process_cluster.set_version("3.6.0")
+    harness.cluster.set_version("3.6.0")
     await harness.downgrades.finish_if_complete()  # no downgrade is in progress
     assert harness.http.requests == []
-    harness.process_cluster.set_downgrade(True, "3.6.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
     harness.set_peer_version(SECOND_ID, "3.6.4")
     await harness.downgrades.finish_if_complete()
     assert harness.proposer.take_batch() == []  # the local member is still on 3.7
     del harness.version_responses[make_peer_url(SECOND_ID)]
     await harness.downgrades.finish_if_complete()
-    harness.process_cluster.set_downgrade(True, "3.7.0")
+    harness.cluster.set_downgrade(True, "3.7.0")
     harness.set_peer_version(SECOND_ID, "3.7.4")
     task = asyncio.ensure_future(harness.downgrades.finish_if_complete())
     (proposal,) = await harness.wait_for_proposals()

@@ -77,22 +77,22 @@ def test_member_list_is_unchanged_if_raft_rejects_change() -> None:
     harness.raft_rejects = True
     with pytest.raises(RuntimeError, match="raft refuses"):
         harness.apply(VOTER_MEMBER)
-    assert harness.process_cluster.members == {}
+    assert harness.cluster.members == {}
 
 
 def test_promoted_learner_keeps_published_attributes() -> None:
     harness = ConfChangeHarness()
     harness.apply(VOTER_MEMBER)
     harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
-    harness.process_cluster.set_attributes(LEARNER_MEMBER.id, "two", ["http://c:1"])
-    harness.fake_backend.writes.clear()
+    harness.cluster.set_attributes(LEARNER_MEMBER.id, "two", ["http://c:1"])
+    harness.buckets.writes.clear()
     change = conf_changes.make_promote_change(LEARNER_MEMBER.id)
     assert change.context == b'{"id":2,"peerURLs":null,"isPromote":true}'
     result = harness.apply_change(change)
     assert result.change == MemberChangeResult("promote", LEARNER_MEMBER.id)
     promoted = ClusterMember(LEARNER_MEMBER.id, LEARNER_MEMBER.peer_urls, "two", ("http://c:1",))
-    assert harness.process_cluster.members[LEARNER_MEMBER.id] == promoted
-    assert harness.fake_backend.writes == [("members", b"2", promoted.to_json())]
+    assert harness.cluster.members[LEARNER_MEMBER.id] == promoted
+    assert harness.buckets.writes == [("members", b"2", promoted.to_json())]
     assert harness.raft_changes[-1].type is ConfChangeType.ADD_NODE
 
 
@@ -140,17 +140,17 @@ def test_rejected_change_is_applied_as_noop(
     harness = ConfChangeHarness()
     harness.apply(VOTER_MEMBER)
     harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
-    harness.process_cluster.add(ClusterMember(MemberID(9), ("http://i:1",)))
-    harness.process_cluster.remove(MemberID(9))
-    before = dict(harness.process_cluster.members)
-    harness.fake_backend.writes.clear()
-    harness.fake_backend.deletes.clear()
+    harness.cluster.add(ClusterMember(MemberID(9), ("http://i:1",)))
+    harness.cluster.remove(MemberID(9))
+    before = dict(harness.cluster.members)
+    harness.buckets.writes.clear()
+    harness.buckets.deletes.clear()
     result = harness.apply_change(change)
     assert isinstance(result.error, error)
     assert result.change is NO_CHANGE
     assert harness.raft_changes[-1] == ConfChange(change.type, MemberID(0), b"", 77)
-    assert harness.process_cluster.members == before
-    assert (harness.fake_backend.writes, harness.fake_backend.deletes) == ([], [])
+    assert harness.cluster.members == before
+    assert (harness.buckets.writes, harness.buckets.deletes) == ([], [])
 
 
 def test_context_written_by_etcd_is_accepted() -> None:
@@ -158,7 +158,7 @@ def test_context_written_by_etcd_is_accepted() -> None:
     harness = ConfChangeHarness()
     fields = json.loads(VOTER_MEMBER.to_json()) | {"isPromote": False}
     harness.apply(VOTER_MEMBER, context=json.dumps(fields).encode())
-    assert harness.process_cluster.members == {1: VOTER_MEMBER}
+    assert harness.cluster.members == {1: VOTER_MEMBER}
 
 
 def test_node_id_must_match_context() -> None:
@@ -183,12 +183,12 @@ def test_invalid_member_context_is_rejected(context: bytes, message: str) -> Non
 def test_changes_already_in_member_list_are_replayed_to_raft() -> None:
     """The leader's database may contain members that its Raft snapshot does not list yet."""
     harness = ConfChangeHarness()
-    harness.process_cluster.add(VOTER_MEMBER)
+    harness.cluster.add(VOTER_MEMBER)
 
     def replay_change(kind: ConfChangeType, node: int) -> int:
         change = ConfChange(kind, MemberID(node), b"", 77)
         entry = Entry(Term(2), Index(5), *encode_conf_change(change))
-        replay_conf_change(entry, harness.process_cluster, harness.change_conf)
+        replay_conf_change(entry, harness.cluster, harness.change_conf)
         return harness.raft_changes[-1].node_id
 
     add, remove = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE

@@ -72,7 +72,7 @@ def make_keepalive_response(ttl: int, lease: int = LEASE_ID) -> FakeResponse:
 async def test_follower_forwards_renewal_to_leader() -> None:
     harness = make_follower()
     harness.http.handler = lambda request: make_keepalive_response(30)
-    assert await harness.lessor_helpers.renew(LEASE_ID) == 30
+    assert await harness.leases.renew(LEASE_ID) == 30
     body = b"\x08\x07"
     headers = {"Content-Type": "application/protobuf"}
     assert harness.http.requests == [
@@ -100,7 +100,7 @@ async def test_renewal_is_retried_after_inconclusive_response(
     harness = make_follower()
     responses = [response, response, make_keepalive_response(30)]
     harness.http.handler = lambda request: responses.pop(0)
-    assert await harness.lessor_helpers.renew(LEASE_ID) == 30
+    assert await harness.leases.renew(LEASE_ID) == 30
 
 
 @run_in_new_loop
@@ -108,19 +108,19 @@ async def test_requests_fail_if_no_leader_responds_in_time() -> None:
     harness = LeaseForwardHarness(timeout=0.1)
     harness.set_leader(SECOND_ID)
     with pytest.raises(errors.Timeout):
-        await harness.lessor_helpers.renew(LEASE_ID)
+        await harness.leases.renew(LEASE_ID)
     with pytest.raises(errors.Timeout):
-        await harness.lessor_helpers.time_to_live(LEASE_ID, keys=False)
+        await harness.leases.time_to_live(LEASE_ID, keys=False)
     harness.set_leader(MemberID(0))
     with pytest.raises(errors.NoLeader):
-        await harness.lessor_helpers.renew(LEASE_ID)
+        await harness.leases.renew(LEASE_ID)
 
 
 @run_in_new_loop
 async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
     """The old leader would never respond, but the new leader can."""
     harness = make_follower()
-    harness.process_cluster.add(make_member(THIRD_ID))
+    harness.cluster.add(make_member(THIRD_ID))
     never = asyncio.get_running_loop().create_future()
 
     async def hang_on_old_leader(
@@ -131,7 +131,7 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
         return make_keepalive_response(30)
 
     harness.http.request = hang_on_old_leader  # type: ignore[assignment,method-assign]
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     for leader in (SECOND_ID, MemberID(0), THIRD_ID):
         await asyncio.sleep(0.01)
         assert not task.done()
@@ -147,13 +147,11 @@ async def test_forwarded_renewals_are_limited_and_fair_per_client(
     monkeypatch.setattr(leader_forward, "MAX_QUEUED_REQUESTS", 2)
     harness = make_follower()
     harness.set_leader(MemberID(0))
-    renewals = [
-        asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID, "a")) for _ in range(3)
-    ]
+    renewals = [asyncio.ensure_future(harness.leases.renew(LEASE_ID, "a")) for _ in range(3)]
     await asyncio.sleep(0)
     with pytest.raises(errors.RequestTooManyRequests):
-        await harness.lessor_helpers.renew(LEASE_ID, "a")
-    renewals.append(asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID, "b")))
+        await harness.leases.renew(LEASE_ID, "a")
+    renewals.append(asyncio.ensure_future(harness.leases.renew(LEASE_ID, "b")))
     completion_order: list[int] = []
     for index, renewal in enumerate(renewals):
         renewal.add_done_callback(lambda _, index=index: completion_order.append(index))  # type: ignore[misc]
@@ -168,7 +166,7 @@ async def test_new_leader_renews_once_its_lessor_is_primary() -> None:
     harness = make_follower()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.set_leader(LOCAL_ID)
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0.01)
     assert not task.done()
     harness.lessor.promote(0.0, 1.0)
@@ -180,7 +178,7 @@ async def test_renewal_of_unknown_lease_waits_for_committed_entries() -> None:
     harness = LeaseForwardHarness()
     harness.become_leader()
     harness.raft.committed = Index(5)
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
@@ -197,7 +195,7 @@ async def test_unconfirmed_leader_does_not_renew() -> None:
     harness.leadership._last_tick -= 1.0
     harness.reads.close(errors.Stopped)
     with pytest.raises(RequestFailedError, match="not a primary lessor"):
-        await harness.lessor_helpers.renew(LEASE_ID)
+        await harness.leases.renew(LEASE_ID)
 
 
 @run_in_new_loop
@@ -208,7 +206,7 @@ async def test_renewal_during_leader_transfer_goes_to_next_leader() -> None:
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.raft.is_transferring_leadership = True
     harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     harness.raft.is_transferring_leadership = False
@@ -222,7 +220,7 @@ async def test_renewal_of_expired_lease_waits_for_revocation() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
     apply_lease_revoke(harness.lessor, LEASE_ID)
@@ -236,7 +234,7 @@ async def test_deposed_leader_forwards_pending_renewal() -> None:
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
     harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0)
     harness.lessor.demote()
     harness.set_leader(SECOND_ID)
@@ -249,7 +247,7 @@ async def test_renewal_clears_checkpoint_first() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 1000, 0.0)
     apply_lease_checkpoint(harness.lessor, LEASE_ID, 500, 0.0)
-    task = asyncio.ensure_future(harness.lessor_helpers.renew(LEASE_ID))
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     (proposal,) = await harness.wait_for_proposals()
     assert proposal.kind == "lease_checkpoint"
     assert proposal.request.checkpoints[0].remaining_TTL == 0
@@ -267,7 +265,7 @@ async def test_follower_gets_time_to_live_from_leader() -> None:
     ttl_response.ID, ttl_response.TTL, ttl_response.grantedTTL = LEASE_ID, 12, 30
     ttl_response.keys.append(b"k")
     harness.http.handler = lambda request: FakeResponse(200, response.SerializeToString())
-    result = await harness.lessor_helpers.time_to_live(LEASE_ID, keys=True)
+    result = await harness.leases.time_to_live(LEASE_ID, keys=True)
     assert not result.HasField("header")
     assert (result.TTL, result.grantedTTL, list(result.keys)) == (12, 30, [b"k"])
     (request,) = harness.http.requests

@@ -82,7 +82,7 @@ async def test_member_can_be_removed_and_readded_within_a_second() -> None:
     _, (first, _) = await complete_conf_change(
         harness, harness.members.add(NEW_PEER_URLS, learner=True)
     )
-    harness.process_cluster.removed.add(first.id)
+    harness.cluster.removed.add(first.id)
     task = asyncio.ensure_future(harness.members.add(NEW_PEER_URLS, learner=True))
     _, caller = await harness.wait_for_conf_change()
     caller.fail(errors.MemberNotFound.code, errors.MemberNotFound.message)
@@ -132,7 +132,7 @@ async def test_caught_up_learner_is_promoted() -> None:
     harness = make_leader_with_learner(match=90)
     change, members = await complete_conf_change(harness, harness.members.promote(SECOND_ID))
     assert change == conf_changes.make_promote_change(SECOND_ID)
-    assert members == harness.process_cluster.sorted_members()
+    assert members == harness.cluster.sorted_members()
     assert harness.metrics.promote_successes.value == 1
 
 

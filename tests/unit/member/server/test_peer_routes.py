@@ -110,7 +110,7 @@ async def test_downgrade_endpoint_reports_whether_enabled() -> None:
     assert get_status_and_body(response) == (200, b"false")
     assert get_header(response, "Content-Type") == "text/plain"
     assert get_header(response, "X-Etcd-Cluster-ID") == "77"
-    harness.process_cluster.set_downgrade(True, "3.6.0")
+    harness.cluster.set_downgrade(True, "3.6.0")
     assert get_status_and_body(await harness.send_request("GET", "/downgrade/enabled")) == (
         200,
         b"true",
@@ -134,7 +134,7 @@ async def test_promote_endpoint_promotes_learner() -> None:
     task = asyncio.ensure_future(harness.send_request("POST", f"/members/promote/{SECOND_ID}"))
     change, caller = await harness.wait_for_conf_change()
     assert change == conf_changes.make_promote_change(SECOND_ID)
-    harness.process_cluster.promote(SECOND_ID)
+    harness.cluster.promote(SECOND_ID)
     caller.reply(b"")
     response = await task
     assert response.status == 200
@@ -167,7 +167,7 @@ async def test_promotion_errors_map_to_http_statuses(
 @run_in_new_loop
 async def test_promotion_is_forwarded_with_auth_token() -> None:
     harness = PeerRoutesHarness()
-    harness.process_cluster.promote(SECOND_ID)
+    harness.cluster.promote(SECOND_ID)
     harness.set_leader(SECOND_ID)
     harness.http.handler = lambda request: FakeResponse(200, b"[]")
     response = await harness.send_request("POST", "/members/promote/5", authorization="secret")

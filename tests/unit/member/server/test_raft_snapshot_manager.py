@@ -164,7 +164,7 @@ def test_entry_count_resumes_from_last_snapshot(tmp_path: Path) -> None:
 
 def test_snapshot_contains_members_and_is_recorded_in_wal(tmp_path: Path) -> None:
     async def scenario(harness: SnapshotManagerHarness) -> None:
-        cluster = harness.process_cluster
+        cluster = harness.cluster
         cluster.add(ClusterMember(MemberID(9), ("http://q:1",), is_learner=True))
         cluster.add(ClusterMember(MemberID(11), ("http://r:1",)))
         cluster.remove(MemberID(11))
@@ -372,9 +372,7 @@ def test_retained_log_size_is_limited_by_database_size(
     monkeypatch.setattr(snapshotter, "MIN_RETAINED_BYTES", 5_000)
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
-        harness.process_cluster.add(
-            ClusterMember(MemberID(LOCAL_ID + 1), ("http://p:2",), "follower", ())
-        )
+        harness.cluster.add(ClusterMember(MemberID(LOCAL_ID + 1), ("http://p:2",), "follower", ()))
         db_size = 60_000
         harness.manager.get_db_size = lambda: db_size
         harness.append_entries(500, size=100)

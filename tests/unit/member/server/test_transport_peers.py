@@ -67,12 +67,12 @@ def test_transport_follows_membership_changes() -> None:
 
 def test_restore_syncs_transport_with_member_list() -> None:
     harness = PeerUpdaterHarness(make_member(LOCAL_ID), make_member(SECOND_ID))
-    harness.updater.add_peers(harness.process_cluster.remote_members())
-    harness.process_cluster.remove(SECOND_ID)
-    harness.process_cluster.add(make_member(THIRD_ID))
+    harness.updater.add_peers(harness.cluster.remote_members())
+    harness.cluster.remove(SECOND_ID)
+    harness.cluster.add(make_member(THIRD_ID))
     harness.updater.reload_state()
     assert set(harness.transport.peers) == {THIRD_ID}
-    harness.process_cluster.set_peer_urls(THIRD_ID, ["http://new:1"])
+    harness.cluster.set_peer_urls(THIRD_ID, ["http://new:1"])
     harness.updater.reload_state()
     assert harness.transport.peers == {THIRD_ID: ("http://new:1",)}
 
@@ -81,7 +81,7 @@ def test_restore_syncs_transport_with_member_list() -> None:
 def test_invalid_peer_urls_are_ignored(urls: tuple[str, ...]) -> None:
     """The URLs are already committed to the log, so the member must keep running despite them."""
     harness = PeerUpdaterHarness(make_member(LOCAL_ID), ClusterMember(SECOND_ID, urls))
-    harness.updater.add_peers(harness.process_cluster.remote_members())
+    harness.updater.add_peers(harness.cluster.remote_members())
     harness.updater.on_member_change(MemberChangeResult("add", SECOND_ID, urls))
     harness.updater.reload_state()
     assert harness.transport.peers == {}
