@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 PYTEST = $(BIN)/python -m pytest
 PYTEST_COMPILED = KVORUM_NO_EXTENSIONS= $(PYTEST)
 CLIENT_TESTS := tests/integration/client tests/integration/recipes
-GEVENT_TESTS ?= $(patsubst %,tests/integration/%.py,client/test_holding client/test_watches recipes/test_queues)
+GEVENT_TESTS ?= $(patsubst %,tests/integration/%.py,client/test_leases_and_locks client/test_watches recipes/test_queues)
 MINUTES ?= 10
 unexport PYTHONDONTWRITEBYTECODE # without bytecode, pytest takes three times as long to start
 
@@ -24,7 +24,7 @@ test-variants: # in parallel, because the tests under gevent mostly wait
 	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-patched test-gevent test-portable
 test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
-test-patched: etcd37 ## Run the slow tests that patch those modules, so that they need the sources
+test-patched: etcd37 ## Run the slow tests that patch those modules, and therefore need the sources
 	$(PYTEST) tests -m "interpreted_only and not quick"
 test-portable: $(VENV)/.ready ## Test the client with Linux and the server's packages hidden from it
 	KVORUM_PORTABLE=1 $(PYTEST) -m "not (etcd or slow)" $(CLIENT_TESTS)
@@ -48,7 +48,7 @@ fix: $(VENV)/.ready ## Format the code, and fix what ruff can fix
 
 crash: setup ## Kill a member at random moments and at failpoints (CYCLES=)
 	$(PYTEST_COMPILED) tests/e2e/crash --long --crash-cycles $(or $(CYCLES),50)
-damage-matrix: setup etcd37 ## Damage members in about 160 ways, and check each repair (ARGS="--seed n RUN")
+corruption: setup etcd37 ## Corrupt members' files in about 160 ways, and check each repair (ARGS="--seed n RUN")
 	$(BIN)/python -m tests.e2e.corruption.matrix $(ARGS)
 chaos: setup ## Kill, pause and partition members under load (MINUTES=; needs root)
 	$(PYTEST_COMPILED) tests/e2e/chaos tests/interop/test_mixed_cluster_chaos.py -s --long --chaos-seconds $$(($(MINUTES) * 60))
@@ -56,10 +56,10 @@ soak: setup ## Watch memory, file sizes and latency under a mixed load (MINUTES=
 	$(BIN)/python -m bench.soak --minutes $(MINUTES)
 sim: $(VENV)/.ready ## Simulate clusters (SEEDS=, SEED=); see sim/README.md
 	$(BIN)/python -m sim --seeds $(or $(SEEDS),200) $(if $(SEED),--seed $(SEED))
-fuzz: $(VENV)/.ready ## Send generated requests (SECONDS=, SEED=, DOOR=); see fuzz/README.md
-	$(BIN)/python -m fuzz --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED)) $(if $(DOOR),--door $(DOOR))
+fuzz: $(VENV)/.ready ## Send generated requests (SECONDS=, SEED=, TARGET=); see fuzz/README.md
+	$(BIN)/python -m fuzz --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED)) $(if $(TARGET),--target $(TARGET))
 bench: setup ## Compare the speed with etcd's (ARGS=); see bench/README.md
-	@$(BIN)/python -c "from kvorum.compiled_modules import in_use; in_use() or exit('Kvorum is not compiled. Run: make setup')"
+	@$(BIN)/python -c "from kvorum.compiled_modules import is_compiled; is_compiled() or exit('Kvorum is not compiled. Run: make setup')"
 	$(BIN)/python -m bench $(ARGS)
 torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON= has it)
 	PYTHON=$(PYTHON) scripts/test_torch.sh $(ARGS)

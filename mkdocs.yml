@@ -3,7 +3,7 @@ site_name: Kvorum
 site_description: etcd in Python, with a client and fixtures for tests
 docs_dir: docs
 site_dir: build/site
-use_directory_urls: false # the pages can be read from a folder, without a web server
+use_directory_urls: false # the pages can be read from a directory, without a web server
 strict: true
 
 nav:
@@ -77,7 +77,7 @@ plugins:
         python:
           paths: [src]
           options:
-            docstring_style: null # plain words, in Markdown
+            docstring_style: null # plain Markdown
             extensions: [scripts/docstring_markdown.py]
             filters: ["!^_"]
             group_by_category: false
@@ -96,7 +96,7 @@ plugins:
 markdown_extensions:
   - pymdownx.highlight: { default_lang: sh, pygments_lang_class: true }
   - pymdownx.quotes: { callouts: true } # boxes, as GitHub has them
-  - pymdownx.snippets: { base_path: ., check_paths: true } # programs of examples/
+  - pymdownx.snippets: { base_path: ., check_paths: true } # includes files from examples/
   - pymdownx.superfences
   - tables
   - toc: { permalink: true }

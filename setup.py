@@ -1,4 +1,4 @@
-"""Builds ``kvorum``, the client. The server is built in ``server/``.
+"""Builds ``kvorum``, the client. The server is built in ``packages/kvorum-server/``.
 
 Everything that does not have to be computed is in pyproject.toml.
 """
@@ -18,7 +18,7 @@ SERVER_DIR = ROOT / "packages/kvorum-server"
 def get_server_requirement() -> str:
     """Return the requirement for the server that matches this client.
 
-    In a clone, this is the directory next to it, so that ``pip install '.[server]'`` works. A
+    In a clone, this is the server's directory, so that ``pip install '.[server]'`` works. A
     release is built from its sdist, and requires the server with the same version.
     """
     if (SERVER_DIR / "pyproject.toml").exists() and "sdist" not in sys.argv:

@@ -107,7 +107,7 @@ def build_parser() -> argparse.ArgumentParser:
         help="data that a --cluster learner must copy",
     )
     add(
-        "--offered",
+        "--put-rate",
         type=parse_positive_int,
         default=DEFAULT_PUT_RATE,
         help="puts/s while a member catches up",
@@ -124,7 +124,7 @@ def build_parser() -> argparse.ArgumentParser:
 def list_workloads(options: argparse.Namespace) -> list[Workload]:
     """Return all workloads of the benchmark mode that the options select."""
     if options.cluster:
-        return list_cluster_workloads(options.megabytes, options.offered)
+        return list_cluster_workloads(options.megabytes, options.put_rate)
     if options.slow_disk:
         return list_slow_disk_workloads()
     if options.neighbor:

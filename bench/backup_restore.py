@@ -106,7 +106,8 @@ def report_time_and_memory(pid: int, label: str) -> Iterator[None]:
         monitor.stopped.set()
         thread.join()
     print(
-        f"{label}: {seconds:.1f} s, command CPU {_get_children_cpu_seconds() - cpu:.1f} s, anonymous memory"
+        f"{label}: {seconds:.1f} s, command CPU {_get_children_cpu_seconds() - cpu:.1f} s,"
+        " anonymous memory"
         f" {monitor.process_mib:.0f} MiB, including subprocesses {monitor.total_mib:.0f} MiB"
     )
 
@@ -143,7 +144,8 @@ def measure_backup_and_restore(options: argparse.Namespace, root: Path) -> None:
     started_at, cpu = time.perf_counter(), _get_children_cpu_seconds()
     process = subprocess.Popen((utl, "restore", archive, "--yes", *build_restore_flags(restored)))
     with report_time_and_memory(process.pid, "restored"):
-        process.wait()
+        if process.wait() != 0:
+            raise subprocess.CalledProcessError(process.returncode, process.args)
     restored.start()
     seconds, cpu = (
         time.perf_counter() - started_at,

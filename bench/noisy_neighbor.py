@@ -241,7 +241,10 @@ def _wait_until_idle(member: ServerUnderTest) -> None:
 def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
     """Return the workloads for ``--neighbor``, starting with the baseline without an attack."""
     dataset = AttackDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
-    ranges = f"{abusive_workloads.CONCURRENT_RANGES} ranges at once, sorting {dataset.sorted_key_count:,} keys"
+    ranges = (
+        f"{abusive_workloads.CONCURRENT_RANGES} ranges at once,"
+        f" sorting {dataset.sorted_key_count:,} keys"
+    )
     txn = f"a transaction that sorts {dataset.keys:,} keys {abusive_workloads.SORTS_PER_TXN} times"
     cases: tuple[tuple[str, str, Attack], ...] = (
         ("quiet", "no attack", abusive_workloads.stay_idle),

@@ -77,9 +77,7 @@ def collect_warnings(result: WorkloadResult, labels: Sequence[str]) -> list[str]
             continue
         lost = summary.get("lost")
         if lost is not None and lost.high > 0:
-            warnings.append(
-                f"{label} LOST up to {lost.high:,.0f} puts that it had answered with OK"
-            )
+            warnings.append(f"{label} LOST up to {lost.high:,.0f} acknowledged puts")
         refused = summary.get("refused")
         if refused is not None and refused.median > 0:
             warnings.append(f"{label}: refused requests ({refused.median:,.0f}) were not timed")
@@ -123,7 +121,8 @@ def format_overview(
 ) -> str:
     """Format one line per workload, with the ratios of the main metrics."""
     lines = [
-        f"{_format_ratio_heading(labels)}, ratios of medians (higher is better for operations/s only)"
+        f"{_format_ratio_heading(labels)},"
+        " ratios of medians (higher is better for operations/s only)"
     ]
     lines.append("  " + "".rjust(18) + "".join(METRICS[name].title.rjust(18) for name in columns))
     for result in results:

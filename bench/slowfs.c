@@ -1,10 +1,10 @@
-/* A file system that shows a folder, and whose syncs take as long as a file says: for both servers
- * alike, however they ask for them.
+/* A FUSE passthrough file system that delays every sync, regardless of how the server requests it.
  *
- *     slowfs SOURCE PACE MOUNTPOINT [options of FUSE]
+ *     slowfs SOURCE DELAY_FILE MOUNTPOINT [FUSE options]
  *
- * PACE holds two numbers of milliseconds: what a sync takes, and the time from one standstill to the
- * next, 0 for none. It is read at each sync. During a standstill, STANDSTILL ms, no sync ends. */
+ * DELAY_FILE is read on every sync and holds two numbers, in milliseconds: the duration of a sync,
+ * and the interval between stalls (0 for none). No sync completes during a stall, which lasts
+ * STALL_MS. */
 #define FUSE_USE_VERSION 31
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -19,12 +19,12 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { STANDSTILL = 3000 };
+enum { STALL_MS = 3000 };
 
 static char *source;
-static int pace;
+static int delay_fd;
 
-static long now(void)
+static long now_ms(void)
 {
     struct timespec t;
 
@@ -32,59 +32,59 @@ static long now(void)
     return t.tv_sec * 1000 + t.tv_nsec / 1000000;
 }
 
-static void wait_as_told(void)
+static void delay_sync(void)
 {
     char text[64] = "";
-    long each = 0, every = 0, into;
+    long sync_ms = 0, stall_interval_ms = 0, phase_ms;
 
-    if (pread(pace, text, sizeof text - 1, 0) > 0)
-        sscanf(text, "%ld %ld", &each, &every);
-    usleep(each * 1000);
-    into = every ? now() % every : STANDSTILL;
-    if (into < STANDSTILL)
-        usleep((STANDSTILL - into) * 1000);
+    if (pread(delay_fd, text, sizeof text - 1, 0) > 0)
+        sscanf(text, "%ld %ld", &sync_ms, &stall_interval_ms);
+    usleep(sync_ms * 1000);
+    phase_ms = stall_interval_ms ? now_ms() % stall_interval_ms : STALL_MS;
+    if (phase_ms < STALL_MS)
+        usleep((STALL_MS - phase_ms) * 1000);
 }
 
-static const char *real(const char *path, char *buffer)
+static const char *source_path(const char *path, char *buffer)
 {
     snprintf(buffer, PATH_MAX, "%s%s", source, path);
     return buffer;
 }
 
-#define REAL(path) real(path, (char[PATH_MAX]){0})
-#define ANSWER(call) return (call) == -1 ? -errno : 0
+#define SOURCE_PATH(path) source_path(path, (char[PATH_MAX]){0})
+#define RETURN_STATUS(call) return (call) == -1 ? -errno : 0
 
-static void *begin(struct fuse_conn_info *connection, struct fuse_config *config)
+static void *init_fs(struct fuse_conn_info *connection, struct fuse_config *config)
 {
-    /* What is written stays in the system's memory until a sync, as with any disk. */
+    /* Keep writes in the page cache until a sync, as a disk file system does. */
     connection->want |= connection->capable & FUSE_CAP_WRITEBACK_CACHE;
     config->nullpath_ok = config->hard_remove = config->use_ino = config->kernel_cache = 1;
     config->entry_timeout = config->attr_timeout = 3600;
     return NULL;
 }
 
-static int get_attributes(const char *path, struct stat *found, struct fuse_file_info *file)
+static int get_attributes(const char *path, struct stat *result, struct fuse_file_info *file)
 {
     if (file)
-        ANSWER(fstat(file->fh, found));
-    ANSWER(lstat(REAL(path), found));
+        RETURN_STATUS(fstat(file->fh, result));
+    RETURN_STATUS(lstat(SOURCE_PATH(path), result));
 }
 
 static int open_file(const char *path, struct fuse_file_info *file)
 {
-    /* The system reads what it has to fill a page with, also where a program only writes. */
+    /* The kernel reads to fill partial pages, even if the file was opened write-only. */
     int flags = (file->flags & ~(O_ACCMODE | O_APPEND | O_DIRECT)) | O_RDWR;
-    int fd = open(REAL(path), flags);
+    int fd = open(SOURCE_PATH(path), flags);
 
     if (fd == -1 && errno == EACCES)
-        fd = open(REAL(path), O_RDONLY);
+        fd = open(SOURCE_PATH(path), O_RDONLY);
     file->fh = fd;
     return fd == -1 ? -errno : 0;
 }
 
 static int create_file(const char *path, mode_t mode, struct fuse_file_info *file)
 {
-    int fd = open(REAL(path), O_RDWR | O_CREAT | (file->flags & (O_EXCL | O_TRUNC)), mode);
+    int fd = open(SOURCE_PATH(path), O_RDWR | O_CREAT | (file->flags & (O_EXCL | O_TRUNC)), mode);
 
     file->fh = fd;
     return fd == -1 ? -errno : 0;
@@ -92,7 +92,7 @@ static int create_file(const char *path, mode_t mode, struct fuse_file_info *fil
 
 static int release(const char *path, struct fuse_file_info *file)
 {
-    ANSWER(close(file->fh));
+    RETURN_STATUS(close(file->fh));
 }
 
 static int read_file(const char *path, char *to, size_t size, off_t at, struct fuse_file_info *file)
@@ -112,45 +112,45 @@ static int write_file(const char *path, const char *from, size_t size, off_t at,
 
 static int sync_file(const char *path, int only_data, struct fuse_file_info *file)
 {
-    wait_as_told();
-    ANSWER(only_data ? fdatasync(file->fh) : fsync(file->fh));
+    delay_sync();
+    RETURN_STATUS(only_data ? fdatasync(file->fh) : fsync(file->fh));
 }
 
 static int sync_directory(const char *path, int only_data, struct fuse_file_info *file)
 {
-    wait_as_told();
-    ANSWER(fsync(dirfd((DIR *)file->fh)));
+    delay_sync();
+    RETURN_STATUS(fsync(dirfd((DIR *)file->fh)));
 }
 
 static int allocate(const char *path, int mode, off_t at, off_t size, struct fuse_file_info *file)
 {
-    ANSWER(fallocate(file->fh, mode, at, size));
+    RETURN_STATUS(fallocate(file->fh, mode, at, size));
 }
 
 static int resize(const char *path, off_t size, struct fuse_file_info *file)
 {
     if (file)
-        ANSWER(ftruncate(file->fh, size));
-    ANSWER(truncate(REAL(path), size));
+        RETURN_STATUS(ftruncate(file->fh, size));
+    RETURN_STATUS(truncate(SOURCE_PATH(path), size));
 }
 
 static int set_times(const char *path, const struct timespec times[2], struct fuse_file_info *file)
 {
     if (file)
-        ANSWER(futimens(file->fh, times));
-    ANSWER(utimensat(AT_FDCWD, REAL(path), times, AT_SYMLINK_NOFOLLOW));
+        RETURN_STATUS(futimens(file->fh, times));
+    RETURN_STATUS(utimensat(AT_FDCWD, SOURCE_PATH(path), times, AT_SYMLINK_NOFOLLOW));
 }
 
 static int set_mode(const char *path, mode_t mode, struct fuse_file_info *file)
 {
     if (file)
-        ANSWER(fchmod(file->fh, mode));
-    ANSWER(chmod(REAL(path), mode));
+        RETURN_STATUS(fchmod(file->fh, mode));
+    RETURN_STATUS(chmod(SOURCE_PATH(path), mode));
 }
 
 static int open_directory(const char *path, struct fuse_file_info *file)
 {
-    DIR *directory = opendir(REAL(path));
+    DIR *directory = opendir(SOURCE_PATH(path));
 
     file->fh = (uintptr_t)directory;
     return directory ? 0 : -errno;
@@ -170,21 +170,36 @@ static int read_directory(const char *path, void *to, fuse_fill_dir_t fill, off_
 
 static int close_directory(const char *path, struct fuse_file_info *file)
 {
-    ANSWER(closedir((DIR *)file->fh));
+    RETURN_STATUS(closedir((DIR *)file->fh));
 }
 
-static int make_directory(const char *path, mode_t mode) { ANSWER(mkdir(REAL(path), mode)); }
-static int remove_directory(const char *path) { ANSWER(rmdir(REAL(path))); }
-static int remove_file(const char *path) { ANSWER(unlink(REAL(path))); }
-static int space(const char *path, struct statvfs *found) { ANSWER(statvfs(source, found)); }
-
-static int give_name(const char *from, const char *to, unsigned flags)
+static int make_directory(const char *path, mode_t mode)
 {
-    ANSWER(renameat2(AT_FDCWD, REAL(from), AT_FDCWD, REAL(to), flags));
+    RETURN_STATUS(mkdir(SOURCE_PATH(path), mode));
+}
+
+static int remove_directory(const char *path)
+{
+    RETURN_STATUS(rmdir(SOURCE_PATH(path)));
+}
+
+static int remove_file(const char *path)
+{
+    RETURN_STATUS(unlink(SOURCE_PATH(path)));
+}
+
+static int get_fs_stats(const char *path, struct statvfs *result)
+{
+    RETURN_STATUS(statvfs(source, result));
+}
+
+static int rename_file(const char *from, const char *to, unsigned flags)
+{
+    RETURN_STATUS(renameat2(AT_FDCWD, SOURCE_PATH(from), AT_FDCWD, SOURCE_PATH(to), flags));
 }
 
 static const struct fuse_operations operations = {
-    .init = begin,
+    .init = init_fs,
     .getattr = get_attributes,
     .open = open_file,
     .create = create_file,
@@ -203,19 +218,19 @@ static const struct fuse_operations operations = {
     .mkdir = make_directory,
     .rmdir = remove_directory,
     .unlink = remove_file,
-    .rename = give_name,
-    .statfs = space,
+    .rename = rename_file,
+    .statfs = get_fs_stats,
 };
 
 int main(int count, char **arguments)
 {
     if (count < 4) {
-        fprintf(stderr, "usage: slowfs SOURCE PACE MOUNTPOINT [options of FUSE]\n");
+        fprintf(stderr, "usage: slowfs SOURCE DELAY_FILE MOUNTPOINT [FUSE options]\n");
         return 2;
     }
     source = realpath(arguments[1], NULL);
-    pace = open(arguments[2], O_RDONLY);
-    if (!source || pace == -1) {
+    delay_fd = open(arguments[2], O_RDONLY);
+    if (!source || delay_fd == -1) {
         perror("slowfs");
         return 1;
     }

@@ -176,7 +176,9 @@ class SoakTest:
                 await step()
             except (RpcError, TimeoutError) as error:
                 name = getattr(step, "__name__", "step").strip("_")
-                self.stats.record_violation("failed request", f"{name}: {error or 'timed out'}")
+                self.stats.record_violation(
+                    "failed request", f"{name}: {str(error) or 'timed out'}"
+                )
             self._check_connections()
 
     def _check_connections(self) -> None:
@@ -200,7 +202,7 @@ class SoakTest:
     def _on_lease_task_done(self, task: asyncio.Task[None]) -> None:
         self._lease_tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.stats.record_violation("failed request", f"lease: {error or 'timed out'}")
+            self.stats.record_violation("failed request", f"lease: {str(error) or 'timed out'}")
 
     async def _drain_leases_and_events(self, trackers: list[WatchEventTracker]) -> None:
         """Wait for the remaining leases to end and for the outstanding events to arrive."""

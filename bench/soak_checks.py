@@ -91,7 +91,7 @@ VIOLATION_KINDS: Final = (
     "stale read",
     "event lost",
     "event repeated or out of order",
-    "event nobody caused",
+    "unexpected event",
     "lease expired early",
     "lease not expired",
     "connection lost",

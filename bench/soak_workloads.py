@@ -83,7 +83,7 @@ class WatchEventTracker:
         """Report each write or event that has been unmatched for too long, and stop tracking it."""
         for kind, pending in (
             ("event lost", self._awaiting_event),
-            ("event nobody caused", self._awaiting_response),
+            ("unexpected event", self._awaiting_response),
         ):
             overdue = [rev for rev, since in pending.items() if now - since > EVENT_TIMEOUT_SECONDS]
             for revision in overdue:

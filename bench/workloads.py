@@ -607,6 +607,6 @@ def list_standard_workloads() -> list[Workload]:
         FixedRatePutWorkload(0.8),
         StartupWorkload("start-new", "start to first put, no data yet", 0),
         StartupWorkload(
-            "start-again", f"start to first put, {PUTS_IN_LOG:,} puts in the log", PUTS_IN_LOG
+            "start-existing", f"start to first put, {PUTS_IN_LOG:,} puts in the log", PUTS_IN_LOG
         ),
     ]

@@ -1,6 +1,6 @@
-# Three members, as many as you scale it to later: kubectl apply -f deploy/kubernetes.yaml
-# No test has a cluster of Kubernetes. tests/e2e/deploy holds this against its schemas, and
-# runs the script below in networks of their own.
+# A three-member cluster that you can scale later: kubectl apply -f deploy/kubernetes.yaml
+# Not tested on a real Kubernetes cluster. tests/e2e/deploy validates this file against the schemas, and
+# runs the script below in separate network namespaces.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -8,14 +8,14 @@ metadata:
 spec:
   serviceName: kvorum
   replicas: 3
-  podManagementPolicy: Parallel # none is ready before a majority runs
+  podManagementPolicy: Parallel # no pod is ready until a majority is running
   selector: { matchLabels: { app: kvorum } }
   template:
     metadata:
       labels: { app: kvorum }
     spec:
       affinity:
-        podAntiAffinity: # two members on a machine would be lost together
+        podAntiAffinity: # two members on the same node would fail together
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: { matchLabels: { app: kvorum } }
@@ -28,38 +28,38 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: kvorum
-          image: kvorum # made by deploy/Containerfile: put your registry before it
+          image: kvorum # built from deploy/Containerfile; prefix it with your registry
           command: [sh, -euc]
           args:
             - |
-              own=http://$HOSTNAME.kvorum:2380
+              peer_url=http://$HOSTNAME.kvorum:2380
               export ETCDCTL_ENDPOINTS=http://kvorum-client:2379
-              # The cluster's line on this member: empty if there is none, an error if nobody answers.
-              line() {
+              # Print this member's line of the member list, if any. Fail if no member responds.
+              find_member() {
                 all=$(kvorumctl member list) || return 1
-                echo "$all" | grep -F ", $own, " || true
+                echo "$all" | grep -F ", $peer_url, " || true
               }
 
-              # The first ones begin the cluster. Later ones, and one that has lost its disk, join as learners.
-              if [ ! -d "$ETCD_DATA_DIR/member" ] && known=$(line); then
-                case $known in
-                  *", $HOSTNAME, $own, , "*) ;; # it is one of them, and has never run
+              # The initial members bootstrap the cluster. New members, and any that lost their disk, join as learners.
+              if [ ! -d "$ETCD_DATA_DIR/member" ] && member=$(find_member); then
+                case $member in
+                  *", $HOSTNAME, $peer_url, , "*) ;; # an initial member that has never started
                   *)
-                    [ -z "$known" ] || kvorumctl member remove "${known%%,*}"
-                    # Refused while another one joins, or the cluster is short of members.
-                    until added=$(kvorumctl member add "$HOSTNAME" --learner --peer-urls="$own"); do sleep 5; done
+                    [ -z "$member" ] || kvorumctl member remove "${member%%,*}"
+                    # This fails while another member is joining, or while too few members are up.
+                    until added=$(kvorumctl member add "$HOSTNAME" --learner --peer-urls="$peer_url"); do sleep 5; done
                     set -a
                     eval "$(echo "$added" | grep ^ETCD_)"
                     ;;
                 esac
               fi
 
-              # A learner gets its vote as soon as it has all data.
-              vote() {
-                known=$(line) && [ -n "$known" ] || return 1
-                case $known in *", true") kvorumctl member promote "${known%%,*}" ;; esac
+              # Promote a learner as soon as it has caught up.
+              promote() {
+                member=$(find_member) && [ -n "$member" ] || return 1
+                case $member in *", true") kvorumctl member promote "${member%%,*}" ;; esac
               }
-              (until vote; do sleep 5; done) >/dev/null 2>&1 &
+              (until promote; do sleep 5; done) >/dev/null 2>&1 &
 
               exec kvorum
           env:
@@ -69,7 +69,7 @@ spec:
             - { name: ETCD_DATA_DIR, value: /data/data }
             - { name: ETCD_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379" }
             - { name: ETCD_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380" }
-            - { name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381" } # answers before there is a majority
+            - { name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381" } # responds even without a quorum
             - { name: ETCD_ADVERTISE_CLIENT_URLS, value: "http://$(HOSTNAME).kvorum:2379" }
             - { name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(HOSTNAME).kvorum:2380" }
             - name: ETCD_INITIAL_CLUSTER
@@ -79,7 +79,7 @@ spec:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
-          startupProbe: # a member that joins, or reads a large database, may take ten minutes
+          startupProbe: # allow ten minutes to join or to load a large database
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 5
             failureThreshold: 120
@@ -105,7 +105,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 10Gi } }
 ---
-# By its names the members find each other, before they are ready.
+# Provides the DNS names that members use to find each other, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -128,7 +128,7 @@ spec:
   ports:
     - { name: client, port: 2379 }
 ---
-# Work on the machines may take one member at a time.
+# Node maintenance may evict only one member at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -137,7 +137,7 @@ spec:
   maxUnavailable: 1
   selector: { matchLabels: { app: kvorum } }
 ---
-# Members speak without TLS here, so nobody else may speak with them as one.
+# Peer traffic does not use TLS here, so only members may connect to the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

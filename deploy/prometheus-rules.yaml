@@ -1,5 +1,5 @@
-# Alerts on members of Kvorum or etcd, by the metrics that both have. tests/e2e/deploy/alerts.yaml fires each.
-# `up` knows them by their scrape job, which must have "kvorum" or "etcd" in its name.
+# Alerts for Kvorum and etcd members, based on the metrics they share. tests/e2e/deploy/alerts.yaml triggers each alert.
+# Rules that use `up` identify members by their scrape job, which must have "kvorum" or "etcd" in its name.
 groups:
   - name: kvorum
     rules:
@@ -8,8 +8,8 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: The cluster can bear fewer losses. Start the member, or replace it.
+          summary: "{{ $labels.instance }} is not responding"
+          description: The cluster can survive fewer failures. Start the member, or replace it.
 
       - alert: KvorumMajorityLost
         expr: sum by (job) (up{job=~".*(kvorum|etcd).*"}) <= count by (job) (up{job=~".*(kvorum|etcd).*"}) / 2
@@ -17,54 +17,54 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} has lost its majority"
-          description: Nothing can be written. Start members until more than half of them run.
+          description: All writes fail. Start members until more than half of them are running.
 
       - alert: KvorumNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
-          description: It can neither write nor read what is newest. Either most members are down, or it cannot reach them.
+          summary: "{{ $labels.instance }} has no leader"
+          description: It cannot serve writes or linearizable reads. Either most members are down, or it cannot reach them.
 
       - alert: KvorumLeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has seen {{ $value | humanize }} new leaders in 15 minutes"
-          description: Writes wait at each change. Look for members that are short of CPU or disk, and for a bad network.
+          summary: "{{ $labels.instance }} has seen {{ $value | humanize }} leader changes in 15 minutes"
+          description: Writes stall during each election. Check for overloaded CPUs, slow disks and network problems.
 
       - alert: KvorumHeartbeatsLate
         expr: increase(etcd_server_heartbeat_send_failures_total[5m]) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} leads, and sends its heartbeats late"
-          description: The machine is too busy, or its disk too slow. The next step is a change of leaders.
+          summary: "{{ $labels.instance }} is the leader and is sending heartbeats late"
+          description: The machine is overloaded, or its disk is too slow. This can trigger an election.
 
       - alert: KvorumDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to have its log on disk"
-          description: One in a hundred syncs takes that long, and each write waits for one. Give the member a disk of its own.
+          summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync its log"
+          description: This is the 99th percentile, and every write waits for a sync. Give the member a dedicated disk.
 
       - alert: KvorumDatabaseNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The database of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its quota"
-          description: At 100 % nothing can be written. Compact and defragment, or raise --quota-backend-bytes.
+          summary: "The database of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
+          description: At 100%, writes are rejected. Compact and defragment, or raise --quota-backend-bytes.
 
       - alert: KvorumDiskNearlyFull
         expr: kvorum_disk_free_bytes < 2 * etcd_mvcc_db_total_size_in_bytes
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk"
-          description: A member that cannot write to its disk ends. A snapshot for another member may take as much as the database.
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
+          description: A member exits if it cannot write to its disk. A snapshot for another member may need as much space as the database.
 
       - alert: KvorumClockWrong
         expr: abs(kvorum_peer_clock_difference_seconds) > 1
@@ -72,21 +72,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clocks of {{ $labels.instance }} and member {{ $labels.To }} differ by {{ $value | humanizeDuration }}"
-          description: Certificates and tokens are judged by them. Look whether both machines still ask a time server.
+          description: Certificate and token expiry depends on the clocks. Check that both machines synchronize with a time server.
 
       - alert: KvorumCertificateEnds
         expr: kvorum_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: {{ $labels.file }} ends in {{ $value | humanizeDuration }}"
-          description: Put a new certificate in its place. Members take it up without a restart.
+          summary: "{{ $labels.instance }}: {{ $labels.file }} expires in {{ $value | humanizeDuration }}"
+          description: Replace the certificate file. Members reload it without a restart.
 
       - alert: KvorumAlarm
         expr: etcd_debugging_server_alarms == 1
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}"
-          description: NOSPACE, a full quota, ends writing. CORRUPT says that members differ, so replace the one that is wrong.
+          description: NOSPACE means that the quota is exceeded and writes are rejected. CORRUPT means that the members' data differs, so replace the corrupt member.
 
       - alert: KvorumFileDescriptorsShort
         expr: process_open_fds{job=~".*(kvorum|etcd).*"} / process_max_fds > 0.8
@@ -94,13 +94,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
-          description: Without one, no client and no peer can connect. Raise LimitNOFILE, or find who opens so many connections.
+          description: When they run out, clients and peers cannot connect. Raise LimitNOFILE, or find the client that opens too many connections.
 
       - alert: KvorumFault
         expr: increase(kvorum_server_failures_total[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has ended calls by a fault of its own"
+          summary: "{{ $labels.instance }} has failed requests because of an internal error"
           description: Its log has an error with a stack trace. Please report it.
 
       # Every member with --backup-to has kvorum_backup_waiting_bytes, but only the one that takes the backups has

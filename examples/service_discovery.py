@@ -21,9 +21,8 @@ def run_announced_server(db: Client, service: str, address: str, command: list[s
         def on_sigterm(*_: object) -> None:
             server.terminate()
 
-        signal.signal(
-            signal.SIGTERM, on_sigterm
-        )  # the address is removed once the server has exited
+        # the address is removed once the server has exited
+        signal.signal(signal.SIGTERM, on_sigterm)
         return server.wait()
 
 

@@ -48,7 +48,7 @@ def fuzz_targets(
     """Fuzz each target for an equal share of the time, sequentially so that they do not
     interfere."""
     findings: list[Finding] = []
-    names = options.door or list(TARGETS)
+    names = options.target or list(TARGETS)
     for name in names:
         started_at = time.monotonic()
 
@@ -73,7 +73,12 @@ def build_parser() -> argparse.ArgumentParser:
     add("--seconds", type=float, default=60, metavar="N", help="total duration for all targets")
     add("--count", type=int, default=UNLIMITED, metavar="N", help="maximum requests per target")
     add("--seed", type=int, metavar="N", help="seed for the run (default: random)")
-    add("--door", action="append", choices=list(TARGETS), help="fuzz only this target (repeatable)")
+    add(
+        "--target",
+        action="append",
+        choices=list(TARGETS),
+        help="fuzz only this target (repeatable)",
+    )
     add("--bugs", nargs="*", metavar="NAME", help="inject bugs and report how soon they are found")
     add("--etcd", type=Path, metavar="PATH", help="etcd 3.7 binary to compare with")
     return parser

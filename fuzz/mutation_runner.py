@@ -41,7 +41,8 @@ def run_mutation_tests(
             f"found after {seconds:.0f} s: {finding.violation.kind}" if finding else "NOT FOUND"
         )
         print(
-            f"{name} (--door {mutation.target} --seed {run_seed}): {result}\n    {mutation.description}",
+            f"{name} (--target {mutation.target} --seed {run_seed}): {result}\n"
+            f"    {mutation.description}",
             flush=True,
         )
         missed += finding is None or seconds > DETECTION_TIMEOUT_SECONDS
@@ -67,7 +68,7 @@ def detect_mutation(
     forkserver = _start_mutated_forkserver(mutation)
     mutated = FixtureManager(
         target.create_fixture,
-        directory / "planted",
+        directory / "mutated",
         config._replace(forkserver=forkserver, mutation=mutation.name),
     )
     findings: list[Finding] = []

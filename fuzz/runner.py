@@ -48,7 +48,8 @@ class Finding:
 
     def __str__(self) -> str:
         lines = [
-            f"--seed {self.seed} --door {self.target}, request {self.number}: {self.violation.kind}"
+            f"--seed {self.seed} --target {self.target}, request {self.number}:"
+            f" {self.violation.kind}"
         ]
         lines += [self.violation.details, *(case.format_reproducer() for case in self.cases)]
         return "\n".join(lines if self.reproduced else [*lines, "(could not be reproduced)"])

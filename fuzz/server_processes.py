@@ -71,7 +71,7 @@ def fetch_kv_hash(server: Server) -> int:
     reply = server.client.call_raw(HASH, b"")
     revision = pb.HashKVResponse.FromString(reply.body).header.revision
     request = pb.HashKVRequest(revision=revision).SerializeToString()
-    return int(pb.HashKVResponse.FromString(server.client.raw(HASH, request).body).hash)
+    return int(pb.HashKVResponse.FromString(server.client.call_raw(HASH, request).body).hash)
 
 
 class _BaseServer:

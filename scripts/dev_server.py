@@ -23,7 +23,7 @@ POLL_INTERVAL_SECONDS: Final = 0.2
 """How often to check whether the member has exited during startup."""
 
 NOT_COMPILED_HINT: Final = """\
-It runs as plain Python, which is half as fast as the compiled version. To compile it, run
+It runs as pure Python, which is half as fast as the compiled version. To compile it, run
 `make setup`. This takes a few minutes.
 """
 NEXT_STEPS_TEMPLATE: Final = """

@@ -15,7 +15,7 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTO_DIR = ROOT / "proto"
-OUTPUT_DIR = ROOT / "src" / "kvorum" / "common" / "pb"
+OUTPUT_DIR = ROOT / "src" / "kvorum" / "pb"
 IMPORT_PATTERN = re.compile(r"^import (\w+)_pb2 as", re.MULTILINE)
 FROM_IMPORT_PATTERN = re.compile(r"^from (\w+)_pb2 import", re.MULTILINE)
 

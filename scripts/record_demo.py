@@ -43,14 +43,14 @@ from kvorum import Client
 
 times = []
 with Client(timeout=30) as db:
-    while not db.get("enough"):
-        begun = monotonic()
-        db.put(f"puts/{len(times)}", "here", retry=True)
-        times.append(monotonic() - begun)
-    print(f"{len(times):,} puts, none failed, {db.count(prefix='puts/'):,} keys are there")
+    while not db.get("stop"):
+        started = monotonic()
+        db.put(f"puts/{len(times)}", "value", retry=True)
+        times.append(monotonic() - started)
+    print(f"{len(times):,} puts, none failed, {db.count(prefix='puts/'):,} keys stored")
     print(f"The slowest put took {max(times):.1f} s")
 """
-LOOP_HEADER: Final = '    while not db.get("enough"):\n'
+LOOP_HEADER: Final = '    while not db.get("stop"):\n'
 
 SWITCH_TO_KVORUM: Final = """\
 kill %?n{0}; wait %?n{0}
@@ -64,21 +64,21 @@ etcd --config-file n{0}.yaml &
 kvorumctl endpoint health --wait 1m
 """
 DEMO_COMMANDS: Final = f"""\
-# Three members of etcd, with an address each
+# Start a three-member etcd cluster
 export ETCDCTL_ENDPOINTS=NETWORK1:2379,NETWORK2:2379,NETWORK3:2379
 cat n1.yaml
 etcd --config-file n1.yaml &
 etcd --config-file n2.yaml &
 etcd --config-file n3.yaml &
 kvorumctl endpoint health --wait 1m
-# A program puts one key after the other. If a put fails, it ends
+# This script writes keys continuously, and exits if a put fails
 cat puts.py
 python puts.py &
-# To Kvorum, one by one: the same settings, and the same data
+# Switch to Kvorum one member at a time, with the same config and data
 {"".join(map(SWITCH_TO_KVORUM.format, (1, 2, 3)))}jobs
-# And back to etcd
+# Switch back to etcd
 {"".join(map(SWITCH_TO_ETCD.format, (1, 2, 3)))}jobs
-kvorumctl put enough yes
+kvorumctl put stop yes
 wait %?puts.py
 """
 
@@ -224,7 +224,7 @@ def parse_asciicast(text: str) -> list[AsciicastEvent]:
     return [AsciicastEvent(*json.loads(line)) for line in text.splitlines()[1:]]
 
 
-# --- SVG output - --------------------------------------------------------------------------------
+# --- SVG output ----------------------------------------------------------------------------------
 
 CHAR_WIDTH_PX: Final = 7.8
 LINE_HEIGHT_PX: Final = 17
@@ -272,7 +272,8 @@ def render_animated_svg(events: Iterable[AsciicastEvent]) -> str:
             {percent: min(number, ROWS) for percent, number in line_counts.items()}
         ),
         lines="\n".join(
-            f'<text{_format_css_class(text)} y="{number * LINE_HEIGHT_PX - 4}">{escape(text, quote=False)}</text>'
+            f'<text{_format_css_class(text)} y="{number * LINE_HEIGHT_PX - 4}">'
+            f"{escape(text, quote=False)}</text>"
             for number, (_, _, text) in enumerate(lines, 1)
             if text
         ),
@@ -312,14 +313,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=doc.partition("\n")[0])
     parser.add_argument("etcd", type=Path, help="the etcd binary, version 3.7 or later")
     parser.add_argument("--network", default="127.0.0.", help="IP address prefix")
-    parser.add_argument("--rest", type=float, default=0, help="seconds between puts")
+    parser.add_argument("--put-delay", type=float, default=0, help="seconds between puts")
     parser.add_argument(
-        "--folder", type=Path, default=ROOT / "docs/assets", help="output directory"
+        "--output-dir", type=Path, default=ROOT / "docs/assets", help="output directory"
     )
     options = parser.parse_args()
-    events = record_session(options.etcd, options.network, options.rest)
-    (options.folder / f"{RECORDING_NAME}.cast").write_text(format_asciicast(events))
-    (options.folder / f"{RECORDING_NAME}.svg").write_text(render_animated_svg(events))
+    events = record_session(options.etcd, options.network, options.put_delay)
+    (options.output_dir / f"{RECORDING_NAME}.cast").write_text(format_asciicast(events))
+    (options.output_dir / f"{RECORDING_NAME}.svg").write_text(render_animated_svg(events))
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ SERVER_WHEEL: Final = DIST_DIR / f"kvorum_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
-FALLBACK_UPGRADE_COMMIT: Final = "7dce4d9c"
+FALLBACK_UPGRADE_COMMIT: Final = "3f93e748"
 """The commit that the upgrade test starts from until a release has been tagged."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 MAX_CLIENT_BYTES: Final = 5_000_000
@@ -132,9 +132,8 @@ def check_installation() -> None:
 
     venv = create_venv("from-source")
     constraints_file = venv / "constraints.txt"
-    constraints_file.write_text(
-        "mypy<0\n"
-    )  # no version matches, so pip fails if anything requires mypy
+    # No version matches, so pip fails if anything requires mypy.
+    constraints_file.write_text("mypy<0\n")
     constraints = (f"--constraint={constraints_file}", f"--build-constraint={constraints_file}")
     sdists = DIST_DIR.glob("*.tar.gz")
     run_pip(venv, "install", "--no-cache-dir", *constraints, f"--constraint={LOCK_FILE}", *sdists)
@@ -201,7 +200,7 @@ def run_upgrade_test() -> None:
     )
     previous = os.environ.get("UPGRADE_FROM") or [FALLBACK_UPGRADE_COMMIT, *tags.split()][-1]
     print(f"Upgrading from {previous}.")
-    directory = make_empty_dir(WORK_DIR / "earlier")
+    directory = make_empty_dir(WORK_DIR / "previous")
     run_git("archive", f"--output={directory / 'sources.tar'}", previous)
     shutil.unpack_archive(directory / "sources.tar", directory / "sources")
     build_sdists_and_pure_wheels(directory / "sources", directory / "dist")
@@ -238,8 +237,8 @@ def build_container_image() -> None:
     """Build the container image, check that it runs compiled, and save it as dist/image.tar."""
     run_command("docker", "build", "--file=deploy/Containerfile", "--tag=kvorum", ".")
     run_command("docker", "run", "--rm", "kvorum", "--version")
-    is_compiled = "from kvorum.compiled_modules import in_use; assert in_use()"
-    run_command("docker", "run", "--rm", "--entrypoint=python", "kvorum", "-c", is_compiled)
+    script = "from kvorum.compiled_modules import is_compiled; assert is_compiled()"
+    run_command("docker", "run", "--rm", "--entrypoint=python", "kvorum", "-c", script)
     DIST_DIR.mkdir(exist_ok=True)
     run_command("docker", "save", f"--output={DIST_DIR / 'image.tar'}", "kvorum")
 
@@ -299,9 +298,11 @@ def get_reproducible_build_env() -> dict[str, str]:
 
 
 def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
-    for project in (sources, sources / "packages/kvorum-server", sources / "packages/kvorum-etcd3"):
-        if (project / "pyproject.toml").exists():  # before 1.0, only the root project existed
-            run_build("--sdist", project, output)
+    projects = (".", "packages/kvorum-server", "packages/kvorum-etcd3")
+    if not (sources / "packages").exists():  # the layout of FALLBACK_UPGRADE_COMMIT
+        projects = (".", "server", "compat")
+    for project in projects:
+        run_build("--sdist", sources / project, output)
     for sdist in sorted(output.glob("*.tar.gz")):
         normalize_sdist(sdist)
         run_build("--wheel", unpack_sdist(sdist, sources / "build"), output)
@@ -360,7 +361,10 @@ def temporary_rebuild_dirs() -> Iterator[tuple[Path, Path]]:
     umask = os.umask(0o077)
     try:
         with tempfile.TemporaryDirectory() as directory:
-            yield make_empty_dir(Path(directory, "again")), make_empty_dir(Path(directory, "dist"))
+            yield (
+                make_empty_dir(Path(directory, "rebuild")),
+                make_empty_dir(Path(directory, "dist")),
+            )
     finally:
         os.umask(umask)
 

@@ -93,7 +93,8 @@ def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) 
         if completed % 100 == 0:
             print(f"{completed} seeds, {format_seed_rate(completed, started_at)}", flush=True)
     print(
-        f"{completed} seeds from {first_seed}, {operations:,} operations, {format_seed_rate(completed, started_at)},"
+        f"{completed} seeds from {first_seed}, {operations:,} operations,"
+        f" {format_seed_rate(completed, started_at)},"
         f" {len(failed)} failed{': ' + ' '.join(map(str, sorted(failed))) if failed else ''}"
     )
     return 1 if failed else 0

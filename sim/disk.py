@@ -175,8 +175,6 @@ class SimDisk:
         self.stalls = False
         self.io_seconds = 0.0
         self.syncs = 0
-        self.skips_syncs = False
-        """Turns syncs into no-ops, for bug injection."""
         self._last_inode = 1
         self.failed = False
         """Whether an I/O error has been injected since this flag was last cleared."""
@@ -238,8 +236,7 @@ class SimDisk:
         self.trigger_pending_faults()
         self.syncs += 1
         self.io_seconds += cost
-        if not self.skips_syncs:
-            node.sync()
+        node.sync()
 
     # Paths
 

@@ -321,7 +321,7 @@ class CorruptionInjector:
             victim.repair_error = ""
 
     def _check_repair_progress(self, member: SimMember, server: Any) -> None:
-        oldest = min(server.state.records.damaged, default=b"")
+        oldest = min(server.state.record_repairer.corrupt_revisions, default=b"")
         if not oldest or not any(
             self._can_supply_record(member, m, oldest) for m in self._cluster.running_members()
         ):

@@ -319,7 +319,7 @@ def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
 
 def _update_file_size(file: FileNode) -> None:
     """Resize a database file to match its number of entries, and sync the new size."""
-    entries = sum(len(table.items) for table in file.database.trees.values())
+    entries = sum(len(table.items) for table in file.database.tables.values())
     file.resize((entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES)
     file.sync()
 

@@ -42,7 +42,8 @@ def check_member_states_equal(members: list[SimMember]) -> list[str]:
                 )
         if _get_in_memory_state(first) != _get_in_memory_state(other):
             violations.append(
-                f"{first} has {_get_in_memory_state(first)}, {other} has {_get_in_memory_state(other)}"
+                f"{first} has {_get_in_memory_state(first)},"
+                f" {other} has {_get_in_memory_state(other)}"
             )
     return violations
 

@@ -15,7 +15,7 @@ from zlib import crc32
 from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType, Message, MsgType, StateType
-from kvorum.member.server.errors import DivergedDatabaseError, StartError
+from kvorum.member.server.errors import ClusterJoinError, DivergedDatabaseError, StartError
 from kvorum.member.wal.errors import WALError
 from sim.process import SimProcess
 
@@ -134,12 +134,11 @@ class InvariantChecker:
     def is_expected_failure(self, member: SimMember, error: BaseException) -> bool:
         """Return whether a fatal error is legitimate: the member was removed, its disk failed, or
         it could not join yet."""
-        expected_errors = ("CannotJoin", "Removed")
         # Members never diverge in a correct run, so disk faults do not excuse this error.
         is_corruption = isinstance(error, BackendError | StartError | WALError)
         is_corruption = is_corruption and not isinstance(error, DivergedDatabaseError)
         has_disk_fault = member.disk.failed or (member.may_be_corrupt and is_corruption)
-        return has_disk_fault or self.is_removed(member) or type(error).__name__ in expected_errors
+        return has_disk_fault or self.is_removed(member) or isinstance(error, ClusterJoinError)
 
     def _check_durability(self, member: SimMember, raft: Raft) -> None:
         """Check that a restarted member still has all the state that it acknowledged."""
@@ -322,7 +321,8 @@ class InvariantChecker:
             actual = raft.log.term(index)  # type: ignore[arg-type]
             if (actual is not None and actual != term) or raft.log.last_index() < index:
                 self.report_violation(
-                    f"{observed.member} leads in term {raft.term} without the committed {term}/{index}"
+                    f"{observed.member} leads in term {raft.term} without the committed"
+                    f" {term}/{index}"
                 )
 
     # Applying entries
@@ -397,7 +397,8 @@ class InvariantChecker:
             self.on_pending_member(observed.member)
         if server.state.store.rev < observed.revision:
             self.report_violation(
-                f"{observed.member} went from revision {observed.revision} to {server.state.store.rev}"
+                f"{observed.member} went from revision {observed.revision} to"
+                f" {server.state.store.rev}"
             )
         observed.revision = server.state.store.rev
         for key, _, record, _ in batch.changes:

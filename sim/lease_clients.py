@@ -145,7 +145,8 @@ def check_no_early_lease_expiry(
         for sent_at, acked_at, ttl in lease.renewals:
             if revoked_at < sent_at + ttl / (1 + drift):
                 violations.append(
-                    f"lease {lease.id} ended at {revoked_at:.6f}, but a renewal sent at {sent_at:.6f} and acked"
+                    f"lease {lease.id} ended at {revoked_at:.6f},"
+                    f" but a renewal sent at {sent_at:.6f} and acked"
                     f" at {acked_at:.6f} guaranteed {ttl} s"
                 )
     return violations

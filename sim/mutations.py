@@ -125,7 +125,7 @@ def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Inject
 # Connections
 
 
-@register_bug("failed-dial-outweighs-streams", max_seeds=30)
+@register_bug("peer-down-after-failed-dial", max_seeds=30)
 def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
     """Treat a peer as down when dialing it fails, even though it has an inbound connection."""
 
@@ -149,7 +149,7 @@ def _inject_skipped_fsync(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(FakeOs, "fdatasync", lambda self, fd: None)
 
 
-@register_bug("written-not-told", max_seeds=20)
+@register_bug("write-callback-lost", max_seeds=20)
 def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
     """Drop a write's completion callback if another write is queued behind it."""
 
@@ -164,25 +164,25 @@ def _inject_lost_write_callback(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(WALWriter, "_on_aio_sync_done", make_wrapper)
 
 
-@register_bug("each-write-synced-alone", max_seeds=50)
+@register_bug("fsyncs-not-batched", max_seeds=50)
 def _inject_unbatched_fsyncs(patcher: MonkeyPatcher) -> None:
     """Sync queued writes one by one, so that a member with a slow disk never catches up."""
     patcher.set_attribute(wal_writer, "MAX_MERGED_BYTES", 0)
 
 
-@register_bug("written-two-ways-at-once", max_seeds=20)
+@register_bug("concurrent-wal-writes", max_seeds=20)
 def _inject_concurrent_wal_writes(patcher: MonkeyPatcher) -> None:
     """Write a batch on the event loop while the WAL thread is still writing another."""
 
-    def write(self: WALWriter, batch: Any, done: Any) -> None:
+    def write(self: WALWriter, batch: Any, on_done: Any) -> None:
         if (
             self._aio is not None
             and not self._sync_callbacks
             and self._can_write_on_event_loop([batch])
         ):
-            self._write_and_start_aio_sync([batch], [done], self._aio)
+            self._write_and_start_aio_sync([batch], [on_done], self._aio)
         else:
-            original(self, batch, done)
+            original(self, batch, on_done)
 
     original = WALWriter.write
     patcher.set_attribute(WALWriter, "write", write)
@@ -199,7 +199,7 @@ def _inject_unpersisted_vote(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(Encoder, "encode", mutant)
 
 
-@register_bug("append-answered-early", max_seeds=20)
+@register_bug("append-acked-early", max_seeds=20)
 def _inject_append_ack_before_fsync(patcher: MonkeyPatcher) -> None:
     """Acknowledge appended entries before they reach the follower's disk."""
     _send_before_persisting(patcher, MsgType.APP_RESP)
@@ -231,7 +231,7 @@ def _send_before_persisting(patcher: MonkeyPatcher, kind: MsgType) -> None:
     patcher.set_attribute(core.Raft, "send", mutant)
 
 
-@register_bug("tail-not-cut-in-memory", max_seeds=200)
+@register_bug("log-not-truncated-in-memory", max_seeds=200)
 def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
     """Overwrite conflicting entries without truncating the entries after them."""
 
@@ -244,7 +244,7 @@ def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(MemoryStorage, "append", append)
 
 
-@register_bug("tail-not-cut-at-start", max_seeds=50)
+@register_bug("log-not-truncated-on-restart", max_seeds=50)
 def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
     """Overwrite conflicting entries during WAL replay without truncating the entries after them.
     Also disable the check that would drop those entries because of their lower terms."""
@@ -256,10 +256,10 @@ def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
         self.last_index = entry.index
 
     patcher.set_attribute(RecordCollector, "_add_entry", add_entry)
-    patcher.set_attribute(restart, "drop_stale_entries", lambda entries, start: entries)
+    patcher.set_attribute(restart, "drop_stale_entries", lambda entries, snapshot: entries)
 
 
-@register_bug("unstable-taken-for-stable", max_seeds=200)
+@register_bug("unstable-marked-stable", max_seeds=200)
 def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
     """Mark entries as stable when a write completes, even if they were replaced after it began."""
 
@@ -296,13 +296,13 @@ def _inject_double_counted_vote(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(quorum, "tally_majority_vote", majority_vote)
 
 
-@register_bug("votes-for-anybody", max_seeds=20)
+@register_bug("vote-without-log-check", max_seeds=20)
 def _inject_vote_without_log_check(patcher: MonkeyPatcher) -> None:
     """Grant votes without checking that the candidate's log is up to date."""
     patcher.set_attribute(RaftLog, "is_up_to_date", lambda self, other: True)
 
 
-@register_bug("two-votes-a-term", max_seeds=100)
+@register_bug("two-votes-per-term", max_seeds=100)
 def _inject_two_votes_per_term(patcher: MonkeyPatcher) -> None:
     """Grant a vote even after voting for another candidate in the same term."""
 
@@ -322,9 +322,6 @@ def _inject_two_votes_per_term(patcher: MonkeyPatcher) -> None:
 def _patch_dict_item(
     patcher: MonkeyPatcher, table: dict[Any, Any], key: object, value: object
 ) -> None:
-    class Cell:
-        """Unused."""
-
     class DictItemProxy:
         def __setattr__(self, name: str, new: object) -> None:
             table[key] = new
@@ -339,9 +336,9 @@ def _patch_dict_item(
 def _inject_old_term_commit(patcher: MonkeyPatcher) -> None:
     """Commit an entry from an older term by counting replicas (figure 8 of the Raft paper)."""
 
-    def maybe_commit(self: RaftLog, at: EntryID) -> bool:
-        if at.index > self.committed:
-            self.commit_to(at.index)
+    def maybe_commit(self: RaftLog, entry_id: EntryID) -> bool:
+        if entry_id.index > self.committed:
+            self.commit_to(entry_id.index)
             return True
         return False
 
@@ -370,7 +367,7 @@ def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(quorum, "compute_majority_index", majority_index)
 
 
-@register_bug("old-leader-obeyed", max_seeds=100)
+@register_bug("stale-leader-accepted", max_seeds=100)
 def _inject_stale_leader_appends(patcher: MonkeyPatcher) -> None:
     """Accept entries from the leader of an older term."""
 
@@ -399,7 +396,7 @@ def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
     )
 
 
-@register_bug("removal-not-counted", max_seeds=100)
+@register_bug("removed-member-in-quorum", max_seeds=100)
 def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
     """Remove a member from the member list but keep it in Raft's voter set."""
     patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
@@ -440,11 +437,13 @@ def _inject_read_before_apply(patcher: MonkeyPatcher) -> None:
     )
 
 
-@register_bug("serializable-for-all", max_seeds=20)
+@register_bug("reads-always-serializable", max_seeds=20)
 def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
     """Serve linearizable reads directly from local state."""
     patcher.set_attribute(
-        LinearizableReadQueue, "read", lambda self, run, request, caller: run(request, caller)
+        LinearizableReadQueue,
+        "read",
+        lambda self, handler, request, caller: handler(request, caller),
     )
 
 
@@ -463,7 +462,7 @@ def _inject_double_apply(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(restart, "read_consistent_index", mutant)
 
 
-@register_bug("index-commits-apart", max_seeds=20)
+@register_bug("consistent-index-late", max_seeds=20)
 def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
     """Persist the consistent index one backend commit too late."""
 
@@ -482,7 +481,7 @@ def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(Backend, "take_pending_writes", make_wrapper)
 
 
-@register_bug("index-believed-unseen", max_seeds=50)
+@register_bug("index-ahead-of-database", max_seeds=50)
 def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
     """Flush the key index before its records are on disk, and trust it at startup."""
 
@@ -501,21 +500,21 @@ def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
 
     patcher.wrap_attribute(IndexFileManager, "_flush", make_wrapper)
     patcher.set_attribute(
-        IndexFileManager, "_matches_database", lambda self, reached, finished: True
+        IndexFileManager, "_matches_database", lambda self, checkpoint, finished_rev: True
     )
 
 
-@register_bug("index-forgets-too-much", max_seeds=50)
+@register_bug("index-overcompacted", max_seeds=50)
 def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
     """Compact the key index too far, dropping revisions that the next compaction needs."""
 
-    def make_wrapper(forget: Any) -> Any:
-        return lambda tables, name, start, main: forget(tables, name, start, main + 5)
+    def make_wrapper(prune: Any) -> Any:
+        return lambda tables, name, start, main: prune(tables, name, start, main + 5)
 
     patcher.wrap_attribute(file_manager, "prune_compacted_rows", make_wrapper)
 
 
-@register_bug("lag-of-the-index-seen", max_seeds=50)
+@register_bug("reads-skip-frozen-memtable", max_seeds=50)
 def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
     """Hide index changes from reads while those changes are being flushed."""
 
@@ -530,7 +529,7 @@ def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(LayeredIndex, "freeze_memtable", make_wrapper)
 
 
-@register_bug("snapshot-of-another-index", max_seeds=50)
+@register_bug("wrong-snapshot-index", max_seeds=50)
 def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
     """Label a snapshot with the index that Raft requested instead of the database's index."""
     patcher.set_attribute(sender, "_build_snapshot_message", lambda message, *rest: message)
@@ -540,12 +539,12 @@ def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
 def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
     """Keep the old leases when installing a snapshot."""
 
-    def make_wrapper(take_over: Any) -> Any:
+    def make_wrapper(restore_snapshot: Any) -> Any:
         def mutant(self: Any, snapshot: Any) -> None:
             lessor = self._state.lessor
             restore, lessor.restore = lessor.restore, lambda records: None
             try:
-                take_over(self, snapshot)
+                restore_snapshot(self, snapshot)
             finally:
                 lessor.restore = restore
 
@@ -568,7 +567,7 @@ def _inject_duplicate_proposals(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(SimTransport, "send", make_wrapper)
 
 
-@register_bug("compare-on-own-clock", max_seeds=20)
+@register_bug("nondeterministic-txn", max_seeds=20)
 def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
     """Make a transaction's outcome depend on member-local state."""
 
@@ -589,7 +588,7 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
 # The sidecar
 
 
-@register_bug("sidecar-told-backwards", max_seeds=50)
+@register_bug("sidecar-messages-reversed", max_seeds=50)
 def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
     """Reverse the messages that are sent to the sidecar in one event loop iteration."""
 
@@ -603,7 +602,7 @@ def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(ProcessConnection, "_flush", make_wrapper)
 
 
-@register_bug("sidecar-opens-records-first", max_seeds=50)
+@register_bug("sidecar-reads-stale-records", max_seeds=50)
 def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
     """Make the sidecar read records that are older than its key index."""
 
@@ -611,8 +610,9 @@ def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
         def mutant(self: Any, database: Any) -> None:
             begin(self, database)
             if isinstance(database, ReadOnlyDatabase):
-                self.__dict__.setdefault("former", []).append(self._txn)
-                self._txn = self.previous_id[-2:][0]
+                opened_txns = vars(self).setdefault("opened_txns", [])
+                opened_txns.append(self._txn)
+                self._txn = opened_txns[-2:][0]
                 self._get = self._txn.get
 
         return mutant
@@ -623,31 +623,31 @@ def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
 # Watches and leases
 
 
-@register_bug("watch-skips-one", max_seeds=20)
+@register_bug("watch-skips-revision", max_seeds=20)
 def _inject_skipped_watch_revision(patcher: MonkeyPatcher) -> None:
     """Skip the first revision of a watch that starts at a past revision."""
 
-    def make_wrapper(admit: Any) -> Any:
-        def mutant(self: Any, watcher: Any, start: int, *, notices: bool) -> None:
+    def make_wrapper(add_watcher: Any) -> Any:
+        def mutant(self: Any, watcher: Any, start: int, *, progress_notify: bool) -> None:
             shifted_start = start + 1 if 0 < start <= self.rev else start
-            admit(self, watcher, shifted_start, progress_notify=notices)
+            add_watcher(self, watcher, shifted_start, progress_notify=progress_notify)
 
         return mutant
 
     patcher.wrap_attribute(WatchHub, "add_watcher", make_wrapper)
 
 
-@register_bug("watch-repeats-one", max_seeds=20)
+@register_bug("watch-repeats-revision", max_seeds=20)
 def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
     """Resend the last revision when a watch catches up."""
 
-    def make_wrapper(ride: Any) -> Any:
+    def make_wrapper(catch_up: Any) -> Any:
         def mutant(self: Any, watcher: Any, batch: Any) -> None:
             pending = watcher.bucket.watched_range.pending
             positions = [
                 position for position in pending if batch.revision_at(position) >= watcher.next_rev
             ]
-            ride(self, watcher, batch)
+            catch_up(self, watcher, batch)
             if positions and watcher.state is WatcherState.SYNCED:
                 self._send_responses(watcher, batch.get_responses(watcher.flags, positions[-1:]))
 
@@ -656,7 +656,7 @@ def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(WatchHub, "_catch_up_watcher", make_wrapper)
 
 
-@register_bug("watch-forgets-a-snapshot", max_seeds=200)
+@register_bug("watch-gap-after-snapshot", max_seeds=200)
 def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
     """Skip the watch events that an installed snapshot covers."""
 
@@ -666,7 +666,7 @@ def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(WatchHub, "restore", restore)
 
 
-@register_bug("progress-for-all", max_seeds=20)
+@register_bug("progress-notified-early", max_seeds=20)
 def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
     """Send a progress notification while a watch is still catching up."""
 
@@ -677,7 +677,7 @@ def _inject_early_progress_notification(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(WatchStream, "request_progress", progress)
 
 
-@register_bug("lease-ends-key-by-key", max_seeds=20)
+@register_bug("lease-revoke-not-atomic", max_seeds=20)
 def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
     """Delete each key of a revoked lease in a separate revision."""
 
@@ -717,7 +717,7 @@ def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
     patcher.set_attribute(WriteTxn, "snapshot", mutant)
 
 
-@register_bug("forged-message-believed", max_seeds=50)
+@register_bug("forged-message-accepted", max_seeds=50)
 def _inject_unvalidated_peer_messages(patcher: MonkeyPatcher) -> None:
     """Accept peer messages without validating them."""
     patcher.set_attribute(MessageFilter, "accept", lambda self, m: True)
@@ -737,16 +737,16 @@ def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(StateMachine, "build_handlers", make_wrapper)
 
 
-@register_bug("lease-ended-by-a-follower", max_seeds=50)
+@register_bug("follower-expires-leases", max_seeds=50)
 def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
     """Keep expiring and revoking leases after losing leadership."""
 
-    def demote(self: Any) -> None:
+    def demote(self: Lessor) -> None:
         for waiters in self._revoke_waiters.values():
             waiters.clear()
 
-    def expire_leases(self: Any) -> None:
-        self.expiry.check(self.clock())
+    def expire_leases(self: ClusterCoordinator) -> None:
+        self.expiry.revoke_expired(self.clock())
 
     patcher.set_attribute(Lessor, "demote", demote)
     patcher.set_attribute(ClusterCoordinator, "expire_leases", expire_leases)
@@ -755,19 +755,19 @@ def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
 # Disk corruption
 
 
-@register_bug("forgotten-votes", max_seeds=50, fault="corruption")
+@register_bug("log-loss-undetected", max_seeds=50, fault="corruption")
 def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
     """Let a member that lost the end of its log keep its ID, so that it may vote twice."""
-    patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, peer: None)
+    patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, report: None)
 
 
 @register_bug("rolled-back-leader-votes", max_seeds=50, fault="corruption")
 def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
     """Let a leader whose disk was rolled back vote for a member that lacks the entries it sent."""
-    patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, peer: None)
+    patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, report: None)
 
 
-@register_bug("corruption-becomes-result", max_seeds=200, fault="corruption")
+@register_bug("corruption-as-txn-error", max_seeds=200, fault="corruption")
 def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     """Fail a transaction on the member with a corrupt record, while the others apply it."""
 
@@ -783,7 +783,7 @@ def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
 
 
-@register_bug("log-from-entry-1-is-complete", max_seeds=200, fault="corruption")
+@register_bug("partial-log-trusted", max_seeds=200, fault="corruption")
 def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
     """Treat any log that starts at entry 1 as the complete history, even after a restore."""
 
@@ -796,7 +796,7 @@ def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
 
     patcher.wrap_attribute(DataDirManifest, "__init__", make_wrapper)
     for module in (restart, replace_db):
-        patcher.set_attribute(module, "check_history", read_log)
+        patcher.set_attribute(module, "verify_complete_history", read_log)
 
 
 @register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
@@ -811,7 +811,7 @@ def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(RecordRepairer, "handle_request", make_wrapper)
 
 
-@register_bug("removed-and-not-added", max_seeds=50, fault="corruption")
+@register_bug("replacement-unfinished", max_seeds=50, fault="corruption")
 def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
     """Leave a member replacement unfinished if the member that started it is killed."""
 
@@ -826,9 +826,7 @@ def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
     """Re-add a learner that lost its log as a voter."""
 
     def make_wrapper(plan: Any) -> Any:
-        return lambda self, old_member, urls: plan(self, old_member, urls)._replace(
-            is_learner=False
-        )
+        return lambda self, old_id, urls: plan(self, old_id, urls)._replace(is_learner=False)
 
     patcher.wrap_attribute(MemberReplacer, "_plan_replacement", make_wrapper)
 
@@ -836,5 +834,5 @@ def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
 @register_bug("corrupt-record-served", max_seeds=50, fault="corruption")
 def _inject_unverified_checksums(patcher: MonkeyPatcher) -> None:
     """Write checksums but never verify them."""
-    patcher.set_attribute(reader, "checksum_matches", lambda rev, stored: True)
-    patcher.set_attribute(reader, "all_checksums_match", lambda revs, stored: None not in stored)
+    patcher.set_attribute(reader, "checksum_matches", lambda key, stored: True)
+    patcher.set_attribute(reader, "all_checksums_match", lambda keys, stored: None not in stored)

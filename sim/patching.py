@@ -82,28 +82,32 @@ def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> I
         for defaults in wal_defaults:
             defaults["segment_size"] = WAL_SEGMENT_BYTES
         for module, name, value in (
-            (event_dispatcher, "MAX_UNCOMMITTED", MAX_UNCOMMITTED_BYTES),
-            (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED_BYTES),
-            (range_requests, "MANY", KEYS_PER_STEP),
-            (txn, "LARGE", (txn.RANGE_LOOKUP_COST_KEYS + KEYS_PER_STEP) * txn.KEY_COST_BYTES),
-            (layered_index, "PAGE", KEYS_PER_STEP),
-            (kv, "MIN_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "MIN_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "PACED_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "KEYS_PER_SECOND", 10 * KEYS_PER_STEP),
-            (index_flush, "WRITE_AT", INDEX_FLUSH_CHANGES),
-            (index_flush, "has_interpreter", lambda: False),
-            (scrubber, "has_interpreter", lambda: False),
+            (event_dispatcher, "MAX_UNCOMMITTED_BYTES", MAX_UNCOMMITTED_BYTES),
+            (raftnode, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
+            (range_requests, "KEYS_PER_STEP", KEYS_PER_STEP),
+            (
+                txn,
+                "MAX_READ_BYTES",
+                (txn.RANGE_LOOKUP_COST_KEYS + KEYS_PER_STEP) * txn.KEY_COST_BYTES,
+            ),
+            (layered_index, "KEYS_PER_PAGE", KEYS_PER_STEP),
+            (kv, "LARGE_DELETE_MIN_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "LARGE_DELETE_MIN_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "THROTTLE_MIN_KEYS", KEYS_PER_STEP),
+            (large_delete_queue, "THROTTLE_KEYS_PER_SECOND", 10 * KEYS_PER_STEP),
+            (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
+            (index_flush, "can_spawn_python", lambda: False),
+            (scrubber, "can_spawn_python", lambda: False),
             # Otherwise, this check would hide bugs that leave a wrong index behind.
             (
                 startup_check,
                 "SMALL_FILE_ROWS",
                 integrity_check.SMALL_FILE_ROWS if checks_index else -1,
             ),
-            (file_manager, "MADE_AT_ONCE", 2 * INDEX_FLUSH_CHANGES),
-            (event_dispatcher, "MAX_WAITING", 2 * INDEX_FLUSH_CHANGES),
-            (disk_index, "PART", INDEX_FLUSH_CHANGES // 4),
-            (disk_index, "STEP", INDEX_FLUSH_CHANGES),
+            (file_manager, "REBUILD_FLUSH_CHANGES", 2 * INDEX_FLUSH_CHANGES),
+            (event_dispatcher, "MAX_UNFLUSHED_CHANGES", 2 * INDEX_FLUSH_CHANGES),
+            (disk_index, "KEYS_PER_TXN", INDEX_FLUSH_CHANGES // 4),
+            (disk_index, "COMPACTION_STEP_ROWS", INDEX_FLUSH_CHANGES),
         ):
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value
@@ -132,7 +136,7 @@ def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[...,
 
     def check_and_save(
         self: file_manager.IndexFileManager,
-        layer: Any,
+        memtable: Any,
         checkpoint: disk_index.IndexCheckpoint,
         *,
         paced: bool,
@@ -141,7 +145,7 @@ def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[...,
         if backend._key_buffer.overlay.get(last) or backend._key_buffer.frozen.get(last):
             # The record may be a repaired copy of a committed one.
             assert backend.list_committed_revisions(last, 1), "the index is ahead of the database"
-        save(self, layer, checkpoint, paced=paced)
+        save(self, memtable, checkpoint, paced=paced)
 
     return check_and_save
 
@@ -287,10 +291,10 @@ def _make_worker_class(scheduler: EventScheduler) -> type:
         def __class_getitem__(cls, item: object) -> type:
             return cls
 
-        def __init__(self, name: str, loop: object, done: Callable[[Any], None]) -> None:
+        def __init__(self, name: str, loop: object, on_done: Callable[[Any], None]) -> None:
             process = _get_current_process(scheduler)
             self._thread = SimWorkerThread(process, process.sample_sync_duration)
-            self._on_done = done
+            self._on_done = on_done
 
         def submit(self, work: Callable[[], Any]) -> None:
             self._thread.submit(work, self._on_done)

@@ -7,7 +7,7 @@ of cuts.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -400,9 +400,3 @@ class SimTransport:
 
     async def close(self) -> None:
         self.closed = True
-
-
-async def iter_chunks(data: bytes, size: int) -> AsyncIterator[bytes]:
-    """Yield ``data`` in chunks of ``size`` bytes."""
-    for start in range(0, len(data), size):
-        yield data[start : start + size]

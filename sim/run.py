@@ -277,7 +277,8 @@ class Simulation:
             return
         if not self._is_healed() or not self._is_repaired():
             self._report_first_violation(
-                f"no recovery {RECOVERY_TIMEOUT_SECONDS} s after the faults stopped: {self._describe_cluster_state()}"
+                f"no recovery {RECOVERY_TIMEOUT_SECONDS} s after the faults stopped:"
+                f" {self._describe_cluster_state()}"
             )
         self._check_apply_lag()
         self._block_follower_dialing()
@@ -285,7 +286,8 @@ class Simulation:
         self._wait_until(all_succeeded)
         if not all_succeeded():
             self._report_first_violation(
-                f"a member accepted no write within {RECOVERY_TIMEOUT_SECONDS} s: {self._describe_cluster_state()}"
+                f"a member accepted no write within {RECOVERY_TIMEOUT_SECONDS} s:"
+                f" {self._describe_cluster_state()}"
             )
         actors: list[WorkloadActor] = [*self.clients, *self.lease_clients]
         for actor in actors:
@@ -295,7 +297,8 @@ class Simulation:
         self._wait_until(self._is_quiescent)
         if not self._is_quiescent():
             self._report_first_violation(
-                f"not quiescent {RECOVERY_TIMEOUT_SECONDS} s after the last request: {self._describe_cluster_state()}"
+                f"not quiescent {RECOVERY_TIMEOUT_SECONDS} s after the last request:"
+                f" {self._describe_cluster_state()}"
             )
 
     def _finish_requests(self) -> None:
@@ -310,7 +313,8 @@ class Simulation:
         self._wait_until(lambda: min(self._get_applied_indexes()) >= newest, MAX_APPLY_LAG_SECONDS)
         if min(self._get_applied_indexes()) < newest:
             self._report_first_violation(
-                f"a member is more than {MAX_APPLY_LAG_SECONDS} s behind: {self._describe_cluster_state()}"
+                f"a member is more than {MAX_APPLY_LAG_SECONDS} s behind:"
+                f" {self._describe_cluster_state()}"
             )
 
     def _get_applied_indexes(self) -> list[int]:
@@ -467,7 +471,8 @@ class Simulation:
                 f" compacting {server.maintenance.compactions.is_running}"
             )
         parts += [
-            f"watch {w.current_watch.name} of {w.current_watch.start} has {w.current_watch.get_last_revision()}"
+            f"watch {w.current_watch.name} of {w.current_watch.start} has"
+            f" {w.current_watch.get_last_revision()}"
             for w in self.watchers
         ]
         busy = sum(client.in_flight > 0 for client in self.clients)

@@ -105,8 +105,8 @@ class SimSidecarProcess:
         self._last_report: ActivityReport | None = None
         self.files: MemberDatabaseReader
         handlers: dict[str, Any] = {
-            "begin": lambda *_: None,
-            "observed": self.check_report,
+            "start": lambda *_: None,
+            "report": self.check_report,
             "open files": lambda: self.files.open(),
             "compacting": lambda revision: None,
         }
@@ -140,7 +140,7 @@ class SimSidecarProcess:
                 )
         elif previous is not None and report.sequence <= previous.sequence:
             self._report_failure(f"report {report.sequence} comes after {previous.sequence}")
-        self.connection.notify("heard", report.sequence)
+        self.connection.notify("report_acked", report.sequence)
 
     def _report_failure(self, message: str) -> None:
         self._process.loop.report_failure(f"the sidecar: {message}")

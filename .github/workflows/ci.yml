@@ -47,7 +47,7 @@ jobs:
           go-version-file: tests/interop/etcd37/go.mod
           cache-dependency-path: tests/interop/etcd37/go.sum
       - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
-      - run: PYTHON=python3 .ci/run # the image's, which is optimized, too
+      - run: PYTHON=python3 .ci/run # the image's Python is also an optimized build
 
   raft:
     name: Replay etcd's Raft traces

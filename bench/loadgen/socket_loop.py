@@ -157,4 +157,4 @@ class ResponseWatchdog:
 def format_failures(failures: list[StreamFailure]) -> str:
     """Return a one-line summary with the number of failures and the first error."""
     first = failures[0]
-    return f"{len(failures)} replies were errors, the first: code {first.code} {first.message!r}"
+    return f"{len(failures)} requests failed; first error: code {first.code} {first.message!r}"

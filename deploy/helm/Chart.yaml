@@ -1,5 +1,5 @@
 # helm install kvorum deploy/helm --set image=registry.example/kvorum
-# tests/e2e/deploy renders it: without settings it is deploy/kubernetes.yaml. No test installs it.
+# tests/e2e/deploy checks that the default values render to deploy/kubernetes.yaml. No test installs it.
 apiVersion: v2
 name: kvorum
 description: A strongly consistent, replicated key-value store with etcd's API

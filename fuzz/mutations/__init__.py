@@ -3,4 +3,4 @@
 from fuzz.mutations import regressions, synthetic_bugs
 from fuzz.mutations.registry import MUTATIONS, Mutation
 
-__all__ = ["MUTATIONS", "Mutation", "fixed", "invented"]
+__all__ = ["MUTATIONS", "Mutation", "regressions", "synthetic_bugs"]

@@ -35,10 +35,12 @@ from kvorum.sidecar.insight import field_visibility
 @register_mutation("any-index", target="files", seed=48)
 def _accept_any_index() -> None:
     """The index of another database is accepted if the last record is the same."""
-    patch_attribute(DatabaseIdentity, "matches_index", lambda _: lambda self, owner, writes: True)
+    patch_attribute(
+        DatabaseIdentity, "matches_index", lambda _: lambda self, index_id, write_count: True
+    )
 
 
-@register_mutation("patient-with-helpers", target="files", seed=18)
+@register_mutation("no-worker-timeout", target="files", seed=18)
 def _wait_for_hung_workers() -> None:
     """A member waits for its subprocesses, even if they hang."""
     patch_attribute(
@@ -53,7 +55,7 @@ def _accept_any_backup_signature() -> None:
     patch_attribute(signing, "_verify_signature", lambda _: lambda text, signature, key: True)
 
 
-@register_mutation("bombs", target="files", seed=111)
+@register_mutation("compression-bombs", target="files", seed=111)
 def _allow_compression_bombs() -> None:
     """A backup is decompressed into memory all at once."""
     patch_everywhere(compression_encryption, "iter_decompressed_chunks", _decompress_at_once)
@@ -65,13 +67,13 @@ def _decompress_at_once(path: Path) -> Iterator[bytes]:
     yield zstandard.ZstdDecompressor().decompressobj().decompress(path.read_bytes())
 
 
-@register_mutation("handwritten-checks", target="http", seed=180)
+@register_mutation("bare-lf-rejected", target="http", seed=180)
 def _reject_bare_lf_health_checks() -> None:
     """Health checks with bare line feeds are refused."""
     patch_attribute(Http1Connection, "_parse_bare_lf_request", lambda _: lambda self: False)
 
 
-@register_mutation("foreign-names", target="http", seed=216)
+@register_mutation("dns-rebinding", target="http", seed=216)
 def _allow_dns_rebinding() -> None:
     """An origin is trusted if its host name resolves to the member."""
     patch_attribute(
@@ -79,7 +81,7 @@ def _allow_dns_rebinding() -> None:
     )
 
 
-@register_mutation("answers-to-read", target="secrets")
+@register_mutation("join-secrets-unencrypted", target="secrets")
 def _store_join_secrets_unencrypted() -> None:
     """The secrets for joining a cluster remain readable in a key's history."""
     patch_everywhere(
@@ -90,7 +92,7 @@ def _store_join_secrets_unencrypted() -> None:
     )
 
 
-@register_mutation("writers-told", target="secrets", seed=95)
+@register_mutation("key-writers-leaked", target="secrets", seed=95)
 def _leak_key_writers() -> None:
     """Any user who can read a key can also see who wrote it."""
     visibility = field_visibility.FIELD_VISIBILITY["insightpb.Writer"]
@@ -99,7 +101,7 @@ def _leak_key_writers() -> None:
     )
 
 
-@register_mutation("archive-told", target="secrets", seed=30)
+@register_mutation("backup-location-leaked", target="secrets", seed=30)
 def _leak_backup_location() -> None:
     """Every user sees where the backups are."""
     visibility = field_visibility.FIELD_VISIBILITY["insightpb.BackupReport"]
@@ -116,13 +118,13 @@ def _override_field_visibility(message: str, visibility: Any) -> None:
     patch_attribute(member, "can_spawn_python", lambda _: lambda: False)
 
 
-@register_mutation("command-line-told", target="secrets", seed=11)
+@register_mutation("command-line-leaked", target="secrets", seed=11)
 def _leak_command_line() -> None:
     """/debug/vars shows the command line as it was typed, with its tokens and passwords."""
     patch_everywhere(redact, "redact_arguments", list)
 
 
-@register_mutation("used-tokens", target="secrets", seed=9)
+@register_mutation("join-token-reusable", target="secrets", seed=9)
 def _keep_used_join_tokens_valid() -> None:
     """A join token can still log in after a machine has joined with it."""
     patch_everywhere(join_approval, "revoke_join_token", lambda client, user: None)
@@ -149,7 +151,7 @@ def _remove_global_memory_limit() -> None:
     _disable_memory_budget()
 
 
-@register_mutation("canceled-calls-stay", target="floods", seed=19232)
+@register_mutation("canceled-calls-leaked", target="floods", seed=19232)
 def _leak_canceled_calls() -> None:
     """A canceled task keeps its request in a reference cycle, and nothing counts or collects it."""
 
@@ -176,7 +178,7 @@ def _allow_unlimited_downloads() -> None:
     _disable_memory_budget()
 
 
-@register_mutation("effort-per-request", target="floods", seed=23)
+@register_mutation("no-batch-work-limit", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
     """Work is limited per write, but not per batch."""
     patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)

@@ -16,7 +16,7 @@ from kvorum.member.server.consensus.message_filter import MessageFilter
 from kvorum.member.server.kv.txn_compares import CompareEvaluator
 
 
-@register_mutation("reading-fails", target="json")
+@register_mutation("json-decode-crash", target="json")
 def _crash_on_unknown_json_field() -> None:
     """A request with an unknown field raises an unexpected exception."""
 
@@ -33,7 +33,7 @@ def _crash_on_unknown_json_field() -> None:
     patch_attribute(incremental_decode, "fill_message", wrap_original)
 
 
-@register_mutation("answering-fails", target="json")
+@register_mutation("json-encode-crash", target="json")
 def _crash_on_non_ascii_key() -> None:
     """Encoding a response as JSON fails if it contains a non-ASCII key."""
 
@@ -48,7 +48,7 @@ def _crash_on_non_ascii_key() -> None:
     patch_attribute(responses, "message_to_json", wrap_original)
 
 
-@register_mutation("applying-fails", target="grpc")
+@register_mutation("apply-crash", target="grpc")
 def _crash_on_inverted_range_delete() -> None:
     """Deleting an inverted range crashes every member."""
 
@@ -62,7 +62,7 @@ def _crash_on_inverted_range_delete() -> None:
     patch_attribute(StateMachine, "_apply_delete_range", wrap_original)
 
 
-@register_mutation("bytes-as-they-came", target="log")
+@register_mutation("unparsable-log-entry", target="log")
 def _propose_unparsable_entry() -> None:
     """A client's raw bytes enter the Raft log, although not every member can parse them."""
 
@@ -77,7 +77,7 @@ def _propose_unparsable_entry() -> None:
     patch_attribute(proposer, "encode_request", wrap_original)
 
 
-@register_mutation("loop-held", target="grpc", seed=717)
+@register_mutation("event-loop-blocked", target="grpc", seed=717)
 def _block_loop_on_large_put() -> None:
     """A large value is scanned byte by byte, blocking the event loop."""
 
@@ -108,7 +108,7 @@ def _hash_passwords_on_event_loop() -> None:
     patch_attribute(PasswordHasher, "_run_in_thread", lambda run: run_on_event_loop)
 
 
-@register_mutation("wrong-answer", target="grpc")
+@register_mutation("wrong-compare-result", target="grpc")
 def _match_any_version_of_missing_key() -> None:
     """A missing key satisfies any comparison with a nonzero version."""
 
@@ -141,16 +141,16 @@ def _accept_forged_raft_messages() -> None:
     patch_attribute(MessageFilter, "accept", lambda _: lambda self, message: True)
 
 
-@register_mutation("frames-fail", target="websocket")
+@register_mutation("websocket-fragment-crash", target="websocket")
 def _crash_on_fragmented_message() -> None:
     """A fragmented WebSocket message crashes the member."""
 
-    def wrap_original(begin: Any) -> Any:
-        def buggy_begin_frame(self: WebSocketReader, first: int, size: int, mask: bytes) -> None:
-            if first == 0x80:
+    def wrap_original(add_fragment: Any) -> Any:
+        def buggy_add(self: WebSocketReader, opcode: int, payload: bytes, is_last: bool) -> None:
+            if opcode == 0 and is_last:
                 raise MemoryError
-            begin(self, first, size, mask)
+            add_fragment(self, opcode, payload, is_last)
 
-        return buggy_begin_frame
+        return buggy_add
 
-    patch_attribute(WebSocketReader, "_start_data_frame", wrap_original)
+    patch_attribute(WebSocketReader, "_add_fragment", wrap_original)

@@ -55,9 +55,14 @@ class GrpcCase:
         return f"{name}: {old[0]} {old[1][:80]} / {new[0]} {new[1][:80]}\n{old[2]}\n---\n{new[2]}"
 
     def format_reproducer(self) -> str:
-        client_method = "raw" if METHODS[self.path].kind is StreamingKind.UNARY else "exchange"
+        client_method = (
+            "call_raw"
+            if METHODS[self.path].kind is StreamingKind.UNARY
+            else "get_first_stream_response"
+        )
         metadata = f", metadata=[('token', {self.user}s)]" if self.user else ""
-        return f"Client(member.endpoint).{client_method}({self.path!r}, {format_bytes_literal(self.message)}{metadata})"
+        arguments = f"{self.path!r}, {format_bytes_literal(self.message)}{metadata}"
+        return f"GrpcClient(member.endpoint).{client_method}({arguments})"
 
 
 def _normalize_reply(path: str, reply: RpcResult) -> Outcome:

@@ -35,7 +35,8 @@ class ShutdownCase:
 
     @property
     def description(self) -> str:
-        return f"SIGTERM after {self.key_count} keys{', with hung workers' if self.freeze_children else ''}"
+        suffix = ", with hung workers" if self.freeze_children else ""
+        return f"SIGTERM after {self.key_count} keys{suffix}"
 
     def run(self, server: Any) -> bool:
         """Return whether the member exited in time."""

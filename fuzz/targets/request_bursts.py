@@ -49,7 +49,10 @@ class BurstCase:
         return ""
 
     def format_reproducer(self) -> str:
-        comment = f"# {self.count} concurrent calls, with {NUMBER_PLACEHOLDER!r} replaced by each call's number:"
+        comment = (
+            f"# {self.count} concurrent calls,"
+            f" with {NUMBER_PLACEHOLDER!r} replaced by each call's number:"
+        )
         return f"{comment}\n{self.call.format_reproducer()}"
 
 

@@ -123,7 +123,8 @@ class FloodCase:
     def format_reproducer(self) -> str:
         fields = f"{self.user!r}, {self.behavior}, {self.connections}, {self.repeats}"
         rest = f"{self.seconds}, {self.is_compressed}, {self.accepts_raw_format}"
-        return f"FloodCase({self.path!r}, {format_bytes_literal(self.body)}, {fields}, {rest}).run(server)"
+        body = format_bytes_literal(self.body)
+        return f"FloodCase({self.path!r}, {body}, {fields}, {rest}).run(server)"
 
     def _send_batches(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
         """Send on all connections round robin, without blocking on any of them."""

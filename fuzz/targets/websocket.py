@@ -153,8 +153,6 @@ class WebSocketTarget:
 def _generate_frame(choices: ChoiceSource) -> bytes:
     """Generate a frame of any type, occasionally truncated."""
     payload = choices.pick((b"{}", b"", b"x", b"\xff", b"[" * 1000, b"{" * 100_000, b"\x03\xe8"))
-    first_byte = choices.pick(
-        (FINAL | TEXT, TEXT, FINAL, 0, FINAL | PING, FINAL | BINARY, FINAL | CLOSE, 255)
-    )
+    first_byte = choices.pick(FIRST_BYTES)
     frame = encode_frame(payload, first_byte)
     return frame if not choices.percent_chance(10) else frame[: 1 + choices.int_below(len(frame))]

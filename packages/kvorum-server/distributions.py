@@ -15,26 +15,29 @@ from typing import Final
 from setuptools.command.build_py import build_py
 
 CLIENT_FILES: Final = {
-    ".": "__init__ compiled installed py scripts version",
+    ".": "__init__ compiled_modules entry_points py server_install_check version",
     "client": "*",
     "integrations": "*",
     "recipes": "*",
     # Modules that the client imports. tests/conventions/test_distributions.py checks this list.
-    "common": "__init__ directories errors gotext keyranges memberdir types",
+    "common": "__init__ errors fsync key_ranges member_env_file types",
+    "common/gocompat": "__init__ text_format",
     "bolt": "*",
     "http2": "__init__ client/* core/*",
-    "net": "__init__ credentials dialer keepalive urls",
-    "net/tls": "__init__ context files lookalikes names pem rules signatures",
+    "net": "__init__ dialer keepalive tls_credentials urls",
+    "net/tls": (
+        "__init__ certificate_files chain_verification config pem same_subject_certs"
+        " san_verification ssl_contexts"
+    ),
     "pb": "__init__ authpb descriptors etcdserverpb mvccpb",
     # Just enough to report that the server is not installed.
     "embed": "__init__",
-    "testing": "__init__ members plugin processes",
+    "testing": "__init__ members process_control pytest_plugin",
 }
 """The client's files by directory, as patterns for their names without the suffix."""
 
 SERVER_VERSION_FILE: Final = "_server.txt"
-"""The file in which the server's wheel records its version, for
-``kvorum/server_install_check.py``."""
+"""The file in which the server's wheel records its version, for ``server_install_check.py``."""
 
 
 def is_client_file(file: Path) -> bool:

@@ -80,7 +80,7 @@ COMPILED_MODULES = {
     "member/server/repair": "checksum_checkpoints log_loss",
     "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
     "member/wal": "decoder encoder log reader record seek",
-    "pb": "field_count wire_encoding",
+    "pb": "field_count varint wire_encoding",
 }
 """Modules on the request hot path. Excludes those that define exception classes, or classes that
 are subclassed elsewhere (``raft.storage``) or inherit from C types (``mvcc.index.sorted_set``)."""

@@ -11,9 +11,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from messages import OUTPUT_PATH, generate_declarations
-
-from packages import SCRIPT_DIR, NpmInstallError, build_node_env, install_npm_packages
+from gen_gateway_types import OUTPUT_PATH, generate_declarations
+from npm_packages import SCRIPT_DIR, NpmInstallError, build_node_env, install_npm_packages
 
 VENDOR_DIR: Final = SCRIPT_DIR.parents[1] / "src" / "kvorum" / "sidecar" / "ui" / "vendor"
 UPSTREAM_DIRS: Final = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -35,12 +36,19 @@ def build_node_env() -> dict[str, str]:
 def install_npm_packages() -> Path:
     """Install the packages in ``package-lock.json`` if necessary, and return the node_modules
     directory. Raises NpmInstallError."""
+    INSTALL_DIR.mkdir(exist_ok=True)
+    with (INSTALL_DIR / ".flock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests call this at the same time
+        _install_if_outdated()
+    return INSTALL_DIR / "node_modules"
+
+
+def _install_if_outdated() -> None:
     installed_lock = INSTALL_DIR / LOCK_FILE_NAME
     if (
         not installed_lock.exists()
         or installed_lock.read_bytes() != (SCRIPT_DIR / LOCK_FILE_NAME).read_bytes()
     ):
-        INSTALL_DIR.mkdir(exist_ok=True)
         copy(SCRIPT_DIR / "package.json", INSTALL_DIR)
         copy(SCRIPT_DIR / LOCK_FILE_NAME, INSTALL_DIR)
         npm = find_node_dir() / "lib" / "node_modules" / "npm" / "bin" / "npm-cli.js"
@@ -57,4 +65,3 @@ def install_npm_packages() -> Path:
         if result.returncode:
             installed_lock.unlink()
             raise NpmInstallError(f"npm: {result.stderr.strip()[-500:]}")
-    return INSTALL_DIR / "node_modules"

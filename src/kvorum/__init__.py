@@ -1,7 +1,8 @@
 """Kvorum: an etcd-compatible key-value store with a server and a client.
 
-You can import all names of ``kvorum.client`` from here. ``kvorum.embed`` runs a member inside your
-application. Both are loaded when you first use them, so that the command line starts quickly.
+You can import the commonly used names of ``kvorum.client`` from here. ``kvorum.embed`` runs a
+member inside your application. Both are loaded when you first use them, so that the command line
+starts quickly.
 """
 
 from __future__ import annotations
@@ -17,7 +18,36 @@ select_compiled_or_source()
 
 if TYPE_CHECKING:  # type checkers see the names, and no __getattr__ that would accept any other
     from kvorum import client, embed
-    from kvorum.client import *  # noqa: F403
+    from kvorum.client import (
+        AccessDenied,
+        AsyncClient,
+        AsyncMirror,
+        AsyncTransaction,
+        AsyncWatch,
+        Client,
+        Compacted,
+        Condition,
+        Delete,
+        Entry,
+        Error,
+        Get,
+        InvalidRequest,
+        InvalidValue,
+        Key,
+        Lease,
+        LeaseLost,
+        Lock,
+        Mirror,
+        OutcomeUnknown,
+        Put,
+        QuotaExceeded,
+        StaleMirror,
+        Transaction,
+        Unavailable,
+        WaitTimeout,
+        Watch,
+        WatchEvent,
+    )
 else:
 
     def __getattr__(name):
@@ -30,50 +60,31 @@ else:
         return getattr(import_module("kvorum.client"), name)
 
 
-__all__ = [  # noqa: F405
+__all__ = [
     "AccessDenied",
-    "AsyncAuth",
     "AsyncClient",
-    "AsyncCluster",
-    "AsyncEphemeralKey",
-    "AsyncManagedResource",
     "AsyncMirror",
-    "AsyncMutex",
     "AsyncTransaction",
     "AsyncWatch",
-    "Auth",
     "Client",
-    "Cluster",
-    "CommitResult",
     "Compacted",
     "Condition",
     "Delete",
     "Entry",
-    "EphemeralKey",
     "Error",
     "Get",
     "InvalidRequest",
     "InvalidValue",
     "Key",
-    "KeyField",
     "Lease",
     "LeaseLost",
     "Lock",
-    "ManagedResource",
-    "Member",
-    "MemberStatus",
     "Mirror",
-    "Mutex",
     "OutcomeUnknown",
-    "Permission",
-    "PermissionType",
     "Put",
     "QuotaExceeded",
     "StaleMirror",
-    "StrOrBytes",
     "Transaction",
-    "TxnGuard",
-    "TxnOp",
     "Unavailable",
     "WaitTimeout",
     "Watch",

@@ -74,7 +74,7 @@ def select_compiled_or_source() -> None:
 def _make_source_finder(path: str) -> FileFinder:
     """A path hook that finds only ``.py`` files in the directories of this package."""
     if not (path + os.sep).startswith(_PACKAGE_DIR + os.sep) or not os.path.isdir(path):
-        raise ImportError("not a folder of this package")
+        raise ImportError("not a directory of this package")
     return FileFinder(path, (SourceFileLoader, [".py"]))
 
 

@@ -17,7 +17,9 @@ from kvorum.version import VERSION
 from tests.harness.user_project import ROOT
 
 PACKAGE_DIR = ROOT / "src" / "kvorum"
-is_client_file = run_path(str(ROOT / "packages/kvorum-server" / "distributions.py"))["in_client"]
+SERVER_DIR = ROOT / "packages" / "kvorum-server"
+ETCD3_DIR = ROOT / "packages" / "kvorum-etcd3"
+is_client_file = run_path(str(SERVER_DIR / "distributions.py"))["is_client_file"]
 
 GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing.members"}
 """Modules of the client that import the server, but only after checking that it is installed."""
@@ -43,19 +45,17 @@ def test_client_distribution_contains_every_module_it_imports() -> None:
 
 
 def test_wheels_are_built_with_the_locked_versions() -> None:
-    pins = re.findall(r'"(mypy==.*)"', (ROOT / "packages/kvorum-server" / "setup.py").read_text())
+    pins = re.findall(r'"(mypy==.*)"', (SERVER_DIR / "setup.py").read_text())
     assert pins
-    for project in (ROOT, ROOT / "packages/kvorum-server", ROOT / "packages/kvorum-etcd3"):
+    for project in (ROOT, SERVER_DIR, ETCD3_DIR):
         pins += tomllib.loads((project / "pyproject.toml").read_text())["build-system"]["requires"]
     assert set(pins) <= set((ROOT / "requirements.lock").read_text().splitlines())
 
 
 def test_distributions_and_helm_chart_use_current_version() -> None:
-    server = tomllib.loads((ROOT / "packages/kvorum-server" / "pyproject.toml").read_text())
+    server = tomllib.loads((SERVER_DIR / "pyproject.toml").read_text())
     assert f"kvorum=={VERSION}" in server["project"]["dependencies"]
-    etcd3 = tomllib.loads((ROOT / "packages/kvorum-etcd3" / "pyproject.toml").read_text())[
-        "project"
-    ]
+    etcd3 = tomllib.loads((ETCD3_DIR / "pyproject.toml").read_text())["project"]
     assert (etcd3["version"], etcd3["dependencies"]) == (VERSION, [f"kvorum=={VERSION}"])
     assert f"appVersion: {VERSION}\n" in (ROOT / "deploy" / "helm" / "Chart.yaml").read_text()
 
@@ -87,7 +87,7 @@ def run_failing_python(client_install: Path, *arguments: str) -> str:
 
 @pytest.mark.slow
 def test_etcd3_needs_only_the_client(client_install: Path) -> None:
-    shutil.copytree(ROOT / "packages/kvorum-etcd3" / "src" / "etcd3", client_install / "etcd3")
+    shutil.copytree(ETCD3_DIR / "src" / "etcd3", client_install / "etcd3")
     assert (
         run_failing_python(
             client_install, "-c", "import etcd3; etcd3.client().close(); exit('done')"
@@ -136,7 +136,7 @@ def test_missing_server_fails_only_tests_that_use_fixtures(client_install: Path)
 @pytest.mark.slow
 def test_server_version_mismatch_is_rejected(client_install: Path) -> None:
     (client_install / "kvorum" / "_server.txt").write_text("0.9.0")
-    (client_install / "kvorum" / "common" / "keyranges.so").write_text(
+    (client_install / "kvorum" / "common" / "key_ranges.so").write_text(
         "compiled from other sources"
     )
     script = "import kvorum.client, kvorum.entry_points; kvorum.entry_points.kvorum()"

@@ -11,9 +11,7 @@ import yaml
 from tests.harness.user_project import ROOT
 
 RELEASE_SCRIPT: Final = run_path(str(ROOT / "scripts/release.py"))
-WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github" / "workflows" / "release.yml").read_text())[
-    "jobs"
-]
+WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
 
 
 def get_release_steps(job: str) -> set[str]:
@@ -39,10 +37,10 @@ def test_make_release_runs_or_lists_every_job() -> None:
         for name, job in WORKFLOW_JOBS.items()
         if job["runs-on"] == "ubuntu-24.04"
         and get_release_steps(name)
-        and get_release_steps(name) <= set(RELEASE_SCRIPT["LOCAL"])
+        and get_release_steps(name) <= set(RELEASE_SCRIPT["LOCAL_STEPS"])
         and not any("docker" in step.get("run", "") for step in job["steps"])
     }
-    assert set(RELEASE_SCRIPT["ONLY_IN_THE_WORKFLOW"]) == set(WORKFLOW_JOBS) - local
+    assert set(RELEASE_SCRIPT["WORKFLOW_ONLY_JOBS"]) == set(WORKFLOW_JOBS) - local
 
 
 def test_publish_jobs_depend_on_all_test_jobs() -> None:

@@ -52,8 +52,13 @@ class GrpcChannel(channel.Channel):
         await self.close()
 
     async def call(
-        self, rpc: RpcMethod, /, *, timeout: float = CALL_TIMEOUT_SECONDS, **fields: Any
-    ) -> Any:  # noqa: ASYNC109
+        self,
+        rpc: RpcMethod,
+        /,
+        *,
+        timeout: float = CALL_TIMEOUT_SECONDS,  # noqa: ASYNC109
+        **fields: Any,
+    ) -> Any:
         """Return the parsed response. Raises RpcError."""
         message = rpc.request(**fields).SerializeToString()
         return rpc.response.FromString(await self.unary(rpc.path, message, timeout=timeout))

@@ -53,7 +53,13 @@ _UNIX_METHODS: Final = {
 _ALLOWED_PACKAGES: Final = {"kvorum", "google", "hpack", *sys.stdlib_module_names}
 _OPTIONAL_PACKAGES: Final = {"msgspec", "opentelemetry"}
 """Extras, which the client may import on first use, but not while it is loading."""
-_SERVER_PACKAGES: Final = ("kvorum.cli", "kvorum.embed", "kvorum.member", "kvorum.sidecar")
+_SERVER_PACKAGES: Final = (
+    "kvorum.autocluster",
+    "kvorum.cli",
+    "kvorum.embed",
+    "kvorum.member",
+    "kvorum.sidecar",
+)
 _CLOCK_RESOLUTION_SECONDS: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
 CLOCK_TOLERANCE_SECONDS: Final = _CLOCK_RESOLUTION_SECONDS if PORTABLE_MODE else 0.0
@@ -68,7 +74,8 @@ def posix_only(feature: str) -> pytest.MarkDecorator:
 def make_python_command(source: str, *, portable: bool = PORTABLE_MODE) -> list[str]:
     """Return the command that runs a client program, given as source code."""
     if portable:
-        source = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide_nonportable_apis']()\n{source}"
+        setup = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide_nonportable_apis']()"
+        source = f"{setup}\n{source}"
     elif "gevent.monkey" in sys.modules:  # the tests run under gevent
         source = f"from gevent import monkey; monkey.patch_all()\n{source}"
     return [sys.executable, "-c", source]
@@ -92,15 +99,18 @@ def hide_nonportable_apis() -> None:
             if module_info.name != "kvorum.client.tracing":  # it would turn tracing on
                 import_module(module_info.name)
     loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
-    assert not any(name.startswith(_SERVER_PACKAGES) for name in loaded), loaded
-    import_module(
-        "kvorum.testing.pytest_plugin"
-    )  # must be importable, but its fixtures need the server
+    assert not any(_is_server_module(name) for name in loaded), loaded
+    # The plugin must be importable, although its fixtures need the server.
+    import_module("kvorum.testing.pytest_plugin")
     client_modules.update(loaded, ["kvorum.client.tracing"])
     allowed.update(_OPTIONAL_PACKAGES)
     for owner, names in _UNIX_METHODS.items():
         for name in names.split():
             setattr(owner, name, _make_method_guard(getattr(owner, name), is_client))
+
+
+def _is_server_module(name: str) -> bool:
+    return ".".join(name.split(".")[:2]) in _SERVER_PACKAGES
 
 
 def _make_import_guard(
@@ -123,9 +133,7 @@ def _make_import_guard(
         if name in restricted:
             return restricted[name]
         is_for_plugin = name == "pytest" and importer.startswith("kvorum.testing")
-        if name.startswith(_SERVER_PACKAGES) or not (
-            name.partition(".")[0] in allowed or is_for_plugin
-        ):
+        if _is_server_module(name) or not (name.partition(".")[0] in allowed or is_for_plugin):
             raise ModuleNotFoundError(f"{name} is hidden from the client", name=name)
         return real_import(name, globals, *args, **kwargs)
 

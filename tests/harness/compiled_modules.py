@@ -11,7 +11,7 @@ from tests.harness.user_project import ROOT
 def list_compiled_modules() -> list[Path]:
     """Return the source paths of the compiled modules, relative to the repository root."""
     modules = ast.literal_eval(
-        _find_module_list((ROOT / "packages/kvorum-server" / "setup.py").read_text()).value
+        _find_module_list((ROOT / "packages/kvorum-server/setup.py").read_text()).value
     )
     return [
         Path("src/kvorum", directory, f"{name}.py")
@@ -24,7 +24,7 @@ def replace_compiled_module_list(setup_source: str, modules: dict[str, str]) -> 
     """Return the source of setup.py with the module list replaced."""
     assignment = _find_module_list(setup_source)
     lines = setup_source.splitlines(keepends=True)
-    lines[assignment.lineno - 1 : assignment.end_lineno] = [f"HOT = {modules}\n"]
+    lines[assignment.lineno - 1 : assignment.end_lineno] = [f"COMPILED_MODULES = {modules}\n"]
     return "".join(lines)
 
 
@@ -33,6 +33,6 @@ def _find_module_list(setup_source: str) -> ast.Assign:
     (assignment,) = (
         node
         for node in ast.parse(setup_source).body
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "HOT"
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "COMPILED_MODULES"
     )
     return assignment

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
 TIMEOUT_SECONDS: Final = 60.0
@@ -264,7 +264,7 @@ def load_entry_point(program: str) -> Callable[[], int]:
     package = _TOOL_PACKAGES.get(program)
     if package is None:
         return import_module("kvorum.cli.server.main").main  # type: ignore[no-any-return]
-    for module in iter_modules(import_module(package).__path__, f"{package}."):
+    for module in walk_packages(import_module(package).__path__, f"{package}."):
         import_module(module.name)
     return import_module(f"{package}.main").main  # type: ignore[no-any-return]
 

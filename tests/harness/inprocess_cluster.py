@@ -22,8 +22,6 @@ from kvorum.pb import mvccpb
 from tests.harness.fake_network import FakeNetwork, FakePeerTransport
 from tests.harness.fake_peer_http import FakePeerHttpClient
 
-TEST_TIMEOUT_SECONDS = 300.0
-
 
 class RequestFailedError(Exception):
     """The server responded with an error."""
@@ -137,8 +135,6 @@ class InProcessNode:
 
 
 class InProcessCluster:
-    __test__ = False
-
     def __init__(self, directory: Path, names: str, settings: dict[str, Any]) -> None:
         self.network = FakeNetwork()
         self._directory = directory
@@ -196,7 +192,10 @@ class InProcessCluster:
     # Waiting
 
     async def wait_until(
-        self, description: str, condition: Callable[[], bool], timeout: float = 20.0
+        self,
+        description: str,
+        condition: Callable[[], bool],
+        timeout: float = 20.0,  # noqa: ASYNC109
     ) -> None:
         """Poll until ``condition`` is true, and fail on timeout."""
         loop = asyncio.get_running_loop()

@@ -31,5 +31,5 @@ def wait_for(
         if result is not None and result is not False:
             return result
         if time.monotonic() > deadline:
-            raise WaitTimeoutError(f"no {description} within {timeout:g} s")
+            raise WaitTimeoutError(f"timed out after {timeout:g} s waiting for {description}")
         time.sleep(interval)

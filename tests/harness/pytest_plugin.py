@@ -21,14 +21,16 @@ import pytest
 from tests.harness import client_portability, random_seeds
 
 FIXTURE_MARKERS: Final = {
-    "reference": "etcd",
-    "new_etcd": "etcd",
+    "etcd35": "etcd",
+    "etcd37_binary": "etcd",
     "browser": "browser",
     "network": "root",
 }
 NON_QUICK_MARKERS: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
 COMPILED_PACKAGE_TESTS: Final = tuple(
-    f"tests/{kind}/{name}/" for kind in ("unit", "integration") for name in ("common", "member")
+    f"tests/{kind}/{name}/"
+    for kind in ("unit", "integration")
+    for name in ("common", "config", "http2", "member", "net", "pb")
 )
 MAX_WORKERS: Final = 12
 MAX_LOG_FILES: Final = 10
@@ -42,7 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--seed", type=int, help="seed for all randomized tests")
     add("--long", action="store_true", help="also run the variants that are too slow for CI")
     add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
-    add("--reference", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
+    add("--etcd35", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
     add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
     add("--diff-steps", type=int, help="requests in the differential test")
     add("--diff-keep-going", action="store_true", help="collect several mismatches")
@@ -220,7 +222,6 @@ os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 pytest.register_assert_rewrite("tests.harness.doc_example_runner")
 if client_portability.PORTABLE_MODE:
-    import_module(
-        "kvorum.testing.pytest_plugin"
-    )  # its fixtures start servers, so they must see Linux
+    # Its fixtures start servers, so they must see Linux.
+    import_module("kvorum.testing.pytest_plugin")
     client_portability.hide_nonportable_apis()

@@ -57,7 +57,7 @@ def _create_fake_dist_info(site_dir: Path) -> Path:
     )
     (info / "entry_points.txt").write_text("\n".join(["[pytest11]", *entry_points]))
     # pytest uses this list to decide which modules get assertion rewriting.
-    (info / "RECORD").write_text("kvorum/__init__.py,,\nkvorum/testing/plugin.py,,\n")
+    (info / "RECORD").write_text("kvorum/__init__.py,,\nkvorum/testing/pytest_plugin.py,,\n")
     return site_dir
 
 

@@ -356,6 +356,3 @@ SCENARIOS: dict[str, list[EtcdctlCommand]] = {
     "membership": MEMBERSHIP,
     "auth": AUTH,
 }
-
-UNIMPLEMENTED_SCENARIOS: dict[str, str] = {}
-"""Scenarios for features that are not implemented yet. Remove an entry once its feature is."""

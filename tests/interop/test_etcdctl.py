@@ -6,14 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from _pytest.mark import ParameterSet
 
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.etcdctl_runner import EtcdctlCommand, EtcdctlRunner
 from tests.harness.grpc_client import ALARM, PUT, GrpcClient
 from tests.harness.member_process import MemberFactory
 from tests.harness.server_binaries import EtcdBinaries
-from tests.interop.etcdctl_scenarios import SCENARIOS, UNIMPLEMENTED_SCENARIOS
+from tests.interop.etcdctl_scenarios import SCENARIOS
 
 
 class ServerPair:
@@ -49,15 +48,7 @@ def pair(
     return ServerPair(sides)
 
 
-def _make_scenario_param(name: str) -> ParameterSet:
-    if name not in UNIMPLEMENTED_SCENARIOS:
-        return pytest.param(name)
-    return pytest.param(
-        name, marks=pytest.mark.xfail(reason=f"unimplemented: {UNIMPLEMENTED_SCENARIOS[name]}")
-    )
-
-
-@pytest.mark.parametrize("scenario", [_make_scenario_param(name) for name in SCENARIOS])
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_etcdctl_output_matches_etcd(pair: ServerPair, scenario: str) -> None:
     for step in SCENARIOS[scenario]:
         pair.run_and_compare(step)
@@ -87,7 +78,7 @@ def test_comparison_detects_different_values(pair: ServerPair) -> None:
     """A single wrong byte in a value must fail the comparison."""
     for side, value in zip(pair.sides, (b"1", b"2"), strict=True):
         with GrpcClient(side.member.endpoint) as client:
-            client.call(PUT, key=b"planted", value=value)
+            client.call(PUT, key=b"injected", value=value)
     for output_format in ("simple", "json", "fields", "protobuf"):
-        with pytest.raises(AssertionError, match="etcdctl get planted"):
-            pair.run_and_compare(EtcdctlCommand(("get", "planted", "-w", output_format)))
+        with pytest.raises(AssertionError, match="etcdctl get injected"):
+            pair.run_and_compare(EtcdctlCommand(("get", "injected", "-w", output_format)))

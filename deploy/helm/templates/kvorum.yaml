@@ -5,7 +5,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  podManagementPolicy: Parallel # none is ready before a majority runs
+  podManagementPolicy: Parallel # no pod is ready until a majority is running
   selector: { matchLabels: { app: {{ .Release.Name }} } }
   template:
     metadata:
@@ -16,7 +16,7 @@ spec:
       {{- end }}
     spec:
       affinity:
-        podAntiAffinity: # two members on a machine would be lost together
+        podAntiAffinity: # two members on the same node would fail together
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: { matchLabels: { app: {{ .Release.Name }} } }
@@ -33,34 +33,34 @@ spec:
           command: [sh, -euc]
           args:
             - |
-              own=http://$HOSTNAME.{{ .Release.Name }}:2380
+              peer_url=http://$HOSTNAME.{{ .Release.Name }}:2380
               export ETCDCTL_ENDPOINTS=http://{{ .Release.Name }}-client:2379
-              # The cluster's line on this member: empty if there is none, an error if nobody answers.
-              line() {
+              # Print this member's line of the member list, if any. Fail if no member responds.
+              find_member() {
                 all=$(kvorumctl member list) || return 1
-                echo "$all" | grep -F ", $own, " || true
+                echo "$all" | grep -F ", $peer_url, " || true
               }
 
-              # The first ones begin the cluster. Later ones, and one that has lost its disk, join as learners.
-              if [ ! -d "$ETCD_DATA_DIR/member" ] && known=$(line); then
-                case $known in
-                  *", $HOSTNAME, $own, , "*) ;; # it is one of them, and has never run
+              # The initial members bootstrap the cluster. New members, and any that lost their disk, join as learners.
+              if [ ! -d "$ETCD_DATA_DIR/member" ] && member=$(find_member); then
+                case $member in
+                  *", $HOSTNAME, $peer_url, , "*) ;; # an initial member that has never started
                   *)
-                    [ -z "$known" ] || kvorumctl member remove "${known%%,*}"
-                    # Refused while another one joins, or the cluster is short of members.
-                    until added=$(kvorumctl member add "$HOSTNAME" --learner --peer-urls="$own"); do sleep 5; done
+                    [ -z "$member" ] || kvorumctl member remove "${member%%,*}"
+                    # This fails while another member is joining, or while too few members are up.
+                    until added=$(kvorumctl member add "$HOSTNAME" --learner --peer-urls="$peer_url"); do sleep 5; done
                     set -a
                     eval "$(echo "$added" | grep ^ETCD_)"
                     ;;
                 esac
               fi
 
-              # A learner gets its vote as soon as it has all data.
-              vote() {
-                known=$(line) && [ -n "$known" ] || return 1
-                case $known in *", true") kvorumctl member promote "${known%%,*}" ;; esac
+              # Promote a learner as soon as it has caught up.
+              promote() {
+                member=$(find_member) && [ -n "$member" ] || return 1
+                case $member in *", true") kvorumctl member promote "${member%%,*}" ;; esac
               }
-              (until vote; do sleep 5; done) >/dev/null 2>&1 &
+              (until promote; do sleep 5; done) >/dev/null 2>&1 &
 
               exec kvorum
           env:
@@ -70,7 +70,7 @@ spec:
             - { name: ETCD_DATA_DIR, value: /data/data }
             - { name: ETCD_LISTEN_CLIENT_URLS, value: "http://0.0.0.0:2379" }
             - { name: ETCD_LISTEN_PEER_URLS, value: "http://0.0.0.0:2380" }
-            - { name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381" } # answers before there is a majority
+            - { name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381" } # responds even without a quorum
             - { name: ETCD_ADVERTISE_CLIENT_URLS, value: "http://$(HOSTNAME).{{ .Release.Name }}:2379" }
             - { name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: "http://$(HOSTNAME).{{ .Release.Name }}:2380" }
             - name: ETCD_INITIAL_CLUSTER
@@ -93,7 +93,7 @@ spec:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: metrics, containerPort: 2381 }
-          startupProbe: # a member that joins, or reads a large database, may take ten minutes
+          startupProbe: # allow ten minutes to join or to load a large database
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 5
             failureThreshold: 120
@@ -122,7 +122,7 @@ spec:
         {{- end }}
         resources: { requests: { storage: {{ .Values.storage }} } }
 ---
-# By its names the members find each other, before they are ready.
+# Provides the DNS names that members use to find each other, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -145,7 +145,7 @@ spec:
   ports:
     - { name: client, port: 2379 }
 ---
-# Work on the machines may take one member at a time.
+# Node maintenance may evict only one member at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -154,7 +154,7 @@ spec:
   maxUnavailable: 1
   selector: { matchLabels: { app: {{ .Release.Name }} } }
 ---
-# Members speak without TLS here, so nobody else may speak with them as one.
+# Peer traffic does not use TLS here, so only members may connect to the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

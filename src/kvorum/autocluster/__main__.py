@@ -73,7 +73,7 @@ def _become_member(node: LocalNode) -> str:
 def _run_member(node: LocalNode) -> int:
     controller = MembershipController(node)
     node.apps.is_member_needed = controller.is_member_needed
-    threading.Thread(target=controller.run, name="steward", daemon=True).start()
+    threading.Thread(target=controller.run, name="membership-controller", daemon=True).start()
 
     def on_member_exit(exit_report: ExitReport) -> None:
         # A new member fails to start if the member list has just changed. The node then retries.

@@ -47,8 +47,8 @@ def install_derived_credentials(member_dir: MemberDir, secret: str, *, is_bound:
     if existing.key != ca.key or not existing.certificate:
         if is_bound and existing.key not in ("", ca.key):
             raise SetupError(
-                f"{member_dir.path} belongs to a cluster with a different secret: pass the secret that"
-                " the cluster was created with"
+                f"{member_dir.path} belongs to a cluster with a different secret: pass the secret"
+                " that the cluster was created with"
             )
         write_private_file(member_dir.ca_cert_file, ca.certificate)
         write_private_file(member_dir.ca_key_file, ca.key)

@@ -123,7 +123,9 @@ class LocalNode:
         """The addresses of the members, when this node last saw them. They are saved because none
         of them may be in the list after a deployment."""
         self.exchanger = StatusExchanger(member_dir, self.build_status)
-        threading.Thread(target=self._watch_for_deletion, name="folder", daemon=True).start()
+        threading.Thread(
+            target=self._watch_for_deletion, name="data-dir-monitor", daemon=True
+        ).start()
 
     @property
     def options(self) -> JoinOptions:
@@ -157,8 +159,9 @@ class LocalNode:
         has_lost_data = was_member and not (state and self.has_wal())
         if has_lost_data and options.members == 1 and self._is_only_node():
             raise ClusterLostError(
-                f"the data of the cluster's only member is missing from {member_dir.path}: put it back,"
-                " or delete that directory to create an empty cluster. Then restart the program"
+                f"the data of the cluster's only member is missing from {member_dir.path}: put it"
+                " back, or delete that directory to create an empty cluster. Then restart the"
+                " program"
             )
         if state is None:
             if options.cluster:
@@ -392,8 +395,8 @@ def _check_directory_empty(member_dir: MemberDir) -> None:
     names = {name.removesuffix(".part") for name in os.listdir(member_dir.path)}
     if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
         raise SetupError(
-            f"{member_dir.path} contains {min(unexpected)}, but not {_STATE_FILE}: data_dir must be empty at the"
-            " first start"
+            f"{member_dir.path} contains {min(unexpected)}, but not {_STATE_FILE}: data_dir must be"
+            " empty at the first start"
         )
 
 

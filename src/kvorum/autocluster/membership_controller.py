@@ -62,7 +62,7 @@ class MembershipController:
                 is_busy = self._reconcile()
             except (Error, OSError) as error:
                 if not (isinstance(error, Error) and is_transient_error(error)):
-                    lg.warn("cannot look after the cluster's members", error=error)
+                    lg.warn("cannot manage the cluster's members", error=error)
                     is_busy = False
             if self._node.apps.is_leaving:
                 time.sleep(FAST_POLL_SECONDS)

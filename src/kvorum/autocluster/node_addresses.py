@@ -41,8 +41,8 @@ class NodeAddressList:
         for url, other in combinations(map(client_url_for, self._entries), 2):
             if url.host == other.host and abs(url.port - other.port) < PORTS_PER_NODE:
                 raise SetupError(
-                    f"the ports of {url.netloc} and {other.netloc} overlap: each copy uses {PORTS_PER_NODE}"
-                    " consecutive ports"
+                    f"the ports of {url.netloc} and {other.netloc} overlap: each copy uses"
+                    f" {PORTS_PER_NODE} consecutive ports"
                 )
 
     def resolve(self) -> tuple[str, ...]:

@@ -68,9 +68,11 @@ class StatusExchanger:
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
         self._standbys: dict[str, tuple[float, NodeStatus]] = {}
         """When each standby of this cluster last called, and its status."""
-        self._pool = ThreadPoolExecutor(MAX_NODES, "greet")
+        self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
         serving = self._serve(_open_status_listener(get_status().address))
-        threading.Thread(target=asyncio.run, args=(serving,), name="greet", daemon=True).start()
+        threading.Thread(
+            target=asyncio.run, args=(serving,), name="status-exchange", daemon=True
+        ).start()
 
     def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
         """Exchange status messages with these nodes concurrently."""
@@ -194,7 +196,7 @@ def _parse_status(line: bytes) -> NodeStatus:
         status = NodeStatus(**{name: data[name] for name in NodeStatus._fields if name in data})
         return status._replace(state=state_from_json(data["state"]), view=tuple(status.view))
     except (KeyError, TypeError) as error:
-        raise ValueError(f"invalid greeting: {error}") from None
+        raise ValueError(f"invalid status message: {error}") from None
 
 
 def state_to_json(state: PersistentNodeState) -> dict[str, Any]:

@@ -49,7 +49,7 @@ _MIN_ATTEMPT_SECONDS: Final = 0.1
 """An attempt with fewer seconds than this may time out even if the server is responding."""
 _MAX_ENDPOINTS: Final = 64
 KEEP_STREAM_OPEN: Final = 0
-SUPPRESS_TRACING: Final = ContextVar("QUIET", default=False)
+SUPPRESS_TRACING: Final = ContextVar("SUPPRESS_TRACING", default=False)
 """Whether calls create no tracing spans. Those of background tasks would never end."""
 
 

@@ -71,7 +71,8 @@ def _check_cert_key_pair(config: ServerConfig, cert: str, key: str, names: str) 
     if bool(getattr(config, cert)) != bool(getattr(config, key)):
         raise ConfigError(
             f"{names} must both be present[key: {getattr(config, key)}, "
-            f"cert: {getattr(config, cert)}]: set both {_to_flag_name(cert)} and {_to_flag_name(key)}"
+            f"cert: {getattr(config, cert)}]: set both {_to_flag_name(cert)} and"
+            f" {_to_flag_name(key)}"
         )
 
 
@@ -92,8 +93,9 @@ def _check_client_cert_auth(
     restriction_flag = _find_first_set_flag(config, *restrictions)
     if restriction_flag and not auth_flag:
         raise ConfigError(
-            f"{restriction_flag} has no effect without {_to_flag_name(f'{prefix}client_cert_auth')}, "
-            "which makes clients present a certificate"
+            f"{restriction_flag} has no effect without"
+            f" {_to_flag_name(f'{prefix}client_cert_auth')}, which makes clients present a"
+            " certificate"
         )
     if (
         auth_flag
@@ -101,8 +103,9 @@ def _check_client_cert_auth(
         and not getattr(config, f"{prefix}cert_file")
     ):
         raise ConfigError(
-            f"{auth_flag} has no effect with {_to_flag_name(f'{prefix}auto_tls')}, which accepts clients without "
-            f"a certificate; use {_to_flag_name(f'{prefix}cert_file')} and {_to_flag_name(f'{prefix}key_file')} instead"
+            f"{auth_flag} has no effect with {_to_flag_name(f'{prefix}auto_tls')}, which accepts"
+            f" clients without a certificate; use {_to_flag_name(f'{prefix}cert_file')} and"
+            f" {_to_flag_name(f'{prefix}key_file')} instead"
         )
 
 
@@ -167,5 +170,8 @@ def iter_tls_warnings(config: ServerConfig) -> Iterator[tuple[str, dict[str, Any
                 text = f"scheme is {scheme} while key and cert files are present"
                 yield f"{text}; ignoring key and cert files", fields
             if requires_cert:
-                text = f"scheme is {scheme} while {_to_flag_name(f'{prefix}client_cert_auth')} is enabled"
+                text = (
+                    f"scheme is {scheme} while {_to_flag_name(f'{prefix}client_cert_auth')} is"
+                    " enabled"
+                )
                 yield f"{text}; ignoring client cert auth for this URL", fields

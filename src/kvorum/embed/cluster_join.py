@@ -234,10 +234,10 @@ def _parse_instance_addresses(instances: str | Iterable[str]) -> list[str]:
     addresses: list[str] = []
     for item in instances if is_list else [instances]:
         if not isinstance(item, str):
-            raise TypeError(f'copies must contain text, such as "10.0.0.1:2379", not {item!r}')
+            raise TypeError(f'instances must contain text, such as "10.0.0.1:2379", not {item!r}')
         addresses += filter(None, map(str.strip, item.split(",")))
     if not addresses:
-        raise ValueError("copies is empty: pass the address of each copy, or a DNS name for all")
+        raise ValueError("instances is empty: pass their addresses, or a DNS name for all")
     return addresses
 
 

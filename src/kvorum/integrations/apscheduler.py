@@ -352,7 +352,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _release_ended_runs(self) -> None:
         """Release finished runs, and those that were interrupted or that an executor has lost."""
-        len(self._mirror)  # raises Stale in a long outage, instead of waiting for timeouts
+        len(self._mirror)  # raises StaleMirror in a long outage, instead of waiting for timeouts
         for name, job in self._running.copy().items():
             if not job.runner._instances.get(job.id):
                 job.idle_since = job.idle_since or monotonic()

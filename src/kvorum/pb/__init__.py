@@ -43,6 +43,7 @@ def _iter_file_descriptors(descriptors: bytes) -> Iterator[bytes]:
     offset = 0
     while offset < len(descriptors):
         assert descriptors[offset] == 0x0A, f"no file at {offset}"
+        # Importing `varint` would make every client build its tables.
         size = shift = 0
         while True:
             offset += 1

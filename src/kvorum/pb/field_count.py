@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from kvorum.pb.varint import read_bounded_varint
+
 _VARINT: Final = 0
 _FIXED64: Final = 1
 _DELIMITED: Final = 2
 _FIXED32: Final = 5
-_MAX_VARINT_SHIFT: Final = 63
 
 
 class MessageLayout:
@@ -34,9 +35,8 @@ def get_message_layout(descriptor: Any) -> MessageLayout:
     cached = _layouts.get(descriptor.full_name)
     if cached is not None:
         return cached
-    layout = _layouts[descriptor.full_name] = (
-        MessageLayout()
-    )  # first, because types can be recursive
+    # Cache it first, because types can be recursive.
+    layout = _layouts[descriptor.full_name] = MessageLayout()
     for field in descriptor.fields:
         if field.message_type is not None:
             layout.messages[field.number] = get_message_layout(field.message_type)
@@ -69,7 +69,7 @@ def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
             tag, offset = _read_varint(data, offset, end)
         wire_type = tag & 7
         if wire_type == _VARINT:
-            _, offset = _read_varint(data, offset, end)
+            _, offset = read_bounded_varint(data, offset, end)
         elif wire_type == _DELIMITED:
             if offset < end and data[offset] < 128:
                 size = data[offset]
@@ -95,13 +95,6 @@ def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
 
 
 def _read_varint(data: bytes, offset: int, end: int) -> tuple[int, int]:
-    """Return the number at ``offset`` and the position after it."""
-    value = shift = 0
-    while offset < end and shift <= _MAX_VARINT_SHIFT:
-        byte = data[offset]
-        offset += 1
-        value |= (byte & 127) << shift
-        if byte < 128:
-            break
-        shift += 7
-    return value, offset
+    """Return the number at ``offset`` and the position after it, even if it is malformed."""
+    value, offset = read_bounded_varint(data, offset, end)
+    return (value if value >= 0 else ~value), offset

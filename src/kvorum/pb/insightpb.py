@@ -1,3 +1,3 @@
-from kvorum.pb import load
+from kvorum.pb import load_proto_symbols
 
-globals().update(load("insightpb"))
+globals().update(load_proto_symbols("insightpb"))

@@ -17,6 +17,8 @@ from typing import Any, Final, TypeVar
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 
+from kvorum.pb.varint import read_bounded_varint
+
 MAX_DEPTH: Final = 10_000
 """Go's own limit. Encoding a message needs stack space for each level."""
 
@@ -26,8 +28,6 @@ _DEPTH_ERROR_MARKER: Final = "MaxDepth"
 
 _VARINT, _FIXED64, _DELIMITED, _GROUP, _END_GROUP, _FIXED32 = range(6)
 _FIXED_SIZES: Final = {_FIXED64: 8, _FIXED32: 4}
-_MAX_VARINT_BYTES: Final = 10
-"""The maximum length of a varint in bytes."""
 
 M = TypeVar("M", bound=Message)
 
@@ -136,13 +136,10 @@ def _get_or_add_submessage(message: Message, field: FieldDescriptor) -> Message:
 
 def _read_varint(data: bytes, offset: int, end: int) -> tuple[int, int]:
     """Return the 64-bit number at ``offset``, and the position after it."""
-    value = 0
-    for i in range(min(_MAX_VARINT_BYTES, end - offset)):
-        byte = data[offset + i]
-        value |= (byte & 127) << 7 * i
-        if byte < 128:
-            return value & 0xFFFFFFFFFFFFFFFF, offset + i + 1
-    raise DecodeError("unterminated varint")
+    value, offset = read_bounded_varint(data, offset, end)
+    if value < 0:
+        raise DecodeError("unterminated varint")
+    return value & 0xFFFFFFFFFFFFFFFF, offset
 
 
 def _skip_unknown_field(data: bytes, offset: int, end: int, tag: int) -> int:

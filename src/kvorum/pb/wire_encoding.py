@@ -5,29 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.pb.varint import SHORT_VARINTS, VARINT_PREFIXES
-
-_UINT64_MASK: Final = (1 << 64) - 1
-
-# Two bytes of a varint, for 14 bits: either the last two bytes of a number, or two that are
-# followed by others.
-_FINAL_BYTES: Final = SHORT_VARINTS
-CONTINUATION_BYTES: Final = VARINT_PREFIXES
-
-
-def encode_varint(n: int) -> bytes:
-    """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use
-    `encode_int64_varint`."""
-    if n < 16384:
-        return _FINAL_BYTES[n]
-    if n < 268435456:
-        return CONTINUATION_BYTES[n & 16383] + _FINAL_BYTES[n >> 14]
-    return CONTINUATION_BYTES[n & 16383] + encode_varint(n >> 14)
-
-
-def encode_int64_varint(n: int) -> bytes:
-    """Encode an int64 as a varint. Negative numbers take ten bytes, as two's complement."""
-    return encode_varint(n & _UINT64_MASK)
+from kvorum.pb.varint import encode_int64_varint, encode_varint
 
 
 def encode_tag(number: int, wire_type: int) -> bytes:
@@ -54,4 +32,4 @@ def encode_int64_field(number: int, value: int) -> bytes:
     """Encode an int64 field (number below 128) as in proto3, which omits zeros."""
     if value > 0:
         return _VARINT_TAGS[number] + encode_varint(value)
-    return _VARINT_TAGS[number] + encode_varint(value & _UINT64_MASK) if value else b""
+    return _VARINT_TAGS[number] + encode_int64_varint(value) if value else b""

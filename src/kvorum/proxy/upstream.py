@@ -78,7 +78,10 @@ class UpstreamClient:
     def check_request_size(self, message: bytes) -> None:
         """Raise RpcError, with gRPC's text, if a request is too large to be sent."""
         if len(message) > self._max_send_bytes > 0:
-            text = f"trying to send message larger than max ({len(message)} vs. {self._max_send_bytes})"
+            text = (
+                f"trying to send message larger than max ({len(message)} vs."
+                f" {self._max_send_bytes})"
+            )
             raise RpcError(Code.RESOURCE_EXHAUSTED, text)
 
     async def send_request(
@@ -255,10 +258,10 @@ async def _send_and_await_first_response(
         raise
 
 
-async def _probe_connection(connection: PooledConnection, timeout: float) -> str:
+async def _probe_connection(connection: PooledConnection, timeout_seconds: float) -> str:
     """Return why a connection cannot serve calls that need a leader; empty if it can."""
     try:
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(timeout_seconds):
             stream = await connection.start_call(_PROBE_PATH, (REQUIRE_LEADER,))
             if stream is not None:
                 async with stream:

@@ -39,11 +39,11 @@ class SidecarIpcHandlers:
 
     def build_dispatch_table(self) -> Mapping[str, MessageHandler]:
         return {
-            "begin": self.start,
-            "observed": self.on_server_report,
-            "answer": lambda *request: self.insight.handle_client_request(*request),
-            "tell": lambda *request: self.insight.handle_peer_request(*request),
-            "show": self.serve_dashboard_file,
+            "start": self.start,
+            "report": self.on_server_report,
+            "client_request": lambda *request: self.insight.handle_client_request(*request),
+            "peer_request": lambda *request: self.insight.handle_peer_request(*request),
+            "dashboard_file": self.serve_dashboard_file,
             "open files": self.open_database,
             "compacting": self.wait_until_safe_to_compact,
         }
@@ -80,7 +80,7 @@ class SidecarIpcHandlers:
         self.insight.observe(report)
         if self._backups is not None:
             self._backups.on_server_report(report)
-        self.server.notify("heard", report.sequence)
+        self.server.notify("report_acked", report.sequence)
 
     async def serve_dashboard_file(
         self, method: str, path: str, if_none_match: str, accept_encoding: str

@@ -64,7 +64,7 @@ def _preload_and_warm_up(directory: str) -> None:
     with embed.run(data_dir=warmup_dir, listen_client_urls=ephemeral_url, log_level="error"):
         pass
     shutil.rmtree(warmup_dir)
-    assert threading.active_count() == 1, "a fork would lack the other threads"
+    assert threading.active_count() == 1, "cannot fork while other threads are running"
     gc.collect()
     # The forks share this memory until they write to it, which their garbage collectors would do
     # for every object.

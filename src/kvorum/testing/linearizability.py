@@ -168,12 +168,12 @@ def _has_revision_compare(request: object) -> bool:
 class _SearchMove(NamedTuple):
     """An operation that can come next, and the state after it.
 
-    ``index`` is its position among the operations with a result; -1 - i represents the i-th
-    operation without one. ``since`` is the earliest time at which the state after it can have been
-    reached.
+    ``operation_index`` is its position among the operations with a result; -1 - i represents the
+    i-th operation without one. ``since`` is the earliest time at which the state after it can have
+    been reached.
     """
 
-    index: int
+    operation_index: int
     operation: Operation
     state: KeyspaceState
     changed: tuple[bytes, ...]
@@ -257,17 +257,17 @@ class _LinearizationSearch:
 
     def _push_move(self, move: _SearchMove) -> None:
         self._path.append(move)
-        if move.index >= 0:
-            self._pending.remove(move.index)
+        if move.operation_index >= 0:
+            self._pending.remove(move.operation_index)
         else:
-            self._used_mask |= 1 << (-1 - move.index)
+            self._used_mask |= 1 << (-1 - move.operation_index)
 
     def _undo_last_move(self) -> None:
         move = self._path.pop()
-        if move.index >= 0:
-            self._pending.restore(move.index)
+        if move.operation_index >= 0:
+            self._pending.restore(move.operation_index)
         else:
-            self._used_mask &= ~(1 << (-1 - move.index))
+            self._used_mask &= ~(1 << (-1 - move.operation_index))
 
     def _iter_candidate_moves(self, state: KeyspaceState, since: float) -> Iterator[_SearchMove]:
         """Yield the moves that are worth trying from here.

@@ -141,7 +141,10 @@ class RevisionConstraints:
         applied_keys = self._changed_keys.get(revision)
         if changed and applied_keys is not None and applied_keys != set(changed):
             keys = sorted(set(changed))
-            return f"revision {revision} would change {keys}, but was applied to {sorted(applied_keys)}"
+            return (
+                f"revision {revision} would change {keys}, but was applied to"
+                f" {sorted(applied_keys)}"
+            )
         for key in changed:
             spans = self._unchanged.get(key)
             if spans is not None and spans.contains(revision):

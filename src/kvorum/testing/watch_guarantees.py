@@ -237,7 +237,8 @@ def _check_resumption(watch: Watch) -> ViolationIterator:
     if watch.start != previous.get_resume_revision():
         yield (
             "resumable",
-            f"it starts at {watch.start}, but the previous watch ended at {previous.get_last_revision()}",
+            f"it starts at {watch.start}, but the previous watch ended at"
+            f" {previous.get_last_revision()}",
         )
     last = max((event.kv.mod for event in previous.events()), default=0)
     for event in watch.events():

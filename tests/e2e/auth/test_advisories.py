@@ -40,174 +40,188 @@ from tests.harness.user_project import ROOT
 from tests.integration.net.tls.test_member_listeners import make_mtls_config, run_member
 
 THIS_FILE: Final = "auth/test_advisories.py"
-_GATEWAY_LOOP_TEST: Final = "proxy/test_tcp_gateway.py::test_its_own_address_is_refused"
+_GATEWAY_LOOP_TEST: Final = (
+    "proxy/test_tcp_gateway.py::test_endpoint_equal_to_listen_address_is_rejected"
+)
 _SRV_TLS_TEST: Final = "proxy/test_tcp_gateway.py::test_srv_records_are_verified_with_tls"
-_ATTACK_TESTS: Final = "auth/test_attacks.py::test_"
-_ACCEPTOR_TESTS: Final = "tests/integration/net/tls/test_acceptor.py::test_"
-_DIFFERENTIAL_TEST: Final = "auth/test_etcd_parity.py::test_everybody_gets_the_same_answers"
+_ATTACK_TESTS: Final = "auth/test_attacks.py"
+_ACCEPTOR_TESTS: Final = "net/tls/test_acceptor.py"
+_DIFFERENTIAL_TEST: Final = "auth/test_etcd_parity.py::test_simple_token_responses_match_etcd"
 
 TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     # Advisories
     "CVE-2018-1098, CVE-2018-1099, CVE-2018-5702: CSRF and DNS rebinding": (
-        f"{THIS_FILE}::test_a_page_of_somebody_else_does_not_reach_the_gateway",
-        "api/test_http_endpoints.py::test_other_host",
-        "api/test_http_endpoints.py::test_some_origins",
+        f"{THIS_FILE}::test_host_whitelist_blocks_dns_rebinding",
+        "api/test_http_endpoints.py::test_unlisted_host_is_rejected",
+        "api/test_http_endpoints.py::test_cors_header_is_sent_only_for_allowed_origins",
     ),
     "CVE-2018-16886: gateway requests use the identity of the gateway's certificate": (
-        "gateway/test_client_cert_auth.py::test_a_named_certificate_is_refused_once_users_are_checked",
-        "tests/integration/net/tls/test_member_listeners.py::test_a_gateways_certificate_names_nobody",
+        "gateway/test_client_cert_auth.py::test_certificate_with_common_name_is_rejected_when_auth_is_enabled",
+        "net/tls/test_member_listeners.py::test_gateway_certificate_does_not_authenticate_user",
     ),
     "CVE-2020-15106, CVE-2020-15112: invalid lengths and indexes in the WAL": (
-        "wal/test_corruption.py::test_any_flipped_byte_is_noticed",
-        "wal/test_corruption.py::test_junk_right_after_the_end",
-        "wal/test_log.py::test_a_hole_between_entries",
-        "crash/test_wal_corruption.py::test_both_repair_or_both_refuse",
+        "wal/test_corruption.py::test_corrupt_byte_never_yields_wrong_entries",
+        "wal/test_corruption.py::test_trailing_garbage_is_ignored_or_rejected",
+        "wal/test_log.py::test_gap_between_entries_is_rejected",
+        "crash/test_wal_corruption.py::test_corrupt_wal_is_repaired_or_rejected_like_etcd",
     ),
     "CVE-2020-15113: world-readable data directory": (
-        "bootstrap/test_datadir_states.py::test_others_may_look_at_the_data",
+        "bootstrap/test_datadir_states.py::test_world_readable_directory_logs_warning",
         "bootstrap/test_datadir_states.py::test_directories_are_private",
     ),
     "CVE-2020-15114: the TCP gateway forwards to itself": (_GATEWAY_LOOP_TEST,),
     "CVE-2020-15136: the TCP gateway trusts SRV records": (_SRV_TLS_TEST,),
     "CVE-2020-15115: short passwords, which are accepted as in etcd; ARCHITECTURE.md says so": (
-        f"{THIS_FILE}::test_that_there_is_no_shortest_password_is_said",
+        f"{THIS_FILE}::test_lack_of_minimum_password_length_is_documented",
     ),
     "CVE-2021-28235: passwords in logs and on disk": (
-        f"{_ATTACK_TESTS}cve_2021_28235_no_password_is_kept_or_logged",
+        f"{_ATTACK_TESTS}::test_cve_2021_28235_passwords_are_not_stored_or_logged",
     ),
     "CVE-2023-32082: key names leak through leases": (
-        f"{_ATTACK_TESTS}cve_2023_32082_the_keys_of_a_lease",
+        f"{_ATTACK_TESTS}::test_cve_2023_32082_lease_does_not_leak_key_names",
     ),
     "CVE-2026-33413: methods without an auth check": (
-        "auth/test_all_endpoints.py::test_no_method_serves_whom_it_should_not",
-        "auth/test_all_endpoints.py::test_what_any_user_may_have",
+        "auth/test_all_endpoints.py::test_every_method_rejects_unauthorized_callers",
+        "auth/test_all_endpoints.py::test_unprivileged_methods_do_not_leak_keys",
         _DIFFERENTIAL_TEST,
     ),
     "CVE-2026-33343: operations inside transactions": (
-        f"{_ATTACK_TESTS}cve_2026_33343_nested_operations",
+        f"{_ATTACK_TESTS}::test_cve_2026_33343_nested_operations_require_permission",
     ),
     "CVE-2026-33186: paths without a leading slash": (
-        f"{_ATTACK_TESTS}cve_2026_33186_a_path_without_its_slash",
+        f"{_ATTACK_TESTS}::test_cve_2026_33186_malformed_method_path_is_rejected",
     ),
     "CVE-2026-44283: unchecked prev_kv and lease in a put": (
-        f"{_ATTACK_TESTS}cve_2026_44283_what_a_put_reads_and_whose_lease_it_takes",
+        f"{_ATTACK_TESTS}::test_cve_2026_44283_prev_kv_and_lease_require_permission",
     ),
     "GHSA-xg4h-6gfc-h4m8: open-ended watch authorized as a single key": (
-        f"{_ATTACK_TESTS}ghsa_xg4h_a_watch_to_the_end_is_no_watch_of_a_key",
+        f"{_ATTACK_TESTS}::test_ghsa_xg4h_open_ended_watch_requires_range_permission",
     ),
     "GHSA-3wh4-j44w-pg92: CRL not enforced on all listeners": (
-        "tests/integration/net/tls/test_member_listeners.py::test_all_listeners_have_the_same_rules",
+        "net/tls/test_member_listeners.py::test_all_tls_listeners_reject_revoked_or_missing_certificates",
     ),
     "GHSA-6vch-q96h-7gc3: handshakes that never end": (
-        f"{_ACCEPTOR_TESTS}the_silent_are_given_up",
-        f"{_ACCEPTOR_TESTS}the_silent_keep_nobody_out",
+        f"{_ACCEPTOR_TESTS}::test_stalled_handshake_times_out",
+        f"{_ACCEPTOR_TESTS}::test_stalled_handshakes_do_not_block_other_clients",
     ),
     "GHSA-hrxh-6v49-42gf: rapid resets": (
-        "tests/integration/http2/test_protocol_violations.py::test_what_a_hostile_peer_gets",
-        "tests/integration/http2/test_protocol_violations.py::test_floods_are_counted_by_time",
+        "http2/test_protocol_violations.py::test_violation_resets_stream_or_closes_connection",
+        "http2/test_protocol_violations.py::test_frames_within_rate_limit_are_not_a_flood",
     ),
     "3.7.1: limits on peer requests, headers and nested transaction costs": (
-        "server/test_peer_routes.py::test_bad_requests_about_leases",
-        "tests/integration/http2/test_http_requests.py::test_a_slow_head_ends",
-        "server/test_quota.py::test_a_transaction_costs_its_dearer_branch_also_inside",
-        "peer/test_malicious_peers.py::test_an_announced_message_that_never_comes_takes_no_memory",
+        "server/test_peer_routes.py::test_lease_endpoints_report_invalid_requests_and_timeouts",
+        "http2/test_http_requests.py::test_slow_headers_time_out",
+        "server/test_quota.py::test_txn_cost_is_that_of_costlier_branch_recursively",
+        "peer/test_malicious_peers.py::test_incomplete_huge_message_times_out",
     ),
     "3.5.28 to 3.5.33: tokens in the log; a member update promotes a learner": (
-        f"{THIS_FILE}::test_no_signed_token_is_logged",
-        "api/test_membership_rpcs.py::test_a_learner_comes_and_goes",
+        f"{THIS_FILE}::test_jwts_are_never_logged",
+        "api/test_membership_rpcs.py::test_learner_is_added_updated_and_removed",
     ),
     # Findings of the 2020 audit, by number
     "1, 2, 4, 5: the TCP gateway": (_GATEWAY_LOOP_TEST, _SRV_TLS_TEST),
     "3: permissions of existing directories": (
-        "bootstrap/test_datadir_states.py::test_others_may_look_at_the_data",
+        "bootstrap/test_datadir_states.py::test_world_readable_directory_logs_warning",
     ),
     "6, 7: invalid numbers in the WAL": (
-        "wal/test_corruption.py::test_any_flipped_byte_is_noticed",
+        "wal/test_corruption.py::test_corrupt_byte_never_yields_wrong_entries",
     ),
-    "8: short passwords": (f"{THIS_FILE}::test_that_there_is_no_shortest_password_is_said",),
+    "8: short passwords": (f"{THIS_FILE}::test_lack_of_minimum_password_length_is_documented",),
     "9: failed logins logged as successful": (
-        f"{THIS_FILE}::test_the_log_tells_of_logins_as_they_were",
+        f"{THIS_FILE}::test_failed_logins_are_logged_as_failures",
     ),
     "10: a metric that never changes": (
-        "api/test_metric_coverage.py::test_every_metric_is_moved_by_some_work",
+        "api/test_metric_coverage.py::test_mixed_workload_updates_every_metric",
     ),
-    "11: negative retention": ("tests/unit/config/test_loader.py::test_settings_that_cannot_be",),
-    "12: passwords in the log": (f"{_ATTACK_TESTS}cve_2021_28235_no_password_is_kept_or_logged",),
-    "13: reading a newly created WAL": ("wal/test_log.py::test_appending_after_reading",),
-    "14: a cluster of -1 members": ("bootstrap/test_discovery_registry.py::test_bad_sizes",),
+    "11: negative retention": ("config/test_loader.py::test_invalid_settings_are_rejected",),
+    "12: passwords in the log": (
+        f"{_ATTACK_TESTS}::test_cve_2021_28235_passwords_are_not_stored_or_logged",
+    ),
+    "13: reading a newly created WAL": ("wal/test_log.py::test_appends_continue_after_reopening",),
+    "14: a cluster of -1 members": (
+        "bootstrap/test_discovery_registry.py::test_invalid_size_is_rejected",
+    ),
     "15: weak ciphers": (
-        f"{_ACCEPTOR_TESTS}old_protocols",
-        "tests/integration/net/tls/test_tls_credentials.py::test_cipher_suites",
+        f"{_ACCEPTOR_TESTS}::test_old_ciphers_and_versions_are_rejected",
+        "net/tls/test_tls_credentials.py::test_cipher_suites_are_strong_by_default_and_configurable",
     ),
     "16: no warning about unencrypted traffic": (
-        f"{THIS_FILE}::test_whoever_can_be_read_along_with_is_warned",
+        f"{THIS_FILE}::test_plaintext_listener_warns_unless_on_loopback",
     ),
     "17: unverified certificates": (
-        f"{THIS_FILE}::test_who_has_no_good_certificate_is_not_spoken_to",
+        f"{THIS_FILE}::test_dialer_rejects_invalid_server_certificates",
     ),
     # Findings of the 2022 fuzzing audit
     "unknown sort targets and other invalid enum values": (
-        "api/test_kv_validation.py::test_ranges_that_may_not",
-        "api/test_random_requests.py::test_no_request_ends_a_member_now_or_at_its_next_start",
+        "api/test_kv_validation.py::test_invalid_ranges_are_rejected",
+        "api/test_random_requests.py::test_random_requests_do_not_crash_member_or_break_restart",
     ),
     "invalid peer messages": (
-        "server/test_message_filter.py::test_one_forged_message_changes_nothing",
-        "server/test_entry_validation.py::test_what_nobody_could_apply",
+        "server/test_message_filter.py::test_isolated_forged_messages_change_nothing",
+        "server/test_entry_validation.py::test_unappliable_entry_is_rejected",
     ),
-    "non-UTF-8 metadata in a metric label": (f"{THIS_FILE}::test_a_version_that_is_no_text",),
-    "simple tokens without an index": (f"{_ATTACK_TESTS}a_token_that_no_member_knows_yet",),
+    "non-UTF-8 metadata in a metric label": (
+        f"{THIS_FILE}::test_non_utf8_client_version_does_not_break_metrics",
+    ),
+    "simple tokens without an index": (
+        f"{_ATTACK_TESTS}::test_unknown_token_with_future_index_is_eventually_rejected",
+    ),
     # Auth checklist
     "every method with every kind of caller": (
         _DIFFERENTIAL_TEST,
-        "auth/test_all_endpoints.py::test_the_walk_knows_every_method",
+        "auth/test_all_endpoints.py::test_request_table_covers_every_method",
     ),
     "consistent permissions at every entry point": (
-        f"{_ATTACK_TESTS}the_same_answer_at_every_door",
-        "auth/test_gateway_and_peer_endpoints.py::test_the_gateway_serves_nobody_whom_grpc_does_not",
-        "auth/test_mixed_cluster.py::test_all_members_hold_the_same_whoever_asked_whom",
+        f"{_ATTACK_TESTS}::test_all_read_paths_enforce_same_permissions",
+        "auth/test_gateway_and_peer_endpoints.py::test_gateway_rejects_same_callers_as_grpc",
+        "auth/test_mixed_cluster.py::test_members_converge_after_requests_to_random_members",
     ),
     "revoked and expired tokens": (
-        f"{_ATTACK_TESTS}tokens_end_with_what_they_stand_for",
-        f"{_ATTACK_TESTS}tokens_end_when_users_are_not_checked_any_more",
-        f"{_ATTACK_TESTS}a_restart_forgets_tokens_and_nothing_else",
-        f"{_ATTACK_TESTS}an_unused_token_expires_and_a_used_one_does_not",
+        f"{_ATTACK_TESTS}::test_user_changes_affect_existing_tokens_immediately",
+        f"{_ATTACK_TESTS}::test_disabling_auth_invalidates_tokens",
+        f"{_ATTACK_TESTS}::test_restart_invalidates_tokens_but_keeps_users",
+        f"{_ATTACK_TESTS}::test_token_expires_only_when_unused",
     ),
     "JSON web tokens that are forged, stale, or from a future revision": (
-        "auth/test_jwt.py::test_forged_tokens",
-        "auth/test_etcd_parity.py::test_signed_tokens_get_the_same_answers",
-        f"{THIS_FILE}::test_no_signed_token_is_logged",
+        "auth/test_jwt.py::test_forged_tokens_are_rejected",
+        "auth/test_etcd_parity.py::test_jwt_responses_match_etcd",
+        f"{THIS_FILE}::test_jwts_are_never_logged",
     ),
     "floods of logins, and long passwords": (
-        f"{_ATTACK_TESTS}a_flood_of_logins_stalls_nobody",
-        f"{_ATTACK_TESTS}a_long_password",
+        f"{_ATTACK_TESTS}::test_login_flood_does_not_stall_writes",
+        f"{_ATTACK_TESTS}::test_passwords_are_limited_to_72_bytes",
     ),
-    "user enumeration": (f"{_ATTACK_TESTS}nobody_can_find_out_which_users_there_are",),
-    "watches after permission is revoked": (f"{_ATTACK_TESTS}a_watch_goes_on_without_its_right",),
+    "user enumeration": (f"{_ATTACK_TESTS}::test_login_does_not_reveal_which_users_exist",),
+    "watches after permission is revoked": (
+        f"{_ATTACK_TESTS}::test_watch_continues_after_user_is_deleted",
+    ),
     # TLS checklist
     "certificates that are expired, not yet valid, untrusted, revoked or mismatched": (
-        f"{_ACCEPTOR_TESTS}who_does_not_is_refused",
-        f"{_ACCEPTOR_TESTS}the_revoked",
-        f"{_ACCEPTOR_TESTS}a_certificate_of_another_address",
+        f"{_ACCEPTOR_TESTS}::test_invalid_client_certificate_is_rejected",
+        f"{_ACCEPTOR_TESTS}::test_revoked_certificates_are_rejected",
+        f"{_ACCEPTOR_TESTS}::test_certificate_must_match_client_address",
     ),
     "plaintext on a TLS port, and vice versa": (
-        f"{_ACCEPTOR_TESTS}plain_text",
-        "tests/integration/net/tls/test_member_listeners.py::test_http_beside_grpc",
+        f"{_ACCEPTOR_TESTS}::test_plaintext_connection_is_rejected_with_hint",
+        "net/tls/test_member_listeners.py::test_http_and_grpc_are_served_with_and_without_tls",
     ),
-    "renegotiation": (f"{THIS_FILE}::test_a_handshake_is_not_done_twice",),
+    "renegotiation": (f"{THIS_FILE}::test_tls_renegotiation_is_rejected",),
     "files that change, or cannot be read": (
-        "tests/integration/net/tls/test_member_listeners.py::test_certificates_are_replaced_under_load",
-        "tests/integration/net/tls/test_peer_connections.py::test_members_take_other_certificates_up_under_load",
-        "tests/integration/net/tls/test_tls_credentials.py::test_files_that_cannot_be_used",
+        "net/tls/test_member_listeners.py::test_certificates_are_replaced_under_load",
+        "net/tls/test_peer_connections.py::test_peer_certificates_are_replaced_under_load",
+        "net/tls/test_tls_credentials.py::test_unusable_files_raise_descriptive_errors",
     ),
     "sessions that outlive a certificate": (
-        f"{_ACCEPTOR_TESTS}a_session_does_not_outlive_its_certificate",
+        f"{_ACCEPTOR_TESTS}::test_session_cannot_be_resumed_after_revocation",
     ),
     "allowed names, with wildcards, dots and uppercase letters": (
-        f"{_ACCEPTOR_TESTS}allowed_names",
-        "tests/integration/net/tls/test_tls_credentials.py::test_whom_a_certificate_is_for",
+        f"{_ACCEPTOR_TESTS}::test_only_allowed_names_and_hosts_are_accepted",
+        "net/tls/test_tls_credentials.py::test_host_is_matched_against_subject_alt_names",
     ),
-    "symlinked WAL directory": (f"{THIS_FILE}::test_a_log_may_lie_behind_a_link",),
-    "secrets on the command line": ("tests/unit/config/test_redact.py::test_command_lines",),
+    "symlinked WAL directory": (f"{THIS_FILE}::test_wal_directory_can_be_a_symlink",),
+    "secrets on the command line": (
+        "config/test_redact.py::test_secrets_in_command_line_are_redacted",
+    ),
 }
 
 

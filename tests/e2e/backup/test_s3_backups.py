@@ -151,9 +151,8 @@ def test_point_in_time_restore_after_member_and_s3_faults(
             member.restart()
         sleep(2 * seconds)
         saved_revision = max(backup.last for backup in asyncio.run(archive.list_backups()))
-        print(
-            f"revision {oracle.last_revision}; the oldest unsaved write is {oracle.get_lag_seconds(saved_revision):.1f} s old"
-        )
+        lag = oracle.get_lag_seconds(saved_revision)
+        print(f"revision {oracle.last_revision}; the oldest unsaved write is {lag:.1f} s old")
         oracle.stop()
         wait_until_backed_up(cluster)
     asyncio.run(assert_archive_matches_oracle(archive, oracle))

@@ -139,8 +139,12 @@ class ChaosMember(MemberProcess):
         return channel
 
     async def try_call(
-        self, rpc: RpcMethod, *, timeout: float = RPC_TIMEOUT_SECONDS, **fields: Any
-    ) -> Any | None:  # noqa: ASYNC109
+        self,
+        rpc: RpcMethod,
+        *,
+        timeout: float = RPC_TIMEOUT_SECONDS,  # noqa: ASYNC109
+        **fields: Any,
+    ) -> Any | None:
         """Make a call, and return the response, or None if the call fails or times out."""
         if not self.serving:
             return None

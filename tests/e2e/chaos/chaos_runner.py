@@ -47,7 +47,8 @@ class RoundReport:
             f"{self.operations} operations, {self.acknowledged} writes acknowledged,"
             f" {self.unknown} unknown, {self.events} events in {self.watches} watches,"
             f" {len(self.recovery_times)} faults, slowest leader recovery {slowest[1]:.2f} s"
-            f" ({slowest[0]}), {len(self.resent_watches)} watches with tolerated duplicates {self.resent_watches}"
+            f" ({slowest[0]}), {len(self.resent_watches)} watches with tolerated duplicates"
+            f" {self.resent_watches}"
         )
 
 

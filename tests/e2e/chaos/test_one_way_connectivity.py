@@ -22,7 +22,7 @@ PROBE_FAILURE_MESSAGE = b"prober detected unhealthy status"
 TIMEOUT_SECONDS = 60.0
 
 
-@pytest.fixture(params=["kvorum", "new_etcd"])
+@pytest.fixture(params=["kvorum", "etcd37_binary"])
 def server_binary(request: pytest.FixtureRequest) -> Path:
     """Kvorum or etcd. Both must pass the test."""
     binary: Path = request.getfixturevalue(request.param)

@@ -1,4 +1,4 @@
-"""Runs a few cases of the corruption matrix. ``make damage-matrix`` runs all of them."""
+"""Runs a few cases of the corruption matrix. ``make corruption`` runs all of them."""
 
 from __future__ import annotations
 

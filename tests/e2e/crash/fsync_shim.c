@@ -1,6 +1,6 @@
-/* Makes fsync and its kin fail with EIO, for files whose path holds FSYNC_SHIM_MATCH, from the
- * moment the file FSYNC_SHIM_TRIGGER exists; those of native asynchronous I/O, too, or, if
- * FSYNC_SHIM_ASYNC_ONLY is set, only those. Loaded into the server with LD_PRELOAD. */
+/* An LD_PRELOAD shim that makes fsync and related calls fail with EIO once the file
+ * FSYNC_SHIM_TRIGGER exists. It affects files whose path contains FSYNC_SHIM_MATCH. Syncs through
+ * native asynchronous I/O fail too. If FSYNC_SHIM_ASYNC_ONLY is set, only those fail. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -55,7 +55,7 @@ static void spoil(struct io_event *event)
         event->res = -EIO;
 }
 
-/* Of asynchronous syncs it is the news that is changed. */
+/* For an asynchronous sync, change the result in its completion event. */
 long syscall(long number, ...)
 {
     long (*real)(long, ...) = (long (*)(long, ...))dlsym(RTLD_NEXT, "syscall");

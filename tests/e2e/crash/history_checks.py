@@ -284,7 +284,8 @@ def _check_lease(model: StoreModel, lease: int, ttl: int, status: LeaseStatus) -
     violations = []
     if status.granted_ttl != ttl or not 0 < status.remaining_ttl <= ttl + _LEASE_GRACE_SECONDS:
         violations.append(
-            f"lease {lease}: {status.remaining_ttl} s of {status.granted_ttl} left, expected TTL {ttl}"
+            f"lease {lease}: {status.remaining_ttl} s of {status.granted_ttl} left,"
+            f" expected TTL {ttl}"
         )
     if status.keys != keys:
         violations.append(f"lease {lease} has keys {sorted(status.keys)} instead of {sorted(keys)}")

@@ -1,11 +1,12 @@
-/* Keeps a journal from which a power cut can be simulated: before each write to a file whose path
- * holds POWER_SHIM_MATCH, what the write will cover; after each fsync, how far it reached. Loaded
- * with LD_PRELOAD; the journal goes to POWER_SHIM_JOURNAL. power_loss.py reads it. Each fsync is made to
- * take POWER_SHIM_SYNC_MICROSECONDS longer, so that the power is often cut in the middle of one.
- * An fsync by native asynchronous I/O (io_submit) has happened when io_getevents has told so.
+/* An LD_PRELOAD shim that writes a journal, which power_loss.py uses to simulate power loss.
  *
- * Writes through O_DSYNC or O_SYNC descriptors are on the disk when they return: not recorded.
- * Creation, renaming and truncation of files are taken as durable.
+ * For files whose path contains POWER_SHIM_MATCH, it records the data that each write overwrites
+ * and the writes that each fsync covers. The journal's path is POWER_SHIM_JOURNAL. Each fsync is
+ * delayed by POWER_SHIM_SYNC_MICROSECONDS, so that power is often lost during one. An asynchronous
+ * fsync (io_submit) is complete when io_getevents reports it.
+ *
+ * Writes through O_DSYNC or O_SYNC descriptors are durable on return, so they are not recorded.
+ * Creating, renaming and truncating files are assumed to be durable.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -52,7 +53,7 @@ static void append(const void *data, size_t length)
     }
 }
 
-/* Is this one of the files to watch? Fills in its state. */
+/* Return whether the file is tracked, and fill in its status. */
 static int watched(int fd, struct stat *state)
 {
     const char *match = getenv("POWER_SHIM_MATCH");
@@ -93,7 +94,7 @@ static void record_write(int fd, const struct stat *state, off_t offset, size_t 
     free(old);
 }
 
-/* Record a write about to be done at `offset`, or at the current place if that is negative. */
+/* Record an upcoming write at `offset`, or at the current position if that is negative. */
 static void before_write(int fd, off_t offset, size_t length)
 {
     struct stat state;
@@ -174,7 +175,7 @@ ssize_t pwritev64v2(int fd, const struct iovec *parts, int count, off64_t offset
     return pwritev2(fd, parts, count, offset, flags);
 }
 
-/* What was written before the call is durable after it; what came meanwhile may not be. */
+/* Earlier writes are durable after the call. Concurrent writes may not be. */
 static int sync_file(long number, int fd)
 {
     struct stat state;
@@ -202,7 +203,7 @@ static int sync_file(long number, int fd)
 int fsync(int fd) { return sync_file(SYS_fsync, fd); }
 int fdatasync(int fd) { return sync_file(SYS_fdatasync, fd); }
 
-/* Asynchronous I/O. A sync under way: its file, and how far it reaches. */
+/* Asynchronous I/O. A sync in progress: its file, and the writes that it covers. */
 struct sync {
     const struct iocb *operation;
     uint64_t inode, sequence;
@@ -216,7 +217,7 @@ static long real_syscall(long number, long a, long b, long c, long d, long e, lo
     return real(number, a, b, c, d, e, f);
 }
 
-/* The place of an operation, or of none (NULL: a free one). Under the guard. */
+/* Find the slot of an operation, or a free slot for NULL. The caller must hold the mutex. */
 static struct sync *find(const struct iocb *operation)
 {
     for (size_t at = 0; at < sizeof under_way / sizeof *under_way; at++)
@@ -225,7 +226,7 @@ static struct sync *find(const struct iocb *operation)
     return NULL;
 }
 
-/* Whether this is to be watched; if so, it is from here on. */
+/* Start tracking the operation if it is relevant, and return whether it is. */
 static int begin(const struct iocb *operation)
 {
     struct stat state;
@@ -275,7 +276,7 @@ static void *submit_late(void *argument)
     return NULL;
 }
 
-/* The caller goes on at once, as it would with a disk that takes longer. */
+/* The caller continues immediately, as it would with a slow disk. */
 static long submit(long context, long count, struct iocb **operations)
 {
     pthread_t thread;

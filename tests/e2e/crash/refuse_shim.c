@@ -1,6 +1,6 @@
-/* Refuses one system call that a program makes through the C library's syscall():
- * REFUSE_SHIM_CALL is io_setup or io_submit, REFUSE_SHIM_ERRNO the number of the error. Loaded with
- * LD_PRELOAD, in front of the others. */
+/* An LD_PRELOAD shim that fails one system call made through the C library's syscall().
+ * REFUSE_SHIM_CALL is io_setup or io_submit, and REFUSE_SHIM_ERRNO is the error number.
+ * Load it before the other shims. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

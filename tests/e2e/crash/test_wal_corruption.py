@@ -214,7 +214,8 @@ def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
         )
     etcd_result, kvorum_result = results
     print(
-        f"etcd: {describe_startup_result(etcd_result)}\nKvorum: {describe_startup_result(kvorum_result)}"
+        f"etcd: {describe_startup_result(etcd_result)}\n"
+        f"Kvorum: {describe_startup_result(kvorum_result)}"
     )
     assert kvorum_result.violation == ""
     assert kvorum_result.state in get_allowed_startup_states(etcd_result, corruption)

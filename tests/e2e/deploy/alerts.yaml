@@ -1,4 +1,5 @@
-# For `promtool test rules`: series that fire each alert of deploy/prometheus-rules.yaml, beside a member that is well.
+# For `promtool test rules`: series that fire each alert of deploy/prometheus-rules.yaml,
+# alongside a healthy member.
 rule_files: [../../../deploy/prometheus-rules.yaml]
 evaluation_interval: 1m
 tests:
@@ -81,7 +82,7 @@ tests:
   - name: backups
     interval: 1m
     input_series:
-      # Another member takes over, and no member has the ages for a few minutes.
+      # Another member takes over, and no member reports backup ages for a few minutes.
       - { series: 'kvorum_backup_waiting_bytes{job="well", instance="n1"}', values: 0x130 }
       - { series: 'kvorum_backup_waiting_bytes{job="well", instance="n2"}', values: 0x130 }
       - { series: 'kvorum_backup_age_seconds{job="well", instance="n1", of="changes"}', values: 5x55 stale }

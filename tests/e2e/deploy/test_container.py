@@ -40,10 +40,10 @@ if [ -n "$IMAGE" ]; then
 else
     mount -t tmpfs -o mode=755 tmpfs "$root"
 fi
-for folder in /dev $READABLE; do
-    mkdir -p "$root$folder"
-    mount --bind "$folder" "$root$folder"
-    mount -o remount,bind,ro "$root$folder"
+for dir in /dev $READABLE; do
+    mkdir -p "$root$dir"
+    mount --bind "$dir" "$root$dir"
+    mount -o remount,bind,ro "$root$dir"
 done
 mkdir -p "$root/proc" "$root/data"
 mount -t proc proc "$root/proc"

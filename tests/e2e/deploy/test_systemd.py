@@ -29,10 +29,10 @@ set -eu
 root=$1
 mount -t tmpfs -o mode=755 tmpfs "$root"
 cd "$root"
-for folder in /usr $READABLE; do
-    mkdir -p ".$folder"
-    mount --bind "$folder" ".$folder"
-    mount -o remount,bind,ro ".$folder"
+for dir in /usr $READABLE; do
+    mkdir -p ".$dir"
+    mount --bind "$dir" ".$dir"
+    mount -o remount,bind,ro ".$dir"
 done
 ln -s usr/bin usr/sbin usr/lib usr/lib64 .
 mkdir -p etc/systemd/system

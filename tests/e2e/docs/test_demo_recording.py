@@ -14,13 +14,13 @@ from tests.harness.user_project import ROOT
 
 RECORDER_SCRIPT: Final = ROOT / "scripts/record_demo.py"
 RECORDER_GLOBALS: Any = runpy.run_path(str(RECORDER_SCRIPT))
-PUBLISHED_RECORDING: Final = ROOT / "docs" / "assets" / RECORDER_GLOBALS["NAME"]
+PUBLISHED_RECORDING: Final = ROOT / "docs" / "assets" / RECORDER_GLOBALS["RECORDING_NAME"]
 SUMMARY_PATTERN: Final = re.compile(r"([\d,]+) puts, none failed")
 
 
 def read_cast_text(cast: Path, kind: str) -> str:
     """Return a recording's keyboard input ("i") or terminal output ("o")."""
-    events = RECORDER_GLOBALS["events_of"](cast.read_text())
+    events = RECORDER_GLOBALS["parse_asciicast"](cast.read_text())
     return "".join(event.text for event in events if event.kind == kind)
 
 
@@ -36,9 +36,9 @@ def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
         etcd37_binary,
         "--network",
         network,
-        "--folder",
+        "--output-dir",
         tmp_path,
-        "--rest=0.03",
+        "--put-delay=0.03",
     ]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
@@ -50,12 +50,12 @@ def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
     output = read_cast_text(cast, "o")
     (puts,) = SUMMARY_PATTERN.findall(output)
     assert puts != "0"
-    assert f"{puts} keys are there" in output
+    assert f"{puts} keys stored" in output
 
 
 def test_readme_matches_recording() -> None:
     cast, svg = PUBLISHED_RECORDING.with_suffix(".cast"), PUBLISHED_RECORDING.with_suffix(".svg")
-    events = RECORDER_GLOBALS["events_of"](cast.read_text())
-    assert svg.read_text() == RECORDER_GLOBALS["picture"](events)
+    events = RECORDER_GLOBALS["parse_asciicast"](cast.read_text())
+    assert svg.read_text() == RECORDER_GLOBALS["render_animated_svg"](events)
     (puts,) = SUMMARY_PATTERN.findall(read_cast_text(cast, "o"))
     assert f" {puts} puts failed" in " ".join((ROOT / "README.md").read_text().split())

@@ -43,11 +43,11 @@ def read_command_blocks(section: str) -> list[list[str]]:
 class LoopbackHosts:
     """Emulates each host in the guide with a loopback address and a directory."""
 
-    def __init__(self, directory: Path, kvorum: Path, reference: EtcdBinaries) -> None:
+    def __init__(self, directory: Path, kvorum: Path, etcd35: EtcdBinaries) -> None:
         self.directory = directory
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         self._network = f"127.{20 + os.getpid() % 200}.{os.getpid() // 200 % 250}."
-        tools = (reference.etcdctl.parent, reference.etcdutl.parent, kvorum.parent)
+        tools = (etcd35.etcdctl.parent, etcd35.etcdutl.parent, kvorum.parent)
         self._env = os.environ | {"PATH": os.pathsep.join([*map(str, tools), os.environ["PATH"]])}
         self._exports = ""
 

@@ -88,9 +88,9 @@ class AvailabilityOracle:
     def _probe_member(self, db: Client, machine: EmulatedMachine) -> None:
         started_at, succeeded = monotonic(), False
         try:
-            db.put(f"/witness/{machine.name}", str(started_at))
+            db.put(f"/oracle/{machine.name}", str(started_at))
             succeeded = (
-                db.get(f"/witness/{machine.name}", default="").raw == str(started_at).encode()
+                db.get(f"/oracle/{machine.name}", default="").raw == str(started_at).encode()
             )
         finally:
             self._attempts.append(WriteAttempt(machine, started_at, succeeded))

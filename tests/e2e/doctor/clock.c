@@ -1,4 +1,4 @@
-/* Gives a machine of the tests its own wall clock, which no namespace can. Loaded with LD_PRELOAD,
+/* Gives an emulated machine its own wall clock, which no namespace can. Loaded with LD_PRELOAD,
  * it adds the seconds in /run/clock (a 64-bit integer) to the time of day. A change to the file
  * takes effect at once, also in running processes. */
 #define _GNU_SOURCE

@@ -13,8 +13,8 @@ from tests.harness.polling import wait_for
 ExampleRunner = Callable[..., ExampleProcess]
 
 
-def test_first_look(run_example: ExampleRunner, db: Client) -> None:
-    output = run_example("first_look.py").read_until_exit()
+def test_kv_basics(run_example: ExampleRunner, db: Client) -> None:
+    output = run_example("kv_basics.py").read_until_exit()
     assert output[0].startswith("dark ")
     assert output[1:] == ["serif", "config/theme dark", "1 1"]
     assert db.count(prefix="user/") == 10_000
@@ -62,8 +62,8 @@ def test_transactions(run_example: ExampleRunner, db: Client) -> None:
     }
 
 
-def test_announce(run_example: ExampleRunner, db: Client) -> None:
-    example = run_example("announce.py")
+def test_announce_service(run_example: ExampleRunner, db: Client) -> None:
+    example = run_example("announce_service.py")
     assert example.read_line() == "Serving. Press Enter to stop."
     entry = db.get("service/web/1")
     assert entry is not None
@@ -85,11 +85,11 @@ def test_lock(run_example: ExampleRunner, db: Client) -> None:
     assert {entry.key: entry.text for entry in db.range()} == {"jobs/last": "done"}
 
 
-def test_lead(run_example: ExampleRunner, db: Client) -> None:
-    """leaders.py reports each change of leader."""
-    leaders = run_example("leaders.py")
+def test_leader_election(run_example: ExampleRunner, db: Client) -> None:
+    """observe_leader.py reports each change of leader."""
+    leaders = run_example("observe_leader.py")
     assert leaders.read_line() == "nobody"
-    leader = run_example("lead.py")
+    leader = run_example("leader_election.py")
     assert leaders.read_line() == "host-7"
     assert leader.read_line() == "scheduling"
     leader.interrupt()
@@ -99,9 +99,9 @@ def test_lead(run_example: ExampleRunner, db: Client) -> None:
     leaders.interrupt()
 
 
-def test_async_lead(run_example: ExampleRunner, db: Client) -> None:
+def test_async_leader_election(run_example: ExampleRunner, db: Client) -> None:
     """An administrator can revoke leadership by deleting the leader's key."""
-    example = run_example("async_lead.py")
+    example = run_example("async_leader_election.py")
     assert example.read_line() == "scheduling"
     db.delete(prefix="scheduler/")
     assert example.read_until_exit()[-1] == "another host leads"
@@ -110,7 +110,7 @@ def test_async_lead(run_example: ExampleRunner, db: Client) -> None:
 def test_mirror(run_example: ExampleRunner, db: Client) -> None:
     """The example prints from two threads, so its lines may be interleaved."""
     output, changes = re.subn(
-        r"Change\(key='dark'.*\)", "", " ".join(run_example("mirror.py").read_until_exit())
+        r"WatchEvent\(key='dark'.*\)", "", " ".join(run_example("mirror.py").read_until_exit())
     )
     assert changes == 1
     text, age = output.split()
@@ -119,16 +119,16 @@ def test_mirror(run_example: ExampleRunner, db: Client) -> None:
     assert db.get("flag/dark", default="").text == "on"
 
 
-def test_settings(run_example: ExampleRunner, db: Client) -> None:
-    client_repr, value = run_example("settings.py").read_until_exit()
+def test_connection_url(run_example: ExampleRunner, db: Client) -> None:
+    client_repr, value = run_example("connection_url.py").read_until_exit()
     assert client_repr.startswith("<Client of http://")
     assert client_repr.endswith(", 'shop/'>")
     assert value == "yes"
 
 
-def test_announce_news(run_example: ExampleRunner, db: Client) -> None:
+def test_announce_service_status(run_example: ExampleRunner, db: Client) -> None:
     with db.watch("service/web/1") as changes:
-        example = run_example("announce_news.py")
+        example = run_example("announce_service_status.py")
         for text in ("ready", "busy", "stops soon"):
             entry = changes.wait(20).entry
             assert entry is not None
@@ -145,15 +145,15 @@ def test_typed_values(run_example: ExampleRunner, db: Client) -> None:
     assert db.get("user/ada", default="").json() == {"name": "Ada", "age": 37}
 
 
-def test_take_turns(run_example: ExampleRunner, db: Client) -> None:
-    assert sorted(run_example("take_turns.py").read_until_exit()) == [
+def test_lock_and_semaphore(run_example: ExampleRunner, db: Client) -> None:
+    assert sorted(run_example("lock_and_semaphore.py").read_until_exit()) == [
         f"page {page}" for page in range(1, 6)
     ]
     assert db.count() == 0
 
 
-def test_mistakes(run_example: ExampleRunner, db: Client) -> None:
-    output = run_example("mistakes.py").read_until_exit()
+def test_common_mistakes(run_example: ExampleRunner, db: Client) -> None:
+    output = run_example("common_mistakes.py").read_until_exit()
     assert [line.partition(":")[0] for line in output] == [
         "TypeError",
         "TypeError",

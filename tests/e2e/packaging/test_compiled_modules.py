@@ -22,12 +22,12 @@ IS_BUILT = any(PACKAGE_DIR.rglob("*.so")) and not compiled_modules.is_build_stal
 
 SUBCLASS_PATTERN = re.compile(r"^ *class \w+\(", re.MULTILINE)
 
-needs_build = pytest.mark.skipif(not IS_BUILT, reason="the hot modules are not compiled here")
+needs_build = pytest.mark.skipif(not IS_BUILT, reason="Kvorum is not compiled: run `make setup`")
 
 
 def probe_compiled_in_use(directory: Path, **environment: str) -> str:
     base_env = {k: v for k, v in os.environ.items() if k != "KVORUM_NO_EXTENSIONS"}
-    script = "from kvorum import compiled; print(compiled.in_use())"
+    script = "from kvorum.compiled_modules import is_compiled; print(is_compiled())"
     env = {**base_env, "PYTHONPATH": str(directory), **environment}
     result = subprocess.run(
         [sys.executable, "-c", script], env=env, capture_output=True, text=True, check=True
@@ -67,7 +67,7 @@ def test_editing_source_disables_compiled_modules(checkout: Path, source: str):
 
 @needs_build
 def test_deleting_source_disables_compiled_modules(checkout: Path):
-    (checkout / "kvorum" / "common" / "durations.py").unlink()
+    (checkout / "kvorum" / "common" / "gocompat" / "durations.py").unlink()
     assert probe_compiled_in_use(checkout) == "False"
 
 

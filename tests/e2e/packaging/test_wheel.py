@@ -15,7 +15,7 @@ import pytest
 from tests.harness.compiled_modules import ROOT, replace_compiled_module_list
 from tests.harness.prerequisites import require_prerequisite
 
-MODULES_TO_COMPILE = {"common": "keyranges rounds"}
+MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}
 """A small subset, because compiling all modules takes minutes. `make setup` compiles them all with
 the same mypy version, and also without access to third-party libraries."""
 
@@ -28,7 +28,7 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
     )
     project = tmp_path / "project"
     package = project / "src" / "kvorum"
-    for directory in (".", "common"):
+    for directory in (".", "common", "common/gocompat", "common/metrics"):
         (package / directory).mkdir(parents=True)
         for source in (ROOT / "src" / "kvorum" / directory).glob("*.py"):
             copy(source, package / directory)
@@ -54,7 +54,8 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
     copytree(package, tmp_path / "installed" / "kvorum")  # stands in for the client wheel
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     script = (
-        "from kvorum.common import keyranges, rounds; print(keyranges.__file__, rounds.__file__)"
+        "from kvorum.common import fair_queue, key_ranges;"
+        " print(fair_queue.__file__, key_ranges.__file__)"
     )
     environment["PYTHONPATH"] = str(tmp_path / "installed")
     output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)

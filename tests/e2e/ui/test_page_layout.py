@@ -29,14 +29,14 @@ PAGE_FRAGMENTS = {
 }
 
 
-STATE_TIMES = {"quiet": HEALTHY_TIME, "trouble": DEGRADED_TIME}
+STATE_TIMES = {"healthy": HEALTHY_TIME, "degraded": DEGRADED_TIME}
 
 
 @pytest.mark.parametrize("state", STATE_TIMES)
 def test_every_page_fits_viewport_and_is_accessible(
     open_tab: Callable[..., DashboardTab], axe: str, state: str
 ) -> None:
-    degraded = state == "trouble"
+    degraded = state == "degraded"
     tab = open_tab(dark=degraded)
     tab.mock_responses(make_cluster_responses(degraded=degraded), STATE_TIMES[state])
     for page, fragment in PAGE_FRAGMENTS.items():

@@ -153,7 +153,7 @@ def test_instance_rolled_back_before_handover_does_not_form_second_cluster(
     start_all([first])
     first.stop()
     backup_dir = shutil.copytree(first.member_dir.path, f"{first.member_dir.path}.older")
-    first.settings["copies"] = addresses
+    first.settings["instances"] = addresses
     start_all([first, second])
     first.stop()
     assert get_voter_addresses(second) == {second.address}
@@ -323,7 +323,7 @@ def test_single_instance_handles_fork_member_crash_and_asyncio(tmp_path: Path) -
 
 
 def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
-    (address,), directory = allocate_addresses(1), tmp_path / "copy"
+    (address,), directory = allocate_addresses(1), tmp_path / "node"
     settings: dict[str, Any] = {"data_dir": directory, "members": 1, "secret": CLUSTER_SECRET}
     directory.mkdir()
     (directory / "kvorum.log").touch()  # left by a process whose directory was deleted
@@ -333,7 +333,7 @@ def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
         stats = DiskAndCertStatus(load_member_config(str(directory / "kvorum.yaml")))
         stats._refresh_blocking()
         assert {cert.use for cert in stats.certificates if cert.renews} == {"server", "peer"}
-        with pytest.raises(InvalidRequest, match="each copy needs its own data_dir"):
+        with pytest.raises(InvalidRequest, match="needs its own data_dir"):
             embed.join(allocate_addresses(1), **settings).__enter__()
         with pytest.raises(InvalidRequest, match="with a different secret"):
             embed.join(address, **settings | {"secret": CLUSTER_SECRET * 2}).__enter__()
@@ -350,9 +350,9 @@ def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        ({"copies": [("127.0.0.1", 1)]}, "copies must contain text"),
-        ({"copies": None}, "copies must contain text"),
-        ({"copies": " "}, "copies is empty"),
+        ({"instances": [("127.0.0.1", 1)]}, "instances must contain text"),
+        ({"instances": None}, "instances must contain text"),
+        ({"instances": " "}, "instances is empty"),
         ({"timeout": "5"}, "timeout must be a number"),
         ({"replace_after": "5"}, "replace_after must be a number"),
         ({"address": 1}, "address must be text"),
@@ -363,7 +363,7 @@ def test_invalid_arguments_are_rejected(
     tmp_path: Path, overrides: dict[str, Any], message: str
 ) -> None:
     settings: dict[str, Any] = {
-        "copies": "127.0.0.1",
+        "instances": "127.0.0.1",
         "data_dir": tmp_path,
         "secret": CLUSTER_SECRET,
     }
@@ -373,7 +373,7 @@ def test_invalid_arguments_are_rejected(
 
 def test_port_above_maximum_is_rejected() -> None:
     assert parse_address("127.0.0.1:65533")
-    with pytest.raises(SetupError, match="at most 65533, because each copy uses 3"):
+    with pytest.raises(SetupError, match="at most 65533"):
         parse_address("127.0.0.1:65534")
 
 
@@ -394,7 +394,7 @@ def test_cluster_survives_new_addresses_and_empty_directories(
     ]
     start_all(old)
     old[0].stop(signal.SIGKILL)
-    old[0].settings |= {"copies": addresses, "address": addresses[6]}
+    old[0].settings |= {"instances": addresses, "address": addresses[6]}
     start_all(old[:1])
     assert get_voter_addresses(old[0]) == {addresses[6], *addresses[1:3]}
     kill_all(old[1:2])

@@ -90,20 +90,21 @@ def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
     assert joiner.run_ctl("put", "a", "b") == "OK\n"
 
 
-@pytest.mark.parametrize("step", ["_make_users", "durable_rename"])
+@pytest.mark.parametrize("step", ["_create_users_and_enable_auth", "durable_rename"])
 def test_interrupted_bootstrap_can_be_rerun(machines: SimulatedHostFactory, step: str) -> None:
     """Files left by a process that exits midway do not block the next attempt."""
     first = machines("n1")
+    config_files = [first.member_dir.draft_config_file, first.member_dir.config_file]
     script = f"""
 import os, sys
 from kvorum.cli.server.main import main
-from kvorum.cli.up import founding
-do = founding.{step}
-def last(*args, **kwargs):
-    do(*args, **kwargs)
-    if os.path.exists({first.member_dir.draft_config_file!r}) or os.path.exists({first.member_dir.config_file!r}):
+from kvorum.cli.up import bootstrap
+original = bootstrap.{step}
+def call_then_exit(*args, **kwargs):
+    original(*args, **kwargs)
+    if any(map(os.path.exists, {config_files!r})):
         os._exit(9)
-founding.{step} = last
+bootstrap.{step} = call_then_exit
 main(["up", *sys.argv[1:]])
 """
     command = [sys.executable, "-c", script, *first.flags]

@@ -217,6 +217,7 @@ def test_revoking_token_deletes_only_its_own_key(cluster: ClusterFixture) -> Non
     token = cluster.create_token()
     token_key = JOIN_KEY_PREFIX + token.user
     with cluster.app_client() as app, cluster.first.make_client() as root:
+        app.put(token_key, "")
         app.put(f"{token_key}/a", "")
         revoke_join_token(root, token.user)
     assert (cluster.has_key(token_key), cluster.has_key(f"{token_key}/a")) == (False, True)
@@ -257,9 +258,7 @@ def test_forged_response_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_legacy_and_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None:
-    """Tokens from earlier versions could read the cluster's secrets for an hour, so they are
-    removed at startup."""
+def test_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None:
     first = machines("n1")
     token = parse_join_token(first.up())
     with first.make_client() as client:
@@ -267,21 +266,16 @@ def test_legacy_and_expired_token_users_are_removed(machines: SimulatedHostFacto
         request_cluster_secrets(client, token, generate_private_key(), "n2", print_line=print)
         valid_user = issue_join_token(first.member_dir, client).user
         expired_user = generate_join_token("a:1", b"", "")._replace(id=bytes(12)).user
-        for name in ("kvorum-join-0123456789ab", expired_user):
-            client.auth.add_role(name)
-            client.auth.add_user(name, password="a")
-            client.auth.grant_role(name, name)
+        client.auth.add_role(expired_user)
+        client.auth.add_user(expired_user, password="a")
+        client.auth.grant_role(expired_user, expired_user)
         remove_expired_tokens(client)
-        assert [
-            user for user in client.auth.users() if "0123456789ab" in user or user == expired_user
-        ] == []
-        client.auth.add_user("kvorum-join-0123456789ab", password="a")
+        assert expired_user not in client.auth.users()
+        client.auth.add_user(expired_user, password="a")
     first.stop()
     first.spawn_kvorum("--config-file", first.member_dir.config_file)
     with first.make_client() as client:
-        wait_for(
-            lambda: is_user_deleted(client, "kvorum-join-0123456789ab"), "the user to be deleted"
-        )
+        wait_for(lambda: is_user_deleted(client, expired_user), "the user to be deleted")
         assert valid_user in client.auth.users()
 
 

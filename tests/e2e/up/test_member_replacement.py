@@ -38,7 +38,7 @@ def test_running_member_is_replaced(
     """`member replace` prints the command to run on the new machine."""
     first, second = two_members
     output = first.run_ctl("member", "replace", "n2")
-    assert output.startswith("n2 stays in the cluster until its successor can vote.")
+    assert output.startswith("n2 stays in the cluster until its replacement can vote.")
     assert list_member_names(first) == ["n1", "n2"]
     command = output.splitlines()[1].split()
     assert command[:2] == ["kvorum", "up"]

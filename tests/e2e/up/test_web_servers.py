@@ -47,7 +47,7 @@ class WebServerInstance:
         self._command = [str(Path(sys.executable).with_name(server)), *arguments]
 
     def start(self, peers: list[WebServerInstance]) -> None:
-        settings = {"copies": [peer.address for peer in peers], "members": len(peers)}
+        settings = {"instances": [peer.address for peer in peers], "members": len(peers)}
         settings |= {
             "address": self.address,
             "secret": CLUSTER_SECRET,

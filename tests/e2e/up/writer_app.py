@@ -73,7 +73,7 @@ def run_with_pysyncobj(settings: dict[str, Any]) -> None:
         onStateChanged=on_state_changed,
     )
     data = batteries.ReplDict()
-    peers = [address for address in settings["copies"] if address != own_address]
+    peers = [address for address in settings["instances"] if address != own_address]
     node = library.SyncObj(own_address, peers, conf, consumers=[data])
     node.waitReady()
     write_until_stopped(

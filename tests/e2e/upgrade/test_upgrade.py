@@ -80,10 +80,9 @@ def install_release(wheels: Path, directory: Path) -> InstalledRelease:
     release = InstalledRelease(
         client.name.split("-")[1], directory / "packages", directory / "venv"
     )
-    # Before 1.0 there was one distribution, so there may be no wheel for the server.
-    server = wheels.glob("kvorum_server-*-any.whl")
+    [server] = wheels.glob("kvorum_server-*-any.whl")
     download = (sys.executable, "-m", "pip", "download", f"--dest={release.package_dir}")
-    run_command(*download, f"{client}[backup]", *server)
+    run_command(*download, f"{client}[backup]", server)
     for compiled in wheels.glob("kvorum_server-*linux*.whl"):
         shutil.copy(compiled, release.package_dir)
     run_command(sys.executable, "-m", "venv", "--without-pip", release.venv)

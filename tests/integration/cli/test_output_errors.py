@@ -11,7 +11,7 @@ import pytest
 
 TOOL_SCRIPT = """
 import sys
-from kvorum.cli.framework.errors import Failure
+from kvorum.cli.framework.errors import CommandError
 from kvorum.cli.framework.argparser import Command
 from kvorum.cli.framework.runner import main
 
@@ -24,7 +24,7 @@ sys.exit(main(Command("tool", "a tool", "a:b"), [], run=work))
 BUFFERED_ENV = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
 
 
-@pytest.mark.parametrize("last_statement", ["return 0", "raise Failure('no more')"])
+@pytest.mark.parametrize("last_statement", ["return 0", "raise CommandError('no more')"])
 def test_broken_pipe_ends_tool_silently(last_statement: str) -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
@@ -35,7 +35,7 @@ def test_broken_pipe_ends_tool_silently(last_statement: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("last_statement", "code"), [("return 0", 0), ("raise Failure('no more', 5)", 5)]
+    ("last_statement", "code"), [("return 0", 0), ("raise CommandError('no more', 5)", 5)]
 )
 def test_closed_standard_streams_do_not_change_exit_code(last_statement: str, code: int) -> None:
     command = [

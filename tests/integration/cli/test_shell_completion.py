@@ -87,8 +87,10 @@ def test_bash_completes_only_the_current_word(
     fake_tool.write_text(f'#!/bin/sh\nfor last; do :; done\ncase "$last" in\n{cases}esac\n')
     fake_tool.chmod(0o755)
     script = (
-        f"{shell_completion.COMPLETION_SCRIPTS['bash'].replace('TOOL', 'tool')}\ncompopt() {{ :; }}\n"
-        f"COMP_LINE='{line}' COMP_POINT={len(line)} COMP_WORDS=(tool '{current_word}') COMP_CWORD=1\n"
+        f"{shell_completion.COMPLETION_SCRIPTS['bash'].replace('TOOL', 'tool')}\n"
+        "compopt() { :; }\n"
+        f"COMP_LINE='{line}' COMP_POINT={len(line)} "
+        f"COMP_WORDS=(tool '{current_word}') COMP_CWORD=1\n"
         "_tool; printf '%s\\n' \"${COMPREPLY[@]}\"\n"
     )
     result = subprocess.run(

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.cli.ctl import backup_commands, history_undo, key_tree, top
-from kvorum.cli.ctl.doctor import command as command_module
+from kvorum.cli.ctl.doctor import command
 from kvorum.common.stdio import escape_for_terminal, escape_lines_for_terminal
 from kvorum.pb import insightpb, mvccpb
 
@@ -54,9 +54,9 @@ def _render_lines_by_command() -> dict[str, list[str]]:
     }
 
 
-@pytest.mark.parametrize("command", _render_lines_by_command())
-def test_commands_escape_keys_values_and_users(command: str) -> None:
-    [line] = _render_lines_by_command()[command]
+@pytest.mark.parametrize("command_name", _render_lines_by_command())
+def test_commands_escape_keys_values_and_users(command_name: str) -> None:
+    [line] = _render_lines_by_command()[command_name]
     assert line.isprintable()
     assert "fake line" in line
 
@@ -72,7 +72,7 @@ def test_doctor_and_backup_reports_are_escaped(
         name=MALICIOUS_TEXT, archive=MALICIOUS_TEXT, errors=[MALICIOUS_TEXT]
     )
     response = insightpb.BackupsResponse(reports=[report])
-    monkeypatch.setattr(command_module, "collect_diagnosis", lambda call: diagnosis)
+    monkeypatch.setattr(command, "collect_diagnosis", lambda call: diagnosis)
     monkeypatch.setattr(
         backup_commands, "_send_backups_request", lambda connection, request: response
     )
@@ -81,8 +81,8 @@ def test_doctor_and_backup_reports_are_escaped(
     class FakeInvocation(dict[str, str]):
         args = ()
 
-    for command in (command_module.run_doctor, backup_commands.run_backup_list):
-        command(FakeInvocation({"write-out": "simple"}))  # type: ignore[arg-type]
+    for run_command in (command.run_doctor, backup_commands.run_backup_list):
+        run_command(FakeInvocation({"write-out": "simple"}))  # type: ignore[arg-type]
         printed = capsys.readouterr().out
         assert "fake line" in printed
         assert all(line.replace("\xa0", " ").isprintable() for line in printed.split("\n"))

@@ -41,7 +41,7 @@ def kvorumutl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRun
     write_bolt_file(tmp_path / "backup", buckets)
     data = (tmp_path / "backup").read_bytes()
     (tmp_path / "backup").write_bytes(data + hashlib.sha256(data).digest())
-    write_database(tmp_path / "ours", BUCKET_CONTENTS.items())
+    write_database(tmp_path / "native", BUCKET_CONTENTS.items())
     return KvorumutlRunner(tmp_path, capfd)
 
 
@@ -61,7 +61,7 @@ def run_verify(kvorumutl: KvorumutlRunner, path: str) -> dict[str, list[str]]:
 
 
 def test_verify_accepts_intact_files(kvorumutl: KvorumutlRunner) -> None:
-    for name in ("backup", "ours"):
+    for name in ("backup", "native"):
         findings = run_verify(kvorumutl, name)
         assert (findings["damage"], findings["lost"]) == ([], [])
         assert (
@@ -96,7 +96,7 @@ def test_verify_reports_undecodable_record(kvorumutl: KvorumutlRunner) -> None:
     assert run_verify(kvorumutl, "new")["lost"] == ["revision 3"]
 
 
-@pytest.mark.parametrize("name", ["backup", "ours"])
+@pytest.mark.parametrize("name", ["backup", "native"])
 def test_truncated_file_is_rejected(kvorumutl: KvorumutlRunner, name: str) -> None:
     path = kvorumutl.directory / name
     os.truncate(path, path.stat().st_size // 8192 * 4096)
@@ -122,15 +122,15 @@ def test_failed_restore_leaves_no_files(kvorumutl: KvorumutlRunner) -> None:
     for extra_args in ([], ["--to-etcd"], ["--skip-hash-check"]):
         result = kvorumutl(*RESTORE_ARGS, "--wal-dir", "wal", *extra_args)
         assert result.code == 1
-        assert sorted(path.name for path in kvorumutl.directory.iterdir()) == ["backup", "ours"]
+        assert sorted(path.name for path in kvorumutl.directory.iterdir()) == ["backup", "native"]
 
 
 def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
     script = (
         "import os, signal\n"
-        "from kvorum.cli.utl import main, restore\n"
-        "restore.write_log = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
-        "main.program.main(main.TOOL)\n"
+        "from kvorum.cli.utl import main, restore_snapshot\n"
+        "restore_snapshot.write_initial_wal = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "main.runner.main(main.ROOT_COMMAND)\n"
     )
     command = [sys.executable, "-c", script, *RESTORE_ARGS]
     result = subprocess.run(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -85,7 +84,3 @@ def parse_help_flags(help_text: str) -> dict[str, tuple[str, str]]:
             default = re.search(r"\(default (.*?)\)", line)
             flags[match[1]] = (match[2] or "", default[1] if default else "")
     return flags
-
-
-def remove_directory(path: Path) -> None:
-    shutil.rmtree(path, ignore_errors=True)

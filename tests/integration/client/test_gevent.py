@@ -75,7 +75,7 @@ def test_signal_in_client_greenlet_exits_process(cluster_url: str) -> None:
 import signal
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 with Client(URL) as db, db.lease():
-    db._transport.background.soon(lambda: signal.raise_signal(signal.SIGTERM))
+    db._transport.background.call_soon(lambda: signal.raise_signal(signal.SIGTERM))
     time.sleep(60)
 sys.exit("the signal was lost")
 """

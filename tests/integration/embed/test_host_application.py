@@ -29,7 +29,9 @@ SCRIPT_PREAMBLE: Final = f"""
 import asyncio, os, socket, sys, threading, warnings
 from kvorum import Client, embed
 warnings.filterwarnings("ignore", ".*use of fork")
-settings = dict(data_dir="data", listen_client_urls="{ANY_PORT_URL}", log_level="error", bcrypt_cost=4)
+settings = dict(
+    data_dir="data", listen_client_urls="{ANY_PORT_URL}", log_level="error", bcrypt_cost=4
+)
 """
 
 
@@ -84,7 +86,7 @@ def test_failure_is_reported_and_releases_files(tmp_path: Path) -> None:
 
 def test_error_in_with_block_mentions_member_failure(tmp_path: Path) -> None:
     with (  # noqa: PT012 - the note is added at the end of the block
-        pytest.raises(Error, match="The embedded member has failed: WriteFailed"),
+        pytest.raises(Error, match="The embedded member has failed: WALWriteError"),
         embed.run(**make_settings(tmp_path)) as member,
         Client(member.client_url) as db,
     ):
@@ -155,26 +157,26 @@ def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path
     """Fork a process that has three connected members, a client connection and a sidecar."""
     script = """
 from kvorum import AsyncClient
-from kvorum.common.worker_processes import Helper
+from kvorum.common.worker_processes import WorkerProcess
 
-def held():
+def open_fds():
     links = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
     return {os.readlink(link) for link in links if os.path.exists(link)}
 
 async def main():
-    before = held()
+    before = open_fds()
     async with embed.Cluster(3, log_level="fatal", heartbeat_interval=20) as cluster:
         first = cluster.members[0]
-        first.server.sidecar.keep()
+        first.server.sidecar.keep_running()
         while first.server.sidecar._connection is None:
             await asyncio.sleep(0.01)
-        helper = Helper("json.tool")
-        visitor = socket.create_connection(("127.0.0.1", first.config.listen_client_urls[0].port))
-        before.add(os.readlink(f"/proc/self/fd/{visitor.fileno()}"))
-        while not first._clients.servers[0].links:
+        worker = WorkerProcess("json.tool")
+        client = socket.create_connection(("127.0.0.1", first.config.listen_client_urls[0].port))
+        before.add(os.readlink(f"/proc/self/fd/{client.fileno()}"))
+        while not first._client_listeners.servers[0].connections:
             await asyncio.sleep(0.01)
         if not (child := os.fork()):
-            print(sorted(one for one in held() - before - {os.devnull} if "eventfd" not in one))
+            print(sorted(fd for fd in open_fds() - before - {os.devnull} if "eventfd" not in fd))
             sys.stdout.flush()
             await cluster.stop()
             await first.stop()
@@ -182,8 +184,8 @@ async def main():
             atexit._run_exitfuncs()
             os._exit(0)
         assert os.waitpid(child, 0)[1] == 0
-        helper.close()
-        visitor.close()
+        worker.close()
+        client.close()
         assert os.path.exists(first.config.wal_path)
         async with AsyncClient(first.client_url) as db:
             await db.put("a", "1")

@@ -39,7 +39,14 @@ T = TypeVar("T")
 SAMPLE_SIZE: Final = 4
 TIMEOUT_SECONDS: Final = 60
 TRACED_FILES: Final = (background_member.__file__, fork_safety.__file__, member.__file__)
-STARTUP_FUNCTIONS: Final = ("start", "_bind", "_make_methods", "_open", "_start_server", "_serve")
+STARTUP_FUNCTIONS: Final = (
+    "start",
+    "_bind_listeners",
+    "_build_rpc_methods",
+    "_bootstrap_and_start_server",
+    "_start_server",
+    "_serve_clients",
+)
 
 
 class SourceLine(NamedTuple):

@@ -93,7 +93,7 @@ def kill_leader(members: list[MemberProcess]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("server", ["kvorum", "new_etcd"])
+@pytest.mark.parametrize("server", ["kvorum", "etcd37_binary"])
 def test_run_guarantees_hold_under_faults(
     server: str,
     shared_server_factory: MemberFactory,

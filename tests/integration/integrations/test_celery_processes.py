@@ -241,7 +241,9 @@ def test_frozen_leader_duplicates_run_and_killed_leader_loses_run(
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("binary", ["kvorum", pytest.param("new_etcd", marks=pytest.mark.etcd)])
+@pytest.mark.parametrize(
+    "binary", ["kvorum", pytest.param("etcd37_binary", marks=pytest.mark.etcd)]
+)
 def test_run_guarantees_hold_under_faults(
     binary: str, members: MemberFactory, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

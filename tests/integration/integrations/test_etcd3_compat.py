@@ -57,7 +57,7 @@ def key() -> str:
     return f"/{uuid4()}/"
 
 
-@pytest.fixture(params=["kvorum", pytest.param("new_etcd", marks=pytest.mark.etcd)])
+@pytest.fixture(params=["kvorum", pytest.param("etcd37_binary", marks=pytest.mark.etcd)])
 def server(request: pytest.FixtureRequest) -> Path:
     """The server executable, for tests that start their own servers."""
     return request.getfixturevalue(request.param)

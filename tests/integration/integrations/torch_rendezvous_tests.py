@@ -42,7 +42,7 @@ DOC_PAGE = ROOT / "docs" / "pytorch.md"
 NodeFactory = Callable[..., Any]
 
 
-@pytest.fixture(scope="module", params=["kvorum", "new_etcd"])
+@pytest.fixture(scope="module", params=["kvorum", "etcd37_binary"])
 def binary(request: pytest.FixtureRequest) -> Path:
     return request.getfixturevalue(request.param)
 

@@ -12,7 +12,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
-from kvorum.proxy import range_cache as range_cache_module
+from kvorum.proxy import range_cache
 from kvorum.proxy.grpc_service import GrpcProxy, ProxyOptions
 from kvorum.proxy.message_rewriter import MAX_NESTED_MESSAGES, MessageRewriter, iter_nested_messages
 from kvorum.proxy.request_isolation import MAX_SHARED_CALLS, ConnectionLaneSelector
@@ -241,21 +241,21 @@ async def test_large_reads_wait_for_memory(members: MemberFactory, is_cached: bo
 
 @async_test
 async def test_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(range_cache_module, "MAX_BYTES", 2500)
-    monkeypatch.setattr(range_cache_module, "TTL_SECONDS", 3600)
-    range_cache = range_cache_module.RangeCache()
+    monkeypatch.setattr(range_cache, "MAX_BYTES", 2500)
+    monkeypatch.setattr(range_cache, "TTL_SECONDS", 3600)
+    cache = range_cache.RangeCache()
 
     async def fetch_response() -> bytes:
         return bytes(1000)
 
     for key in (b"a", b"b", b"c"):
         assert (
-            len(await range_cache.get_or_fetch((key, ()), pb.RangeRequest(key=key), fetch_response))
+            len(await cache.get_or_fetch((key, ()), pb.RangeRequest(key=key), fetch_response))
             == 1000
         )
-    assert (len(range_cache.entries), range_cache.size) == (2, 2002)
-    range_cache.invalidate(pb.PutRequest(key=b"a"))
-    assert (len(range_cache.entries), range_cache.size) == (1, 1001)
+    assert (len(cache.entries), cache.size) == (2, 2002)
+    cache.invalidate(pb.PutRequest(key=b"a"))
+    assert (len(cache.entries), cache.size) == (1, 1001)
 
 
 @async_test

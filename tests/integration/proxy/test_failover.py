@@ -135,7 +135,8 @@ async def test_failover_loses_no_writes_or_events(
         )
         watch_task.cancel()
     print(
-        f"{command}, {role}, {failure}: {len(workload.acknowledged)} acknowledged, {workload.failed}"
+        f"{command}, {role}, {failure}: "
+        f"{len(workload.acknowledged)} acknowledged, {workload.failed}"
         f" failed, {len(workload.events)} events, longest pause {workload.longest_pause:.1f} s"
     )
 

@@ -29,12 +29,12 @@ from tests.integration.proxy.proxy_harness import (
 _FAKE_DNS_SCRIPT = """
 import sys
 import dns.asyncresolver
-from kvorum.cli.server import proxies
+from kvorum.cli.server import proxy_commands
 resolver = dns.asyncresolver.Resolver(configure=False)
 resolver.nameservers, resolver.port = ["127.0.0.1"], int(sys.argv[1])
-names = proxies.Names(resolver)
-proxies.Names = lambda: names
-sys.exit(proxies.main(sys.argv[2:]))
+dns_resolver = proxy_commands.DnsResolver(resolver)
+proxy_commands.DnsResolver = lambda: dns_resolver
+sys.exit(proxy_commands.main(sys.argv[2:]))
 """
 
 

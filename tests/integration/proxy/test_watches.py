@@ -57,7 +57,8 @@ async def test_identical_watches_share_one_upstream_watch(
         assert {e.kv.mod_revision for response in responses for e in response.events} == {revision}
     seconds = asyncio.get_running_loop().time() - started_at
     print(
-        f"{total} watches, {len(clients)} connections: {seconds:.2f} s, {read_peak_memory_mib(proxy)} MiB"
+        f"{total} watches, {len(clients)} connections: {seconds:.2f} s, "
+        f"{read_peak_memory_mib(proxy)} MiB"
     )
     await wait_for_watcher_count(member, 1)
     for client in clients:

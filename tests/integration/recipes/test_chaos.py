@@ -282,8 +282,9 @@ def test_recipes_keep_guarantees_under_faults(
         f"faults: {dict(fault_counts)}",
         f"{len(rounds)} workers alive, {min(rounds)} to {max(rounds)} rounds",
         f"held: {dict(Tally(interval.resource.split()[0] for interval in workload.intervals))}",
-        f"lost: {dict(Tally(interval.resource.split()[0] for interval in workload.intervals if interval.lost))}",
-        f"{len(workload.jobs)} jobs, {sum(len(runs) > 1 for runs in workload.job_runs.values())} ran more than once",
+        f"lost: {dict(Tally(i.resource.split()[0] for i in workload.intervals if i.lost))}",
+        f"{len(workload.jobs)} jobs, "
+        f"{sum(len(runs) > 1 for runs in workload.job_runs.values())} ran more than once",
         f"{total} additions, {len(workload.permits)} permits",
         sep="\n",
     )

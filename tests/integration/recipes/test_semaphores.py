@@ -71,5 +71,5 @@ async def test_async_semaphore_times_out_and_cleans_up(store: MemberProcess, nam
 
 
 def test_semaphore_requires_at_least_one_permit(db: Client) -> None:
-    with pytest.raises(ValueError, match="places"):
+    with pytest.raises(ValueError, match="permits"):
         Semaphore(db, "a", permits=0)

@@ -227,9 +227,8 @@ def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
         diffs.append(f"{len(records[0])} watches vs. {len(records[1])}")
     for number, (left, right) in enumerate(zip(*records, strict=False)):
         if left.events != right.events:
-            diffs.append(
-                f"watch {number} {left.request}: {_describe_first_difference(left.events, right.events)}"
-            )
+            difference = _describe_first_difference(left.events, right.events)
+            diffs.append(f"watch {number} {left.request}: {difference}")
         if left.closed != right.closed:
             diffs.append(f"watch {number} {left.request}: {left.closed} vs. {right.closed}")
         left.events.clear()

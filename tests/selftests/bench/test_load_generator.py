@@ -52,8 +52,10 @@ def test_every_successful_put_creates_a_key(
     for seconds in MEASUREMENT_SECONDS:
         success_counts: list[int] = []
         record = ClosedLoopGenerator(load, 5).run(
-            0.05, seconds, lambda: success_counts.append(load.ok_count)
-        )  # noqa: B023
+            0.05,
+            seconds,
+            lambda: success_counts.append(load.ok_count),  # noqa: B023
+        )
         assert len(record.latencies) == success_counts[1] - success_counts[0]
         assert record.seconds >= seconds
         if record.latencies:

@@ -29,7 +29,7 @@ def test_data_loss_is_reported_and_fails_only_kvorum() -> None:
         "large-crash", "", {"etcd": [{"lost": 2.0}], "kvorum": [{"lost": 0.0}]}
     )
     assert report.collect_warnings(outcome, ["etcd", "kvorum"]) == [
-        "etcd LOST up to 2 puts that it had answered with OK"
+        "etcd LOST up to 2 acknowledged puts"
     ]
     assert not command.has_kvorum_lost_data(outcome)
     outcome.samples["kvorum"].append({"lost": 1.0})
@@ -39,7 +39,7 @@ def test_data_loss_is_reported_and_fails_only_kvorum() -> None:
 def test_rejections_are_counted_and_other_failures_raise() -> None:
     rejection = StreamFailure(1, 8, "etcdserver: too many requests")
     assert count_overload_rejections([rejection, rejection]) == 2
-    with pytest.raises(LoadError, match="1 replies were errors, the first: code 14"):
+    with pytest.raises(LoadError, match="1 requests failed; first error: code 14"):
         count_overload_rejections([rejection, StreamFailure(3, 14, "gone")])
 
 

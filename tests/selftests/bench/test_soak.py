@@ -101,7 +101,7 @@ def test_lost_repeated_and_unexpected_events_are_detected() -> None:
     assert findings.violations == {
         "event repeated or out of order": 2,
         "event lost": 1,
-        "event nobody caused": 1,
+        "unexpected event": 1,
     }
 
 
@@ -117,12 +117,12 @@ def test_short_soak_of_etcd_passes(
     monkeypatch.setattr(soak, "SoakLimits", partial(SoakLimits, rate_share=0.0))
     arguments = ["--minutes", "0.04", "--rate", "200", "--keys", "50", "--max-p99", "3"]
     arguments += ["--kvorum", etcd_program.command[0], "--data-root", str(tmp_path / "data")]
-    arguments += ["--json", str(tmp_path / "verdict.json"), "--max-worst", "10"]
+    arguments += ["--json", str(tmp_path / "results.json"), "--max-worst", "10"]
     code = soak.main(arguments)
     out = capsys.readouterr().out
     assert code == 0, out
     assert out.splitlines()[-1] == "PASSED"
-    assert (tmp_path / "verdict.json").exists()
+    assert (tmp_path / "results.json").exists()
     assert not list((tmp_path / "data").iterdir())
 
 

@@ -98,7 +98,7 @@ async def warm_up(client: MemberClient, port: int) -> None:
     calls = (client.unary(path, b"") for path in paths)
     await asyncio.gather(*calls, return_exceptions=True)
     flood = FloodClient(port, generate_gateway_request(ChoiceSource(), METHODS[RANGE.path]).pieces)
-    await client.call(RANGE, key=b"honest")
+    await client.call(RANGE, key=b"canary")
     await flood.stop()
 
 
@@ -118,7 +118,7 @@ async def measure_during_floods(
             while requests_after < REQUESTS_AFTER_FLOOD:
                 first_iteration = counter.iterations
                 # Use a serializable read: waiting for the disk would inflate the iteration count.
-                await client.call(RANGE, key=b"honest", serializable=True)
+                await client.call(RANGE, key=b"canary", serializable=True)
                 max_latency = max(max_latency, counter.iterations - first_iteration)
                 requests_after += flood.is_sent
             counter.stop()

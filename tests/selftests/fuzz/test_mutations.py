@@ -18,7 +18,9 @@ from kvorum.testing.process_control import ForkServerClient
 
 pytestmark = pytest.mark.interpreted_only
 
-INJECT_ALL_SCRIPT = "from fuzz.mutations import FAULTS\nfor fault in FAULTS.values(): fault.plant()"
+INJECT_ALL_SCRIPT = (
+    "from fuzz.mutations import MUTATIONS\nfor mutation in MUTATIONS.values(): mutation.inject()"
+)
 
 
 def test_all_mutations_can_be_applied() -> None:
@@ -30,11 +32,11 @@ def test_all_mutations_can_be_applied() -> None:
 def test_fuzzer_detects_injected_bug(tmp_path: Path) -> None:
     context = FixtureConfig(ForkServerClient(), None, max_latency=float("inf"))
     try:
-        mutation = MUTATIONS["applying-fails"]
+        mutation = MUTATIONS["apply-crash"]
         finding, _ = detect_mutation(mutation, 1, context, tmp_path, seconds=float("inf"))
     finally:
         context.forkserver.close()
     assert finding is not None
-    assert finding.violation.kind == "the member ends"
+    assert finding.violation.kind == "the member fails"
     assert len(finding.cases) == 1, "the failure was noticed only at a later request"
     assert "an inverted range" in finding.violation.details

@@ -21,7 +21,8 @@ def test_recorded_choices_reproduce_the_same_case(name: str) -> None:
 
 
 def test_shrink_keeps_only_what_triggers_the_failure() -> None:
-    choices = [random.Random(1).randrange(100) for _ in range(80)] + [77]
+    rng = random.Random(1)
+    choices = [rng.randrange(100) for _ in range(80)] + [77]
     assert shrink_choices(
         choices, lambda candidate: max(candidate, default=0) >= 70, timeout=60
     ) == [70]

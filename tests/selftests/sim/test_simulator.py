@@ -24,11 +24,11 @@ SEEDS = (4, 7, 13, 16)
 
 QUICK_MUTATIONS = [
     "applied-twice",
-    "serializable-for-all",
-    "append-answered-early",
-    "watch-skips-one",
-    "written-not-told",
-    "sidecar-told-backwards",
+    "reads-always-serializable",
+    "append-acked-early",
+    "watch-skips-revision",
+    "write-callback-lost",
+    "sidecar-messages-reversed",
 ]
 
 
@@ -56,7 +56,7 @@ def test_seeds_exercise_operations_and_faults(reports: list[RunReport]) -> None:
 @pytest.mark.slow
 def test_simulation_is_deterministic_across_processes(reports: list[RunReport]) -> None:
     """The result must not depend on hash seeds or object addresses."""
-    script = f"from sim.run import run; print(run({SEEDS[0]}).fingerprint)"
+    script = f"from sim.run import run_seed; print(run_seed({SEEDS[0]}).fingerprint)"
     hash_seed = "0" if os.environ.get("PYTHONHASHSEED") != "0" else "12345"
     result = subprocess.run(
         [sys.executable, "-c", script],

@@ -19,14 +19,14 @@ from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.server_config import all_settings
 from tests.harness.user_project import ROOT
 
-TYPED_KWARGS_PATH = ROOT / "src" / "kvorum" / "common" / "config" / "typed_kwargs.py"
+TYPED_KWARGS_PATH = ROOT / "src" / "kvorum" / "config" / "typed_kwargs.py"
 
 
 def test_generated_typed_kwargs_are_up_to_date() -> None:
     generator = ROOT / "scripts/gen_settings_types.py"
-    assert runpy.run_path(str(generator))["stub"]() == TYPED_KWARGS_PATH.read_text(), (
-        "run make settings"
-    )
+    assert (
+        runpy.run_path(str(generator))["generate_settings_stub"]() == TYPED_KWARGS_PATH.read_text()
+    ), "run make settings"
 
 
 def test_every_default_is_a_valid_argument() -> None:

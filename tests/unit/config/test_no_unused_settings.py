@@ -21,10 +21,9 @@ def read_sources() -> str:
     root = Path(kvorum.__file__).parent
     files = [path for path in root.rglob("*.py") if "config" not in path.relative_to(root).parts]
     files += [
-        root / "common" / "config" / name
-        for name in ("tls_policies.py", "logging_setup.py", "validation.py")
+        root / "config" / name for name in ("tls_policies.py", "logging_setup.py", "validation.py")
     ]
-    derived = (root / "common" / "config" / "server_config.py").read_text().split("def tick")[1]
+    derived = (root / "config" / "server_config.py").read_text().split("def tick_seconds")[1]
     return "\n".join(path.read_text() for path in files) + derived
 
 

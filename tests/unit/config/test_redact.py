@@ -67,8 +67,8 @@ def test_url_credentials_are_redacted_in_errors() -> None:
 def test_secrets_are_hidden_from_process_list() -> None:
     script = """
 import sys
-from kvorum.common.redact import hide_from_process_list
-hide_from_process_list([*sys.argv[1:], "--join", "not there"])
+from kvorum.common.redact import hide_secrets_from_process_list
+hide_secrets_from_process_list([*sys.argv[1:], "--join", "not there"])
 print(open("/proc/self/cmdline").read())
 """
     command = [sys.executable, "-c", script, "--join", "kv1.a", "--discovery-password=abc", "up"]

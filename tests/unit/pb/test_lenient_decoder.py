@@ -13,7 +13,8 @@ from google.protobuf.message import DecodeError
 from kvorum.member.server.kv.txn_flatten import PUT, flatten_txn
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
-from kvorum.pb.wire_encoding import encode_delimited, encode_tag, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 
 ENCODED_PUT = pb.PutRequest(key=b"k").SerializeToString()
 ENTRY_TYPE = pb.InternalRaftRequest

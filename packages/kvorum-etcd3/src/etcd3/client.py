@@ -10,7 +10,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
 
 from etcd3 import transactions
 from etcd3._endpoints import CertificateFiles, Endpoint, GrpcOptions, build_client_settings
-from etcd3._errors import translate_errors
+from etcd3._error_translation import translate_errors
 from etcd3.events import Event
 from etcd3.exceptions import WatchTimedOut
 from etcd3.leases import Lease

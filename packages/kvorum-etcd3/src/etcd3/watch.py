@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any, Final, TypeAlias
 from weakref import WeakValueDictionary
 
-from etcd3._errors import translate_watch_errors
+from etcd3._error_translation import translate_watch_errors
 from etcd3.events import Event, new_event
 from etcd3.exceptions import WatchTimedOut
 from etcd3.utils import to_bytes

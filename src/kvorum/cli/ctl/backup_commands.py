@@ -101,7 +101,10 @@ def format_backup_list(response: pb.BackupsResponse) -> Iterator[str]:
         if timeline.broken:
             yield f"after {ended}: cannot be restored, because changes are damaged or missing"
         if timeline.begun:
-            yield f"any moment from {_format_utc_ms(timeline.begun)} to {ended}, revision {timeline.last}"
+            yield (
+                f"any moment from {_format_utc_ms(timeline.begun)} to {ended}, revision"
+                f" {timeline.last}"
+            )
         else:
             yield f"up to {ended}: cannot be restored, because no full backup is intact"
         for full in timeline.fulls:
@@ -112,8 +115,8 @@ def format_backup_list(response: pb.BackupsResponse) -> Iterator[str]:
                 else ""
             )
             yield (
-                f"  {_format_utc_ms(full.time)}  revision {full.revision}: {format_byte_size(full.size)}"
-                f"{', DAMAGED' if full.damaged else changes}{tested}"
+                f"  {_format_utc_ms(full.time)}  revision {full.revision}:"
+                f" {format_byte_size(full.size)}{', DAMAGED' if full.damaged else changes}{tested}"
             )
 
 

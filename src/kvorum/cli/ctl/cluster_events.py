@@ -40,7 +40,8 @@ def run_events(invocation: Invocation) -> int:
         return 0
     for event in reversed(response.events):
         write_stdout(
-            f"{format_short_time(event.time):>12}  {_SEVERITY_LABELS.get(event.severity, '')}{escape_for_terminal(event.text)}\n"
+            f"{format_short_time(event.time):>12}  {_SEVERITY_LABELS.get(event.severity, '')}"
+            f"{escape_for_terminal(event.text)}\n"
         )
     for unreachable in response.silent:
         print_stderr(f"no events from {unreachable.name}: {unreachable.reason}")

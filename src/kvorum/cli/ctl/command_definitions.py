@@ -382,7 +382,7 @@ _CLUSTER_COMMANDS: Final = (
                 "remove <member id>", "Remove a member", ".ctl.member_commands:run_member_remove"
             ),
             Command(
-                "replace <name> [successor's name]",
+                "replace <name> [replacement name]",
                 "Replace a member, whether or not it is running",
                 ".ctl.member_token_replace:run_member_replace",
             ),
@@ -594,7 +594,7 @@ _OTHER_COMMANDS: Final = (
     Command(
         "options",
         "Show the flags that all commands have",
-        ".ctl.global_flags_output:print_global_flags_help",
+        ".ctl.global_flags:print_global_flags_help",
     ),
     VERSION_COMMAND,
 )

@@ -237,8 +237,8 @@ def run_undo(invocation: Invocation) -> int:
     write_stdout(f"Restored {_format_key_count(len(diffs) - conflicts)} to revision {revision}\n")
     if conflicts:
         sys.stderr.write(
-            f"Skipped {_format_key_count(conflicts)}, because other clients made changes in the meantime. Run the"
-            " command again to review them\n"
+            f"Skipped {_format_key_count(conflicts)}, because other clients made changes in the"
+            " meantime. Run the command again to review them\n"
         )
         return EXIT_ERROR
     return 0

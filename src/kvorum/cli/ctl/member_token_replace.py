@@ -139,7 +139,8 @@ def choose_replacement(
         replacement = find_member(members, replacement_names[0])
         if replacement is None or replacement.id == old.id:
             raise CommandError(
-                f"cannot replace {old.name} with {replacement_names[0]}: no other member has this name",
+                f"cannot replace {old.name} with {replacement_names[0]}: no other member has this"
+                " name",
                 EXIT_BAD_ARGS,
             )
         return replacement
@@ -159,7 +160,7 @@ def choose_replacement(
 
 def _replace_running_member(client: Client, old: Member, new: Member | None) -> int:
     if new is None:
-        write_stdout(f"{old.name} stays in the cluster until its successor can vote. ")
+        write_stdout(f"{old.name} stays in the cluster until its replacement can vote. ")
         if token := _try_create_join_token(client):
             write_stdout(
                 f"On the new machine, run:\nkvorum up --join {token} --replace {old.name}\n"

@@ -90,8 +90,8 @@ def run_check_datascale(invocation: Invocation) -> int:
     async def measure_memory(connections: ClusterConnections) -> int:
         key_range = await _require_empty_prefix(invocation, connections)
         sys.stdout.write(
-            f"Start data scale check for work load [{load.key_count} key-value pairs, {_VALUE_BYTES}"
-            f" bytes per key-value, {load.clients} concurrent clients].\n"
+            f"Start data scale check for work load [{load.key_count} key-value pairs,"
+            f" {_VALUE_BYTES} bytes per key-value, {load.clients} concurrent clients].\n"
         )
         sys.stdout.flush()
         before = await _fetch_total_memory(invocation, connections)

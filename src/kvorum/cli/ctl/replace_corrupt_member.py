@@ -139,8 +139,8 @@ def re_add_member(invocation: Invocation, client: Client, old: Member) -> None:
     if command := remediation.build_rejoin_command(report, reports):
         instruction = "Run it on its machine" if remediation.get_command_host(report) else "Run it"
         write_stdout(
-            f"{old.name} can now rejoin. {remediation.explain_rejoin_command(report.launch)} {instruction}, then run"
-            f" `kvorumctl doctor` again:\n{command}\n{promote}"
+            f"{old.name} can now rejoin. {remediation.explain_rejoin_command(report.launch)}"
+            f" {instruction}, then run `kvorumctl doctor` again:\n{command}\n{promote}"
         )
         return
     cluster = ",".join(

@@ -1,4 +1,4 @@
-"""The command line tools: ``kvorumctl`` sends requests to a cluster, ``kvorumutl`` works on files.
+"""The code that ``kvorumctl`` and ``kvorumutl`` share.
 
 Both declare their commands and flags as data (``argparser``). ``runner`` runs the commands, and
 ``helptext`` creates their help texts. ``go_format`` and ``table`` print in the formats of etcd's

@@ -148,8 +148,9 @@ class BackupArchiveReader:
         )
         if target is None and full_timeline.last_revision > revision:
             _print_warning(
-                f"ignoring backups up to revision {full_timeline.last_revision}, because they are dated in the"
-                f" future. If a clock was wrong, add --at {full_timeline.last_revision}"
+                f"ignoring backups up to revision {full_timeline.last_revision}, because they are"
+                " dated in the future. If a clock was wrong, add --at"
+                f" {full_timeline.last_revision}"
             )
         tested = max((test.last for test in full_timeline.tests), default=0)
         if target is None and tested > full_timeline.last_revision:
@@ -168,8 +169,8 @@ class BackupArchiveReader:
         newest = max(backup.time for backup in listing.signed)
         if listing.newest_unsigned_time > newest:
             _print_warning(
-                f"ignoring newer backups, up to {format_time(listing.newest_unsigned_time)} UTC, because they"
-                " are not signed with this key or a key that it vouches for"
+                f"ignoring newer backups, up to {format_time(listing.newest_unsigned_time)} UTC,"
+                " because they are not signed with this key or a key that it vouches for"
             )
 
     def download(self, point: RestorePoint) -> RestoreChain:
@@ -222,7 +223,8 @@ def resumable_download_dir(directory: Path) -> Iterator[Path]:
             keep_files = any(directory.iterdir())
             if keep_files:
                 sys.stderr.write(
-                    f"To continue, run the same command again. It reuses the files in {directory}.\n"
+                    "To continue, run the same command again. It reuses the files in"
+                    f" {directory}.\n"
                 )
             raise
         finally:

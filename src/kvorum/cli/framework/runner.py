@@ -94,11 +94,11 @@ def _dispatch_command(tool: Command, args: list[str], run: Callable[[Invocation]
 
 
 def import_function(reference: str) -> Any:
-    """Import the module in ``module:function``, and return the function."""
+    """Return the function named by ``.module:function``, which is relative to ``kvorum.cli``."""
     from importlib import import_module
 
     module, _, function = reference.partition(":")
-    return getattr(import_module(module, __package__), function)
+    return getattr(import_module(module, "kvorum.cli"), function)
 
 
 def print_help(path: list[Command]) -> int:
@@ -130,7 +130,7 @@ def run_version(invocation: Invocation) -> int:
     return 0
 
 
-HELP_COMMAND = Command("help [command]", "Show help for a command", ".runner:run_help")
+HELP_COMMAND = Command("help [command]", "Show help for a command", ".framework.runner:run_help")
 EXPORT_FLAGS = (
     Flag("as", STRING, "output format: json or yaml", default="json", choices=("json", "yaml")),
     Flag("leased", BOOL, "include keys that are attached to a lease"),
@@ -153,10 +153,10 @@ ARCHIVE_FLAGS = (
 COMPLETION_COMMAND = Command(
     "completion bash|zsh|fish|powershell",
     "Print a script that completes this tool's commands in your shell",
-    ".shell_completion:print_completion_script",
-    complete=".shell_completion:complete_shell_names",
+    ".framework.shell_completion:print_completion_script",
+    complete=".framework.shell_completion:complete_shell_names",
 )
-VERSION_COMMAND = Command("version", "Show the version", ".runner:run_version")
+VERSION_COMMAND = Command("version", "Show the version", ".framework.runner:run_version")
 
 
 def _exit_with_signal(name: str) -> NoReturn:

@@ -99,9 +99,9 @@ _COMMAND_GROUPS: Final = (
 )
 _MIN_PING_SECONDS: Final = 10.0
 """The minimum ping interval of gRPC, and therefore of etcd's proxy, regardless of the flag."""
-_SERVER_CONFIG_FLAGS: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
-data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
-grpc-keepalive-timeout grpc-keepalive-min-time memory-budget-bytes"""
+_SERVER_CONFIG_FLAGS: Final = """cert-file key-file trusted-ca-file auto-tls
+self-signed-cert-validity data-dir tls-min-version tls-max-version max-concurrent-streams
+grpc-keepalive-interval grpc-keepalive-timeout grpc-keepalive-min-time memory-budget-bytes"""
 
 lg = log.get_logger()
 

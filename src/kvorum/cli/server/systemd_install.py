@@ -84,9 +84,9 @@ def main(args: list[str]) -> int:
         return _report_failure("`kvorum service install` requires Linux with systemd.")
     if member_dir is not None and not member_dir.has_member:
         return _report_failure(
-            f"There is no member in {member_dir.path}. First run `kvorum up` as root in a terminal: it"
-            " prints a password and a join command, which should not end up in a log. If the member"
-            f" is in another directory, run: {DIR_ENV_VAR}=DIR kvorum service install"
+            f"There is no member in {member_dir.path}. First run `kvorum up` as root in a terminal:"
+            " it prints a password and a join command, which should not end up in a log. If the"
+            f" member is in another directory, run: {DIR_ENV_VAR}=DIR kvorum service install"
         )
     paths = map(Path, required_files)
     owner = service.owner
@@ -95,9 +95,9 @@ def main(args: list[str]) -> int:
     )
     if unreadable:
         return _report_failure(
-            f"The service's user cannot read {unreadable}. Install Kvorum in a directory that all users"
-            " can read, such as /opt/kvorum. Move private keys to the member's directory, or allow"
-            " the service's user to read them."
+            f"The service's user cannot read {unreadable}. Install Kvorum in a directory that all"
+            " users can read, such as /opt/kvorum. Move private keys to the member's directory, or"
+            " allow the service's user to read them."
         )
     if member_dir is not None and backup_setup is not None:
         backup_setup_module.save_backup_config(member_dir, backup_setup, print)

@@ -97,7 +97,7 @@ StateDirectoryMode=0700
 _FIXED_USER_TEMPLATE: Final = """\
 # The owner of the member's files. The service can only write to these directories.
 User={user}
-ReadWritePaths={places}
+ReadWritePaths={writable_paths}
 NoNewPrivileges=yes
 PrivateTmp=yes
 ProtectSystem=strict
@@ -131,7 +131,7 @@ def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
             *([f"-{service.archive_dir}"] if service.archive_dir else []),
         ]
         user = _FIXED_USER_TEMPLATE.format(
-            user=_get_user_name(service.owner), places=_quote_words(writable_dirs)
+            user=_get_user_name(service.owner), writable_paths=_quote_words(writable_dirs)
         )
     return _UNIT_TEMPLATE.format(
         conditions=_join_lines(conditions), context=_join_lines(context), user=user

@@ -113,8 +113,7 @@ def _run_join_approval_loop(member_dir: MemberDir, config: ServerConfig) -> None
 
 
 def serve_join_requests(member_dir: MemberDir, config: ServerConfig) -> None:
-    """Delete old tokens, then respond to each join request. The tokens are deleted first because
-    those from earlier versions must not survive an upgrade. Raises client errors."""
+    """Delete expired tokens, then respond to each join request. Raises client errors."""
     access = member_dir.load_access()
     if access is None:
         return

@@ -179,8 +179,8 @@ def _describe_backup_config(member_dir: MemberDir, config: BackupConfig) -> str:
         text += " All members need access to this directory, for example on a network share."
     if config.variables:
         text += (
-            f" Saved {', '.join(config.variables)} in {member_dir.backup_env_file}. Machines that join"
-            " the cluster receive a copy."
+            f" Saved {', '.join(config.variables)} in {member_dir.backup_env_file}. Machines that"
+            " join the cluster receive a copy."
         )
     return f"{text} To check the backups, run: kvorumctl backup list"
 

@@ -29,8 +29,6 @@ RENEWAL_MARGIN: Final = MEMBER_CERT_VALIDITY / 3
 to notice."""
 _MAX_CLOCK_SKEW: Final = timedelta(hours=1)
 """How far the clocks of other machines may be behind."""
-_KEY_IDENTIFIER_OID: Final = x509.SubjectKeyIdentifier.oid
-_PEM_CERT_HEADER: Final = "-----BEGIN CERTIFICATE-----"
 
 
 class CertificateAuthority(NamedTuple):
@@ -39,48 +37,14 @@ class CertificateAuthority(NamedTuple):
     certificate: str
     """PEM."""
     key: str
-    """PEM. If the CA certificate was reissued, the original certificate follows the key."""
-
-    @property
-    def private_key(self) -> str:
-        """The private key alone, which is the same on all machines even if some have a reissued
-        certificate."""
-        return self.key.partition(_PEM_CERT_HEADER)[0]
-
-    @property
-    def original_certificate(self) -> str:
-        """The cluster's original CA certificate. Join tokens contain its hash."""
-        _, header, rest = self.key.partition(_PEM_CERT_HEADER)
-        return header + rest or self.certificate
+    """PEM."""
 
 
 def create_ca(key: ec.EllipticCurvePrivateKey | None = None) -> CertificateAuthority:
     """Create a CA for a new cluster, by default with a random key."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     begin, end = _compute_validity_period(CA_VALIDITY)
-    return CertificateAuthority(
-        _self_sign_certificate(_make_x509_name("Kvorum cluster"), key, begin, end),
-        encode_private_key(key).decode(),
-    )
-
-
-def add_missing_key_identifiers(ca: CertificateAuthority) -> CertificateAuthority:
-    """Return the CA with a certificate that strict clients accept.
-
-    Earlier versions left out the key identifiers. The new certificate has the same name, key and
-    expiry date, so clients that trust either one accept the members' certificates.
-    """
-    current = x509.load_pem_x509_certificate(ca.certificate.encode())
-    if any(extension.oid == _KEY_IDENTIFIER_OID for extension in current.extensions):
-        return ca
-    begin, end = current.not_valid_before_utc, current.not_valid_after_utc
-    certificate = _self_sign_certificate(current.subject, _load_ca_key(ca), begin, end)
-    return CertificateAuthority(certificate, ca.private_key + ca.original_certificate)
-
-
-def _self_sign_certificate(
-    name: x509.Name, key: ec.EllipticCurvePrivateKey, begin: datetime, end: datetime
-) -> str:
+    name = _make_x509_name("Kvorum cluster")
     certificate = (
         create_certificate_builder(
             name, name, key.public_key(), key, not_before=begin, not_after=end
@@ -90,7 +54,9 @@ def _self_sign_certificate(
         .add_extension(build_key_usage("key_cert_sign", "crl_sign"), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return certificate.public_bytes(PEM).decode()
+    return CertificateAuthority(
+        certificate.public_bytes(PEM).decode(), encode_private_key(key).decode()
+    )
 
 
 def _load_ca_key(ca: CertificateAuthority) -> ec.EllipticCurvePrivateKey:
@@ -102,7 +68,7 @@ def _load_ca_key(ca: CertificateAuthority) -> ec.EllipticCurvePrivateKey:
 def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterable[str]) -> str:
     """Return a certificate for a member with these hosts, followed by its key.
 
-    The CA's original certificate is between the two, so that the member sends it to clients. A
+    The CA's certificate is between the two, so that the member sends it to clients. A
     joining machine needs this certificate, because it knows only the certificate's hash.
     """
     ca_certificate = x509.load_pem_x509_certificate(ca.certificate.encode())
@@ -125,9 +91,7 @@ def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterabl
         .sign(ca_key, hashes.SHA256())
     )
     return (
-        certificate.public_bytes(PEM).decode()
-        + ca.original_certificate
-        + encode_private_key(key).decode()
+        certificate.public_bytes(PEM).decode() + ca.certificate + encode_private_key(key).decode()
     )
 
 
@@ -143,14 +107,11 @@ def compute_ca_hash(certificate: str) -> bytes:
 
 
 def is_valid_ca(ca: CertificateAuthority, expected_hash: bytes) -> bool:
-    """Whether the CA has this hash, and its private key matches its certificates. Raises ValueError
+    """Whether the CA has this hash, and its private key matches its certificate. Raises ValueError
     if the contents are not a CA."""
     key = serialization.load_pem_private_key(ca.key.encode(), None).public_key()
-    certificates = (ca.certificate, ca.original_certificate)
-    keys_match = all(
-        x509.load_pem_x509_certificate(pem.encode()).public_key() == key for pem in certificates
-    )
-    return keys_match and compute_ca_hash(ca.original_certificate) == expected_hash
+    keys_match = x509.load_pem_x509_certificate(ca.certificate.encode()).public_key() == key
+    return keys_match and compute_ca_hash(ca.certificate) == expected_hash
 
 
 def _compute_validity_period(validity: timedelta) -> tuple[datetime, datetime]:

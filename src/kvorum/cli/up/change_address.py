@@ -112,8 +112,9 @@ def rewrite_member_addresses(
         text, count = re.subn(pattern, rf"\g<1>{after}", text, count=1, flags=re.MULTILINE)
         if not count and before != after and key != "initial-cluster":
             raise SetupError(
-                f"Cannot change the address, because {key} was edited in {member_dir.config_file}. Change the"
-                " URLs in that file, then run `kvorum up` without --listen and --advertise."
+                f"Cannot change the address, because {key} was edited in {member_dir.config_file}."
+                " Change the URLs in that file, then run `kvorum up` without --listen and"
+                " --advertise."
             )
     # The settings come last: until they have changed, the next attempt repeats both steps.
     if os.path.exists(member_dir.access_file):

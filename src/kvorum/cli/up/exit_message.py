@@ -20,7 +20,10 @@ def format_exit_report(report: ExitReport) -> str:
     )
 
     message = exit_report_to_proto(report)
-    return f"The member stopped because {describe_exit_cause(message)}: {report.error}\n{suggest_fix_for_exit(message)}"
+    return (
+        f"The member stopped because {describe_exit_cause(message)}:"
+        f" {report.error}\n{suggest_fix_for_exit(message)}"
+    )
 
 
 @contextmanager

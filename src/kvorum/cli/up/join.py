@@ -78,9 +78,9 @@ def verify_server_identity(token: JoinToken) -> VerifiedServerInfo:
     except (OSError, ValueError) as error:
         reason = str(getattr(error, "strerror", None) or error or "no response").lower()
         raise SetupError(
-            f"Cannot connect to {token.address}: {reason}. Check that the member is running and that"
-            " no firewall blocks the connection. To join through another member, run `kvorumctl"
-            " member token` on its machine and use that token."
+            f"Cannot connect to {token.address}: {reason}. Check that the member is running and"
+            " that no firewall blocks the connection. To join through another member, run"
+            " `kvorumctl member token` on its machine and use that token."
         ) from None
 
 
@@ -104,8 +104,9 @@ def _fetch_ca_certificate(sock: socket.socket, token: JoinToken) -> str:
 def _make_wrong_cluster_error(token: JoinToken, reason: str) -> SetupError:
     return SetupError(
         f"The server at {token.address} does not belong to the cluster that issued this token:"
-        f" {reason}. No credentials were sent. Check the address. If it is correct, either the cluster"
-        " was recreated and you need a new token, or someone is intercepting the connection."
+        f" {reason}. No credentials were sent. Check the address. If it is correct, either the"
+        " cluster was recreated and you need a new token, or someone is intercepting the"
+        " connection."
     )
 
 
@@ -167,13 +168,13 @@ def _create_tls_context(ca_certificate: str) -> ssl.SSLContext:
 
 def check_same_cluster(member_dir: MemberDir, token: JoinToken) -> None:
     """Raise SetupError if the files on this machine belong to another cluster."""
-    ca_certificate = load_ca(member_dir).original_certificate
+    ca_certificate = load_ca(member_dir).certificate
     if token.has_tls != bool(ca_certificate) or (
         ca_certificate and compute_ca_hash(ca_certificate) != token.ca_hash
     ):
         raise SetupError(
-            f"{member_dir.path} contains a member of a different cluster. Choose another directory with"
-            " --data-dir, or delete this one if you no longer need its data."
+            f"{member_dir.path} contains a member of a different cluster. Choose another directory"
+            " with --data-dir, or delete this one if you no longer need its data."
         )
 
 
@@ -250,12 +251,13 @@ def _reuse_or_remove_member_entry(
         return local_member
     if is_member_running(local_member, connect):
         raise SetupError(
-            f"{local_member.name} is already running at {peer_url}, which is also this machine's address."
-            " Choose another address for this member with --advertise."
+            f"{local_member.name} is already running at {peer_url}, which is also this machine's"
+            " address. Choose another address for this member with --advertise."
         )
     remove_member(client, local_member.id)
     print_line(
-        f"The data of {local_member.name} is missing from this machine, so it joins as a new member."
+        f"The data of {local_member.name} is missing from this machine, so it joins as a new"
+        " member."
     )
     return None
 

@@ -81,7 +81,7 @@ class ClusterSecrets(NamedTuple):
     def shared_secret(self) -> str:
         """A secret that only the cluster's machines know. The password alone is not enough: a
         person may have chosen it, and somebody with a token could guess it."""
-        return self.ca.private_key + self.password
+        return self.ca.key + self.password
 
 
 def _load_cluster_secrets(member_dir: MemberDir) -> ClusterSecrets | None:
@@ -102,10 +102,10 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
     secrets = _load_cluster_secrets(member_dir)
     if secrets is None or not member_dir.has_member:
         raise SetupError(
-            f"Cannot find a complete member of `kvorum up` in {member_dir.path}. Run this command on a"
-            " machine in the cluster, as the user who started the member."
+            f"Cannot find a complete member of `kvorum up` in {member_dir.path}. Run this command"
+            " on a machine in the cluster, as the user who started the member."
         )
-    certificate = secrets.ca.original_certificate
+    certificate = secrets.ca.certificate
     ca_hash = compute_ca_hash(certificate) if certificate else NO_CA_HASH
     address = load_member_config(member_dir.config_file).advertise_client_urls[0].netloc
     token = generate_join_token(address, ca_hash, secrets.shared_secret)
@@ -113,9 +113,6 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
     key = JOIN_KEY_PREFIX + token.user
     auth = client.auth
     auth.add_role(token.user)
-    # Members of earlier versions delete tokens that have no key. It needs no lease, because it is
-    # deleted with the role.
-    client.put(key, "")
     auth.grant_permission(token.user, "write", key)
     auth.add_user(token.user, password=token.password)
     auth.grant_role(token.user, token.user)
@@ -123,8 +120,7 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
 
 
 def remove_expired_tokens(client: Client) -> None:
-    """Delete the users and roles of tokens that have expired or were made by an earlier version.
-    Raises client errors."""
+    """Delete the users and roles of expired tokens. Raises client errors."""
     for name in {*client.auth.users(), *client.auth.roles()}:
         if is_token_user(name) and parse_unexpired_token_id(name) is None:
             revoke_join_token(client, name)
@@ -160,7 +156,7 @@ def handle_join_request(member_dir: MemberDir, client: Client, entry: Entry) -> 
     client errors."""
     user = entry.key.removeprefix(JOIN_KEY_PREFIX)
     token_id, secrets = parse_unexpired_token_id(user), _load_cluster_secrets(member_dir)
-    if token_id is None or secrets is None or not entry.raw:
+    if token_id is None or secrets is None:
         return
     secret = derive_token_secret(token_id, secrets.shared_secret)
     try:
@@ -243,8 +239,7 @@ def request_cluster_secrets(
         time.sleep(RETRY_INTERVAL_SECONDS)
     raise SetupError(
         "No member has admitted this machine. Only running members that were set up with `kvorum"
-        " up` can do so. If they still run an earlier version of Kvorum, restart them. Then run"
-        " this command again."
+        " up` can do so. Start one of them, then run this command again."
     )
 
 
@@ -255,8 +250,9 @@ def _make_token_rejected_error(token: JoinToken) -> SetupError:
         )
     return SetupError(
         f"The cluster at {token.address} does not accept this join token. It has probably been"
-        f" used already: each token admits only one machine. {NEW_TOKEN_HINT}\nIf none of your machines"
-        " has used the token, it was stolen, and the thief has full access to the cluster. In that"
+        f" used already: each token admits only one machine. {NEW_TOKEN_HINT}\nIf none of your"
+        " machines has used the token, it was stolen, and the thief has full access to the"
+        " cluster. In that"
         ' case, see "Replace the cluster\'s secrets" in docs/operating.md.'
     )
 

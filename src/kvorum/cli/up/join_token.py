@@ -27,8 +27,6 @@ _ID_BYTES: Final = _EXPIRY_BYTES + 8
 _CHECKSUM_BYTES: Final = 1
 """The length of the checksum, which distinguishes a corrupt token from an expired one."""
 _VERSION_PREFIX: Final = "kv1"
-_LEGACY_TOKEN_BYTES: Final = HASH_BYTES + SECRET_BYTES + _CHECKSUM_BYTES
-"""The length of the tokens that Kvorum made before they had an id."""
 NO_CA_HASH: Final = bytes(HASH_BYTES)
 """Replaces the hash in a cluster without TLS."""
 NEW_TOKEN_HINT: Final = (
@@ -51,7 +49,7 @@ class JoinToken(NamedTuple):
 
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""
-        return f"<Token for {self.address}>"
+        return f"<JoinToken for {self.address}>"
 
     @property
     def has_tls(self) -> bool:
@@ -86,13 +84,13 @@ def derive_token_secret(token_id: bytes, shared_secret: str) -> bytes:
 
 
 def is_token_user(name: str) -> bool:
-    """Whether a user or role belongs to a token, perhaps to one of an earlier version."""
+    """Whether a user or role belongs to a token."""
     return name.startswith(JOIN_USER_PREFIX)
 
 
 def parse_unexpired_token_id(user: str) -> bytes | None:
-    """Return the id of the token with this user. None if the token has expired, or if it is of an
-    earlier version."""
+    """Return the id of the token with this user. None if the token has expired, or if the name is
+    malformed."""
     try:
         token_id = bytes.fromhex(user.removeprefix(JOIN_USER_PREFIX))
     except ValueError:
@@ -121,12 +119,6 @@ def parse_join_token(text: str) -> JoinToken:
     body = data[:-_CHECKSUM_BYTES]
     if data != body + _compute_checksum(address, body):
         body = b""
-    if len(data) == _LEGACY_TOKEN_BYTES and body:
-        raise SetupError(
-            "This join token was made by an earlier version of Kvorum, which did not protect the"
-            " secrets that it sent to new members. On the machine that made the token, upgrade"
-            " Kvorum and restart the member. Then get a new token there: kvorumctl member token"
-        )
     if len(body) != HASH_BYTES + _ID_BYTES + SECRET_BYTES:
         raise SetupError(
             "The join token is damaged: some characters are missing or wrong. Copy the whole token"

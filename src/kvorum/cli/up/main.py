@@ -71,7 +71,8 @@ def main(args: argparse.Namespace, run_member: MemberRunner) -> int:
         return _report_failure(f"The cluster refused a request: {error}")
     except OSError as error:
         return _report_failure(
-            f"{error.filename or member_dir.path}: {error.strerror}. Check that you can write to it."
+            f"{error.filename or member_dir.path}: {error.strerror}. Check that you can write to"
+            " it."
         )
     if member_dir.path != get_default_member_path(os.environ):
         print_line(
@@ -151,8 +152,8 @@ def build_parser() -> argparse.ArgumentParser:
         "--backup-to",
         metavar="URL",
         help="back up continuously to this archive, such as s3://bucket/folder, with the"
-        f' credentials in the environment; "{backup_setup.BACKUPS_OFF}" disables backups (default: the setting'
-        " of this member, or of the cluster that it joins)",
+        f' credentials in the environment; "{backup_setup.BACKUPS_OFF}" disables backups'
+        " (default: the setting of this member, or of the cluster that it joins)",
     )
     parser.add_argument(
         "--no-tls",
@@ -180,8 +181,8 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
             )
     elif os.path.exists(member_dir.data_dir):
         raise SetupError(
-            f"{member_dir.data_dir} was not created by `kvorum up`. Start that member in the same way as"
-            " before, or choose another directory with --data-dir."
+            f"{member_dir.data_dir} was not created by `kvorum up`. Start that member in the same"
+            " way as before, or choose another directory with --data-dir."
         )
     elif args.join is not None:  # an empty token must not create a new cluster
         _join_cluster(member_dir, args)
@@ -192,9 +193,9 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
         member_dir.load_access() and not os.path.exists(member_dir.draft_config_file)
     ):
         raise SetupError(
-            f"This member's data is missing from {member_dir.data_dir}, or the member never finished"
-            " joining. To join as a new member, run `kvorumctl member token` on another machine in"
-            " the cluster, then run this here: kvorum up --join TOKEN"
+            f"This member's data is missing from {member_dir.data_dir}, or the member never"
+            " finished joining. To join as a new member, run `kvorumctl member token` on another"
+            " machine in the cluster, then run this here: kvorum up --join TOKEN"
         )
     else:
         _create_cluster(member_dir, args)
@@ -210,9 +211,9 @@ def _prepare_restart(member_dir: MemberDir, args: argparse.Namespace) -> None:
     config = load_member_config(member_dir.config_file)
     if not config.other_peer_urls and not os.listdir(member_dir.data_dir):
         raise SetupError(
-            f"This member's data is missing from {member_dir.data_dir}. If the cluster has no other members,"
-            " restore a backup. Otherwise, delete that empty directory, run `kvorumctl member"
-            " token` on another machine, then run this here: kvorum up --join TOKEN"
+            f"This member's data is missing from {member_dir.data_dir}. If the cluster has no other"
+            " members, restore a backup. Otherwise, delete that empty directory, run `kvorumctl"
+            " member token` on another machine, then run this here: kvorum up --join TOKEN"
         )
     old = change_address.get_member_addresses(config)
     listen, advertise = args.listen, args.advertise
@@ -241,7 +242,8 @@ def _prepare_restart(member_dir: MemberDir, args: argparse.Namespace) -> None:
         _require_free_ports(new)
         change_address.rewrite_member_addresses(member_dir, config, new)
         print_line(
-            f"{config.name} now listens on {new.listen_url.netloc} and advertises {new.advertise_url}."
+            f"{config.name} now listens on {new.listen_url.netloc} and advertises"
+            f" {new.advertise_url}."
         )
     elif args.name or args.no_tls:
         print_line(

@@ -7,7 +7,6 @@ from typing import Final
 
 from kvorum.cli.up.ca import (
     CertificateAuthority,
-    add_missing_key_identifiers,
     get_renewal_time,
     issue_member_certificate,
 )
@@ -42,18 +41,9 @@ def load_ca(member_dir: MemberDir) -> CertificateAuthority:
 def write_member_certificate(member_dir: MemberDir, config: ServerConfig) -> bool:
     """Issue a certificate for all hosts in the settings. Return False, and do nothing, if the
     cluster does not use TLS."""
-    stored_ca = load_ca(member_dir)
-    if not all(stored_ca):
+    ca = load_ca(member_dir)
+    if not all(ca):
         return False
-    ca = add_missing_key_identifiers(stored_ca)
-    if ca != stored_ca:
-        # Write the key file first: it preserves the certificate that the second write replaces.
-        write_private_file(member_dir.ca_key_file, ca.key)
-        write_private_file(member_dir.ca_cert_file, ca.certificate)
-        lg.info(
-            "reissued the cluster's CA certificate with key identifiers",
-            path=member_dir.ca_cert_file,
-        )
     urls = (
         *config.advertise_client_urls,
         *config.initial_advertise_peer_urls,

@@ -122,7 +122,8 @@ def remove_replaced_members(client: Client, new_id: int, print_line: LinePrinter
         if old_member is not None and pending.new_id == new_id:
             remove_member(client, old_member.id)
             print_line(
-                f"Removed {old_member.name or f'{old_member.id:x}'} from the cluster. It has been replaced."
+                f"Removed {old_member.name or f'{old_member.id:x}'} from the cluster. It has been"
+                " replaced."
             )
             old_member = None
         # Delete the role after the member: until then, the role shows what is left to do.

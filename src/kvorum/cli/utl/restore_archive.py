@@ -67,8 +67,8 @@ def _confirm_restore(point: RestorePoint, data_dir: Path, *, assume_yes: bool) -
     newest = format_time(max(backup.time for backup in (chain.full, *chain.changes)))
     sys.stderr.write(
         f"Restoring revision {point.revision} of cluster {point.timeline.cluster:x} to {data_dir},"
-        f" from the full backup of {format_time(chain.full.time)} UTC and {len(chain.changes)} files with"
-        f" changes up to {newest} UTC. Download size: {format_byte_size(point.size)}\n"
+        f" from the full backup of {format_time(chain.full.time)} UTC and {len(chain.changes)}"
+        f" files with changes up to {newest} UTC. Download size: {format_byte_size(point.size)}\n"
     )
     # Scripts do not have to confirm this, because nothing is overwritten.
     if assume_yes or not sys.stdin.isatty():

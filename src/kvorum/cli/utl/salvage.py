@@ -90,8 +90,8 @@ def _repair_records_from(path: Path, source: Path) -> str:
     write_records(path, copies)
     if missing := [rev for rev in corrupt if rev not in copies]:
         raise CommandError(
-            f"{source} has no intact copy of these revisions: {_format_revisions(missing)}. Try the database"
-            " of another member"
+            f"{source} has no intact copy of these revisions: {_format_revisions(missing)}. Try the"
+            " database of another member"
         )
     return f"Repaired the writes of these revisions: {_format_revisions(corrupt)}. Nothing is lost."
 

@@ -39,8 +39,8 @@ class DatabaseVerifier:
     cannot be read."""
 
     def __init__(self, path: Path, timeout: float) -> None:
-        """Check the database. Blocks. Raises BoltLocked, LockedError or OSError if the database is
-        in use or cannot be opened."""
+        """Check the database. Blocks. Raises BoltLockedError, DatabaseLockedError or OSError if the
+        database is in use or cannot be opened."""
         self.findings = VerifyFindings(path)
         self.applied_index: int | None = None
         self._meta: dict[bytes, bytes] = {}
@@ -61,8 +61,8 @@ class DatabaseVerifier:
         index, term = read_consistent_index(MetaBucketBuffer(self._meta))
         self.applied_index = index
         self.findings.summary = (
-            f"{format_byte_size(size)}, {self._revision_count} revisions up to {self._last_revision},"
-            f" applied up to entry {index} of term {term}"
+            f"{format_byte_size(size)}, {self._revision_count} revisions up to"
+            f" {self._last_revision}, applied up to entry {index} of term {term}"
         )
 
     def _check_digest(self, path: Path) -> None:

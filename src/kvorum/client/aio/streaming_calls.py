@@ -54,7 +54,7 @@ def cancel_orphaned_call(call: StreamHandle) -> None:
         call.cancel()
 
 
-async def wait_for_flag(flag: Flag, timeout: float) -> bool:
+async def wait_for_flag(flag: Flag, timeout: float) -> bool:  # noqa: ASYNC109
     """Wait up to this many seconds for the flag, and return whether it is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout):

@@ -46,7 +46,7 @@ class Transport:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
-        without a reference is released (see `aio.keeping`)."""
+        without a reference is released (see `aio.resource_lifecycle`)."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_txns: set[asyncio.Future[bytes]] = set()
         self._closing = False

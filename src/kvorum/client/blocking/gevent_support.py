@@ -38,7 +38,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
         def select(self, timeout: float | None = None) -> list[Any]:
             ready = super().select(timeout) if os.getpid() == pid else []
             while os.getpid() != pid:
-                sys.modules["gevent"].get_hub().set_config()  # nothing switches back
+                sys.modules["gevent"].get_hub().switch()  # nothing switches back
             return ready
 
     return asyncio.SelectorEventLoop(ForkSafeSelector())

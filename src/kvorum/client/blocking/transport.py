@@ -44,7 +44,7 @@ class Transport:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
-        without a reference is released (see `aio.keeping`)."""
+        without a reference is released (see `aio.resource_lifecycle`)."""
         self._idle: dict[URL, list[Connection]] = {}
         self._streams: WeakSet[StreamingCall] = WeakSet()
         self._background: BackgroundRunner | None = None

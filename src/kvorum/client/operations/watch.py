@@ -34,7 +34,7 @@ class NextWatchAction(Enum):
     """What to do after a response that has nothing for the reader."""
 
     READ = "read the next response"
-    REQUEST_PROGRESS = "send ASK_PROGRESS first"
+    REQUEST_PROGRESS = "send PROGRESS_REQUEST first"
     RECONNECT = "the call has ended: open another one"
 
 

@@ -23,7 +23,7 @@ from kvorum.common.metrics.types import (
 __all__ = ["Counter", "Gauge", "Histogram", "MemberMetrics", "MetricFamily"]
 
 # The names, types and labels of metrics that start with ``etcd`` are etcd's, even where they look
-# wrong, such as a gauge whose name ends in ``_max_pairs``. Dashboards and alerts rely on them.
+# wrong, such as a gauge whose name ends in ``_total``. Dashboards and alerts rely on them.
 
 # The bounds of histograms in seconds, as in etcd.
 DISK_BUCKETS: Final = exponential_buckets(0.001, 2, 14)

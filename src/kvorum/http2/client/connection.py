@@ -66,7 +66,8 @@ _HTTP_CODES: Final = {
 
 class ResponseHeaders:
     """The headers or trailers of a response. ``http_status`` is the HTTP status, or 0 for trailers.
-    ``code`` is the gRPC status, or None if there is none. Raises StreamFault for malformed fields.
+    ``code`` is the gRPC status, or None if there is none. Raises Http2StreamError for malformed
+    fields.
 
     Servers send the same headers repeatedly, so many calls share one object, which never changes.
     """

@@ -121,7 +121,7 @@ async def reload_credentials_on_change(all_credentials: list[TlsCredentials]) ->
 
 def _create_auto_tls_certificates(config: ServerConfig) -> None:
     """Create the certificates for ``--auto-tls`` and ``--peer-auto-tls``, if enabled and missing.
-    Raises BadCredentials."""
+    Raises TlsConfigError."""
     client_urls = (*config.listen_client_urls, *config.listen_client_http_urls)
     if config.auto_tls and not config.cert_file:
         _create_self_signed_certificate(config, "client", client_urls)

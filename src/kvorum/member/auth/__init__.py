@@ -1,7 +1,7 @@
 """Access control: users, roles, permissions and tokens, as rules over the backend's buckets.
 
-This package does no I/O, has no clock, and does not know about requests. `server.users` identifies
-the user who makes a request, and `server.kv.touches` determines which keys it accesses.
+This package does no I/O, has no clock, and does not know about requests. `server.authn` identifies
+the user who makes a request, and `server.kv.key_access` determines which keys it accesses.
 """
 
 from kvorum.member.auth.range_perms import UserPermissions

@@ -56,7 +56,7 @@ class JwtOptions:
 
     @classmethod
     def parse(cls, text: str) -> JwtOptions:
-        """Parse text such as ``jwt,sign-method=RS256,priv-key=FILE``. Raises BadOptions.
+        """Parse text such as ``jwt,sign-method=RS256,priv-key=FILE``. Raises JwtOptionsError.
 
         As in etcd, unknown options are ignored.
         """
@@ -97,7 +97,7 @@ class JwtKeys:
 
     @classmethod
     def load(cls, method: str, *, public: bytes, private: bytes) -> JwtKeys:
-        """Create the keys from the content of key files. Raises BadOptions.
+        """Create the keys from the content of key files. Raises JwtOptionsError.
 
         Either file can be empty if the method allows it.
         """

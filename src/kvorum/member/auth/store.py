@@ -177,7 +177,7 @@ class AuthStore:
         return list(self._get_user(name).roles)
 
     def add_user(self, request: pb.AuthUserAddRequest) -> None:
-        """Add a user. Raises errors.UserEmpty, errors.UserAlreadyExist or NoPasswordUser."""
+        """Add a user. Raises errors.UserEmpty, errors.UserAlreadyExist or NoPasswordUserError."""
         name = request.name
         if not name:
             raise errors.UserEmpty
@@ -205,7 +205,7 @@ class AuthStore:
         self._bump_revision()
 
     def change_password(self, request: pb.AuthUserChangePasswordRequest) -> None:
-        """Change the password of a user. Raises errors.UserNotFound or NoPasswordUser.
+        """Change the password of a user. Raises errors.UserNotFound or NoPasswordUserError.
 
         A user that was added without a password does not get one.
         """

@@ -102,7 +102,7 @@ class Backend(BackendReader):
         on_corruption: called with each error that a read is about to raise because of corruption.
             Any
         thread may call it.
-        wait_for_repair: waits until corrupt records can be read. Raises errors.DamagedRecord if
+        wait_for_repair: waits until corrupt records can be read. Raises errors.CorruptRecord if
             they
         cannot be repaired.
         on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
@@ -123,7 +123,7 @@ class Backend(BackendReader):
     ) -> None:
         """Open the file at `path`, or create it if it does not exist.
 
-        `Database` explains ``synced``, and the kinds of OpenError that this raises.
+        `Database` explains ``synced``, and the kinds of DatabaseOpenError that this raises.
         """
         self.pre_commit: Callable[[], None] = _noop
         self.on_write: Callable[[CommitBatches], None] = _noop
@@ -242,7 +242,7 @@ class Backend(BackendReader):
 
         `before_view` is called right before the view is created, with no await in between. If the
         view is lost because the file had to grow, or a record had to be repaired, this starts
-        again. `operation` is the same as in `run_in_thread`. Raises errors.DamagedRecord.
+        again. `operation` is the same as in `run_in_thread`. Raises errors.CorruptRecord.
         """
         while True:
             await self.commit()
@@ -347,7 +347,7 @@ class Backend(BackendReader):
             delay += failpoint.evaluate("beforeWritebackBuf").delay
         assert self.uncommitted_bytes >= 0, (
             self.uncommitted_bytes
-        )  # else MAX_UNCOMMITTED has no effect
+        )  # else MAX_UNCOMMITTED_BYTES has no effect
         changed = [buffer for buffer in self._buffers.values() if buffer.overlay]
         batches: CommitBatches = [(buffer.bucket, buffer.freeze()) for buffer in changed]
         self.pending_ops = 0
@@ -512,7 +512,7 @@ class Backend(BackendReader):
         not have any writes in progress.
 
         Raises:
-            OpenError: the database at `path` cannot be opened. Nothing has changed.
+            DatabaseOpenError: the database at `path` cannot be opened. Nothing has changed.
             OSError: its file cannot be renamed or synced. The caller must stop, because the next
             start may find either database.
             CommitError: an earlier commit failed.

@@ -85,7 +85,7 @@ def encode_lmdb_item(key: bytes, value: bytes) -> KeyValuePair:
 def decode_lmdb_item(lmdb_key: bytes, value: bytes) -> KeyValuePair:
     """Return the pair that is stored under an LMDB key. This is the inverse of `encode_lmdb_item`.
 
-    Raises CorruptError if the record does not belong to that key.
+    Raises CorruptDatabaseError if the record does not belong to that key.
     """
     if len(lmdb_key) < LMDB_MAX_KEY_BYTES:
         return lmdb_key, value

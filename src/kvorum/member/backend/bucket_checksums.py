@@ -38,7 +38,7 @@ def extract_checksum(stored: bytes | None) -> int:
 def init_bucket_checksums(
     txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles
 ) -> None:
-    """Write the totals of a database that has none yet. Raises CorruptError."""
+    """Write the totals of a new database. Raises CorruptDatabaseError."""
     _write_bucket_checksums(
         txn, table, dbs, [_sum_row_checksums(txn, dbs, bucket) for bucket in SMALL_BUCKETS]
     )
@@ -51,7 +51,7 @@ def update_bucket_checksums(
     deltas: Mapping[Bucket, int],
 ) -> None:
     """Update the totals at the end of a transaction. ``deltas`` has the change of each bucket's
-    sum. Raises CorruptError."""
+    sum. Raises CorruptDatabaseError."""
     totals, _ = _read_bucket_checksums(txn, table)
     _write_bucket_checksums(
         txn, table, dbs, [total + deltas.get(bucket, 0) for bucket, total in totals.items()]
@@ -61,8 +61,8 @@ def update_bucket_checksums(
 def verify_bucket_checksums(
     txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles
 ) -> None:
-    """Raise CorruptError unless all buckets match their totals. This reads every row of the small
-    buckets, and the last row of ``key``."""
+    """Raise CorruptDatabaseError unless all buckets match their totals. This reads every row of the
+    small buckets, and the last row of ``key``."""
     totals, last_rev = _read_bucket_checksums(txn, table)
     for bucket, total in totals.items():
         if _sum_row_checksums(txn, dbs, bucket) != total:

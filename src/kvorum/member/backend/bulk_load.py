@@ -33,7 +33,7 @@ def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
 
     Raises:
         FileExistsError: there already is a file at `path`.
-        OpenError: the file cannot be created.
+        DatabaseOpenError: the file cannot be created.
         CommitError: the file cannot be written.
     """
     path.touch(mode=0o600, exist_ok=False)

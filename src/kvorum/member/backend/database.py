@@ -103,14 +103,15 @@ class Database:
         or even corrupt the file.
 
         Raises:
-            LockedError: another process has the file open.
-            CorruptError: the file is corrupt or truncated, or is not a supported LMDB file.
-            OpenError: the directory or file cannot be read or written.
+            DatabaseLockedError: another process has the file open.
+            CorruptDatabaseError: the file is corrupt or truncated, or is not a supported LMDB file.
+            DatabaseOpenError: the directory or file cannot be read or written.
         """
         self.path = path
         self.synced = synced
         self.on_corruption: Callable[[BackendError], None] = lambda error: None
-        """Called with each CorruptError and CorruptRecord that a reader finds, in its thread."""
+        """Called with each CorruptDatabaseError and CorruptRecordError that a reader finds, in its
+        thread."""
         self._views: set[ClosableView] = set()
         self._retired = False  # accepts no more readers or writes, and closes when it has no views
         self._views_lock = threading.Lock()  # protects `_views` and `_retired`
@@ -150,8 +151,7 @@ class Database:
             self.totals_db = self.env.open_db(
                 bucket_checksums.TABLE_NAME.encode(), txn, create=is_new
             )
-            # Files from before totals were introduced have an empty table, too.
-            if not txn.stat(self.totals_db)["entries"]:
+            if is_new:
                 bucket_checksums.init_bucket_checksums(txn, self.totals_db, self.dbs)
         if is_new:
             fsync_directory(self.path.parent)  # so that the name survives a power failure
@@ -186,7 +186,7 @@ class Database:
 
         Raises:
             lmdb.MapFullError: the map must grow first. Nothing was written.
-            lmdb.Error, CorruptError: the disk is full or broken. Nothing was written.
+            lmdb.Error, CorruptDatabaseError: the disk is full or broken. Nothing was written.
         """
         with self._begin_write() as txn:
             checksum_deltas: Counter[Bucket] = Counter()
@@ -214,8 +214,8 @@ class Database:
             self._last_txn_id = txn_id
 
     def check_last_txn_id(self) -> None:
-        """Raise CorruptError if the disk has lost the last commit, or another process has written
-        to the file. Either would leave all checksums valid. Any thread may call this."""
+        """Raise CorruptDatabaseError if the disk has lost the last commit, or another process has
+        written to the file. Either would leave all checksums valid. Any thread may call this."""
         if not self._write_lock.acquire(blocking=False):
             return  # the writer has just checked
         try:
@@ -408,7 +408,7 @@ def put_items(
 
 def lock_file(path: Path) -> int:
     """Open or create the file, and lock it. Closing the descriptor releases the lock. Raises
-    LockedError, OpenError."""
+    DatabaseLockedError, DatabaseOpenError."""
     while True:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)

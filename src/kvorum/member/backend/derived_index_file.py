@@ -456,7 +456,7 @@ class DerivedIndexFile:
     def refresh_view(self) -> IndexTransaction:
         """Return the current tables, for the event loop. This closes the previous view.
 
-        Raises BackendError if the file is closed, and DamagedFile if LMDB cannot read it.
+        Raises BackendError if the file is closed, and CorruptIndexFileError if LMDB cannot read it.
         """
         if self._env is None:
             raise BackendError(f"{self.path} is closed")

@@ -44,12 +44,12 @@ class RecordChecksumError(CorruptDatabaseError):
 
 
 def is_small_file(path: Path) -> bool:
-    """Whether a file can be checked in no noticeable time. Raises CorruptError, OSError."""
+    """Whether a file can be checked in no noticeable time. Raises CorruptDatabaseError, OSError."""
     return lmdb_pages.LAYOUT_SUPPORTED and lmdb_pages.count_rows(path) <= SMALL_FILE_ROWS
 
 
 def check_file_integrity(path: Path, *, check_records: bool) -> None:
-    """Raise CorruptError unless all pages of a file are valid, and all rows are in order.
+    """Raise CorruptDatabaseError unless all pages of a file are valid, and all rows are in order.
 
     With ``check_records``, the file must also be a database with all tables and valid checksums.
     Raises OSError if the check cannot run.
@@ -113,8 +113,7 @@ def _check_tables(env: lmdb.Environment, *, check_records: bool) -> None:
         if check_records:
             dbs = {bucket: env.open_db(bucket.encode(), txn, create=False) for bucket in Bucket}
             table = env.open_db(bucket_checksums.TABLE_NAME.encode(), txn, create=False)
-            if txn.stat(table)["entries"]:
-                bucket_checksums.verify_bucket_checksums(txn, table, dbs)
+            bucket_checksums.verify_bucket_checksums(txn, table, dbs)
     if corrupt_keys:
         raise RecordChecksumError(str(CorruptRecordError(corrupt_keys)))
 
@@ -122,8 +121,8 @@ def _check_tables(env: lmdb.Environment, *, check_records: bool) -> None:
 def _iter_checked_chunks(
     txn: lmdb.Transaction[bytes], db: lmdb._Database
 ) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
-    """Yield the keys and values of a table. Raises CorruptError unless they are in order, and as
-    many as LMDB has counted."""
+    """Yield the keys and values of a table. Raises CorruptDatabaseError unless they are in order,
+    and as many as LMDB has counted."""
     rows, last_key, count = iter(txn.cursor(db)), b"", 0
     while chunk := take_size_limited_chunk(rows, _CHUNK_ROWS):
         keys, values = zip(*chunk, strict=True)
@@ -136,8 +135,8 @@ def _iter_checked_chunks(
 
 
 def check_free_list(env: lmdb.Environment) -> None:
-    """Raise CorruptError unless the free pages and those in use add up. The list has no name, but
-    LMDB counts it when it creates a compact copy. This reads the whole file."""
+    """Raise CorruptDatabaseError unless the free pages and those in use add up. The list has no
+    name, but LMDB counts it when it creates a compact copy. This reads the whole file."""
     try:
         with open(os.devnull, "wb") as devnull:
             env.copyfd(devnull.fileno(), compact=True)

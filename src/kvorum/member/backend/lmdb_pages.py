@@ -80,14 +80,14 @@ def _read_meta_page(fd: int, offset: int) -> MetaPage | None:
 
 
 def count_rows(path: Path) -> int:
-    """Return the number of rows in all tables of a file. Raises CorruptError, OSError."""
+    """Return the number of rows in all tables of a file. Raises CorruptDatabaseError, OSError."""
     with closing(_PageReader(path)) as reader:
         return sum(rows for _, rows, _ in reader.iter_tables())
 
 
 def check_page_headers(path: Path, limits: dict[bytes, int]) -> None:
-    """Raise CorruptError unless the pages of all tables have valid headers. For the tables in
-    ``limits``, only the pages with that many rows at the end are read. Raises OSError."""
+    """Raise CorruptDatabaseError unless the pages of all tables have valid headers. For the tables
+    in ``limits``, only the pages with that many rows at the end are read. Raises OSError."""
     with closing(_PageReader(path)) as reader:
         for name, rows, root in (*reader.iter_tables(), (b"", *reader.free_list)):
             remaining = limits.get(name, rows)
@@ -99,7 +99,7 @@ def check_page_headers(path: Path, limits: dict[bytes, int]) -> None:
 
 def read_inline_value(path: Path, table: bytes, key: bytes) -> bytes | None:
     """Return a value that fits into its page, as it is stored, or None if the key is missing. This
-    reads the whole table. Raises CorruptError, OSError."""
+    reads the whole table. Raises CorruptDatabaseError, OSError."""
     with closing(_PageReader(path)) as reader:
         root = next((root for name, _, root in reader.iter_tables() if name == table), _NO_PAGE)
         for page, count in reader.iter_leaves(root):
@@ -110,7 +110,7 @@ def read_inline_value(path: Path, table: bytes, key: bytes) -> bytes | None:
 
 
 class _PageReader:
-    """An open file that nobody writes to. All methods raise CorruptError."""
+    """An open file that nobody writes to. All methods raise CorruptDatabaseError."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -29,7 +29,8 @@ def lock_memory() -> None:
     """Keep every page of the process in memory after its first use, including mapped files.
 
     This requires an unlimited amount of locked memory, because otherwise a later allocation could
-    fail. Raises OpenError if the process does not have permission, or the system is not Linux.
+    fail. Raises DatabaseOpenError if the process does not have permission, or the system is not
+    Linux.
     """
     if sys.platform != "linux":
         raise DatabaseOpenError("--memory-mlock requires Linux; start the member without this flag")

@@ -35,7 +35,7 @@ from kvorum.member.backend.row_checksums import make_corrupt_row_error, verify_a
 RAW_COPY_FORMAT: Final = f"lmdb-3-{sys.byteorder}-{8 * struct.calcsize('P')}-{mmap.PAGESIZE}"
 """The file format of this machine. Members with the same format can use each other's files.
 
-The 3 is the version of Kvorum's layout. The first one had no checksums, and the second no totals.
+The 3 is the version of Kvorum's layout.
 """
 RAW_COPY_SUPPORTED: Final = LAYOUT_SUPPORTED
 """Whether this machine can send raw copies."""
@@ -47,7 +47,7 @@ class ReadTransaction(Protocol):
     def txn_id(self) -> int:
         """Return the ID of the last commit that it includes.
 
-        Raises ViewLostError if it was closed.
+        Raises ViewClosedError if it was closed.
         """
 
     def close(self) -> None: ...
@@ -87,7 +87,7 @@ class RawFileCopy(Generic[ViewT]):
     def read(self, size: int) -> bytes:
         """Return the next `size` bytes or fewer, and b"" at the end.
 
-        The first two pages are returned together, whatever `size` is. Raises ViewLostError if the
+        The first two pages are returned together, whatever `size` is. Raises ViewClosedError if the
         view was closed.
         """
         assert size > 0, "the file would seem to end here"
@@ -122,8 +122,8 @@ def is_lmdb_file(path: Path) -> bool:
 def read_lmdb_file_size(path: Path) -> int:
     """Return the size of an LMDB file up to the last page ever used, in bytes.
 
-    The file itself may be shorter if the pages at its end are free. Raises CorruptError if this is
-    not an LMDB file.
+    The file itself may be shorter if the pages at its end are free. Raises CorruptDatabaseError if
+    this is not an LMDB file.
     """
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -139,8 +139,8 @@ def read_value_from_file(path: Path, bucket: Bucket, key: bytes) -> bytes | None
     """Return the value of a key in a received file, or None if it does not exist.
 
     The file must not be open anywhere, and its checksum must have been verified, because LMDB kills
-    the process when it finds a corrupt page. Raises CorruptError if this is not an LMDB file, or if
-    it is too short.
+    the process when it finds a corrupt page. Raises CorruptDatabaseError if this is not an LMDB
+    file, or if it is too short.
     """
     if path.stat().st_size < read_lmdb_file_size(path):
         raise CorruptDatabaseError(f"{path} is not a complete LMDB file")

@@ -50,7 +50,7 @@ def iter_committed_range(
     txn: lmdb.Transaction[bytes], source: ViewSource, bucket: Bucket, *, lo: bytes, hi: bytes | None
 ) -> Iterator[KeyValuePair]:
     """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key order.
-    Raises CorruptError, CorruptRecord."""
+    Raises CorruptDatabaseError, CorruptRecordError."""
     # Revisions are short and therefore stored unchanged, which makes reading them twice as fast.
     if bucket is Bucket.KEY:
         return iter_verified_rows(txn, source, bucket, lo=lo, hi=hi)
@@ -192,7 +192,7 @@ class ReadView:
     def _lock_transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
         """Provide the transaction for reading one chunk.
 
-        Raises ViewLostError if the view is closed.
+        Raises ViewClosedError if the view is closed.
         """
         try:
             with self._lock:
@@ -210,7 +210,7 @@ class ReadView:
     def get(self, bucket: str, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist.
 
-        Raises ViewLostError if the view is closed.
+        Raises ViewClosedError if the view is closed.
         """
         # LMDB refuses to search for an empty key.
         if not key:
@@ -232,8 +232,8 @@ class ReadView:
         pairs.
 
         The pairs are in key order. A list is shorter if its values are long. Each list is read when
-        it is requested. Raises ViewLostError if the view was closed, and CorruptError at the end of
-        a whole bucket if pairs were missing.
+        it is requested. Raises ViewClosedError if the view was closed, and CorruptDatabaseError at
+        the end of a whole bucket if pairs were missing.
         """
         assert size > 0, "the bucket would seem to be empty"
         bucket = Bucket(bucket)
@@ -267,14 +267,14 @@ class ReadView:
         return chain.from_iterable(self.chunks(bucket, CHUNK_PAIRS, lo, hi))
 
     def count(self, bucket: str) -> int:
-        """Return the number of pairs in a bucket. Raises ViewLostError if the view is closed."""
+        """Return the number of pairs in a bucket. Raises ViewClosedError if the view is closed."""
         with self._lock_transaction() as txn:
             return txn.stat(self._database.dbs[Bucket(bucket)])["entries"]
 
     def txn_id(self) -> int:
         """Return the ID of the last commit in the view.
 
-        Raises ViewLostError if the view is closed.
+        Raises ViewClosedError if the view is closed.
         """
         with self._lock_transaction() as txn:
             return txn.id()

@@ -35,8 +35,8 @@ saves."""
 class BackendReader:
     """Reads the buckets of a database. Call its methods only from the thread that created it.
 
-    Buckets are specified by `Bucket` or as strings. All reads can raise CorruptRecord and
-    CorruptError, after reporting them to the owner of the file.
+    Buckets are specified by `Bucket` or as strings. All reads can raise CorruptRecordError and
+    CorruptDatabaseError, after reporting them to the owner of the file.
     """
 
     def __init__(self, path: Path, database: ViewSource) -> None:
@@ -87,8 +87,8 @@ class BackendReader:
         return stored[:-CHECKSUM_BYTES]
 
     def require_revision(self, rev_key: bytes) -> bytes:
-        """Like `get_revision`, for a revision in the index. Raises CorruptError if its record does
-        not exist."""
+        """Like `get_revision`, for a revision in the index. Raises CorruptDatabaseError if its
+        record does not exist."""
         record = self._record_cache.get(rev_key)
         if record is None:
             record = self.get_revision(rev_key)
@@ -100,7 +100,7 @@ class BackendReader:
     def get_revisions(self, rev_keys: Sequence[bytes]) -> list[bytes]:
         """Return the records of many revisions, in the given order.
 
-        Raises CorruptError if a revision does not exist.
+        Raises CorruptDatabaseError if a revision does not exist.
         """
         if len(rev_keys) < MIN_RECORDS_TO_CACHE:
             return self.get_revisions_uncached(rev_keys)

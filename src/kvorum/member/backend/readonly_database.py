@@ -36,7 +36,7 @@ def open_readonly_view(
     write.
 
     If `lock` is false, LMDB does not create a lock file, and nobody may write to the file in the
-    meantime. Raises OpenError.
+    meantime. Raises DatabaseOpenError.
     """
     database = ReadOnlyDatabase(path, map_size, lock=lock)
     with database.env, ReadView(database) as view:
@@ -50,7 +50,8 @@ class ReadOnlyDatabase:
     """
 
     def __init__(self, path: Path, map_size: int = MAP_BYTES, *, lock: bool = True) -> None:
-        """Open the database. `open_readonly_view` explains the arguments. Raises OpenError."""
+        """Open the database. `open_readonly_view` explains the arguments. Raises
+        DatabaseOpenError."""
         self.path = path
         self._view_count = 0
         self._closing = False

@@ -1,5 +1,5 @@
 """Starts a member: turns the flags and a data directory into the open files from which
-`server.assembly` creates a server.
+`server.wiring` creates a server.
 
 Start reading at ``startup_repair.py``, which takes one of these paths. Each of them returns a
 `BootState`.

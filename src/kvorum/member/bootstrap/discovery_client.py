@@ -38,7 +38,7 @@ class DiscoveryClient:
     """
 
     def __init__(self, config: ServerConfig) -> None:
-        """Raise BadEndpoint if the flags are invalid."""
+        """Raise DiscoveryConfigError if the flags are invalid."""
         self._timeout = config.discovery_request_timeout
         self._session = Session(_build_client_settings(config))
         self._transport = Transport(self._session)
@@ -76,7 +76,7 @@ class DiscoveryClient:
 
 
 def _build_client_settings(config: ServerConfig) -> ClientSettings:
-    """Convert the flags to client settings. Raises BadEndpoint."""
+    """Convert the flags to client settings. Raises DiscoveryConfigError."""
     tls_policy = build_discovery_tls_policy(config)
     urls = tuple(
         _parse_endpoint(endpoint, secure=tls_policy is not None)
@@ -112,7 +112,7 @@ def _build_client_settings(config: ServerConfig) -> ClientSettings:
 
 def _parse_endpoint(endpoint: str, *, secure: bool) -> URL:
     """Parse an endpoint, which is a URL or just ``host:port``. ``secure`` decides whether the
-    latter means TLS. Raises BadEndpoint."""
+    latter means TLS. Raises DiscoveryConfigError."""
     if "://" not in endpoint:
         endpoint = f"{'https' if secure else 'http'}://{endpoint}"
     try:
@@ -122,7 +122,7 @@ def _parse_endpoint(endpoint: str, *, secure: bool) -> URL:
 
 
 def _parse_credentials(config: ServerConfig) -> tuple[str, str]:
-    """Return the user and password. Raises BadEndpoint."""
+    """Return the user and password. Raises DiscoveryConfigError."""
     user, password = parse_login(config.discovery_user, config.discovery_password)
     if user and config.discovery_auth_token:
         raise DiscoveryConfigError(

@@ -61,7 +61,7 @@ class DiscoveryRegistry:
         return ""
 
     def check_not_full(self, member: MemberID, size: int) -> None:
-        """Raise RegistryError if the cluster is complete without this member."""
+        """Raise DiscoveryRegistryError if the cluster is complete without this member."""
         assert size > 0, size
         key = self.member_key(member).decode()
         # A member whose first start was interrupted finds itself among them, and may continue.
@@ -76,7 +76,7 @@ class DiscoveryRegistry:
 
 def parse_cluster_size(value: bytes | None) -> int:
     """Return the size of the cluster, from the value of its key, or from None if the key does not
-    exist. Raise RegistryError if the size is missing or not a positive number."""
+    exist. Raise DiscoveryRegistryError if the size is missing or not a positive number."""
     if value is None:
         raise DiscoveryRegistryError("discovery: size key not found")
     match = _SIZE_PATTERN.fullmatch(value)

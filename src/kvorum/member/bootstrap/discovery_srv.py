@@ -22,7 +22,7 @@ async def discover_members_by_srv(config: ServerConfig, resolver: DnsResolver) -
     """Return the members in the format ``name=url,name=url``.
 
     Raises:
-        BadInitialCluster: there are no usable records, or none of them is this member's.
+        BadInitialClusterError: there are no usable records, or none of them is this member's.
     """
     collector = _SrvMemberCollector(config, resolver)
     try:

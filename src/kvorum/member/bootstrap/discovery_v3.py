@@ -58,7 +58,7 @@ async def register_and_wait_for_peers(
     failures.
 
     Raises:
-        DiscoveryFailed: the service refuses the request or does not know the token, or the cluster
+        DiscoveryError: the service refuses the request or does not know the token, or the cluster
             is complete.
     """
     try:
@@ -104,7 +104,7 @@ class _DiscoverySession:
         self._failures = 0
 
     async def register_and_wait(self, registration: str) -> str:
-        """Return the registrations of all members. Raises RegistryError."""
+        """Return the registrations of all members. Raises DiscoveryRegistryError."""
         registry = self._registry
         # First check whether the cluster is full, because a member that is too late must not leave
         # a key behind.
@@ -137,8 +137,9 @@ class _DiscoverySession:
 
     async def _load_registry(self) -> tuple[int, Revision]:
         """Read which members have registered. Return the size of the cluster, and the service's
-        revision at which the members were read, after which a watch must start. Raise RegistryError
-        if the size is missing or invalid, or if the cluster is complete without this member."""
+        revision at which the members were read, after which a watch must start. Raise
+        DiscoveryRegistryError if the size is missing or invalid, or if the cluster is complete
+        without this member."""
         registry = self._registry
         # The operator wrote the size there before starting the first member.
         size_response = await self.client.range(registry.size_key)
@@ -155,7 +156,7 @@ class _DiscoverySession:
 
     async def _wait_for_peers(self, size: int, revision: Revision) -> None:
         """Add the members that register after ``revision``, until there are ``size``. Raise
-        RpcError, or RegistryError if the service ends the watch."""
+        RpcError, or DiscoveryRegistryError if the service ends the watch."""
         key = self._registry.members_key
         async with aclosing(
             self.client.watch(key, get_prefix_range_end(key), revision + 1)

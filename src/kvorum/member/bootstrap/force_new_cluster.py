@@ -45,7 +45,7 @@ def build_forced_cluster_log(
     as of the entry ``applied``; later entries may add and remove some.
 
     Raises:
-        BadDataDirectory: the member was removed from its cluster, so its data may be old.
+        BadDataDirectoryError: the member was removed from its cluster, so its data may be old.
     """
     retained = drop_stale_entries(log.entries, snapshot)
     last_index = Index(snapshot.index + len(retained))

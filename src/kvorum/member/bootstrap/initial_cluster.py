@@ -63,7 +63,7 @@ class InitialCluster:
 
 
 def build_initial_cluster(text: str, name: str, token: str) -> InitialCluster:
-    """Parse a list in the format ``name=url,name=url``. Raise BadInitialCluster for any other
+    """Parse a list in the format ``name=url,name=url``. Raise BadInitialClusterError for any other
     text."""
     try:
         return InitialCluster(name, parse_initial_cluster(text), token)
@@ -73,8 +73,8 @@ def build_initial_cluster(text: str, name: str, token: str) -> InitialCluster:
 
 
 def validate_initial_cluster(initial: InitialCluster) -> None:
-    """Raise BadInitialCluster if this member is not on the list, or if two members have the same
-    URL."""
+    """Raise BadInitialClusterError if this member is not on the list, or if two members have the
+    same URL."""
     if initial.name not in initial.members:
         raise BadInitialClusterError(
             f'couldn\'t find local name "{initial.name}" in the initial cluster configuration'
@@ -93,7 +93,7 @@ async def check_advertised_peer_urls(
     advertised: tuple[URL, ...], initial: InitialCluster, matcher: UrlMatcher
 ) -> None:
     """Check that ``--initial-advertise-peer-urls`` has the same URLs as this member's entry in
-    ``--initial-cluster``, which the other members use. Raises BadInitialCluster."""
+    ``--initial-cluster``, which the other members use. Raises BadInitialClusterError."""
     listed = initial.members[initial.name]
     mismatch = await matcher.describe_mismatch(urls_to_strings(advertised), urls_to_strings(listed))
     if not mismatch:
@@ -116,7 +116,8 @@ async def check_advertised_peer_urls(
             f" --initial-cluster={advertised_entry}"
         )
     raise BadInitialClusterError(
-        f"failed to resolve {join_urls(advertised)} to match --initial-cluster={advertised_entry} ({mismatch})"
+        f"failed to resolve {join_urls(advertised)} to match --initial-cluster={advertised_entry}"
+        f" ({mismatch})"
     )
 
 

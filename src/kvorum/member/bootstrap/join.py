@@ -50,10 +50,10 @@ async def join_existing_cluster(
     """Return the ids of this member in the running cluster, and the other members.
 
     Raises:
-        BadInitialCluster: the flags contradict each other.
-        CannotJoin: no member responds, the members do not match the configured ones, the cluster
-            version is not supported, or there are more learners than ``--max-learners``.
-        LostLog: the member has run before, and has lost its log.
+        BadInitialClusterError: the flags contradict each other.
+        ClusterJoinError: no member responds, the members do not match the configured ones, the
+            cluster version is not supported, or there are more learners than ``--max-learners``.
+        LogLossError: the member has run before, and has lost its log.
     """
     validate_initial_cluster(initial)
     # A discovery service is for members that start together, but this cluster already exists.
@@ -83,8 +83,8 @@ async def join_existing_cluster(
 
 
 def _check_never_started(local_records: Iterable[ClusterMember]) -> None:
-    """Raise LostLog if the cluster's records of this member show that it may have voted. Members
-    publish their client URLs once they have started."""
+    """Raise LogLossError if the cluster's records of this member show that it may have voted.
+    Members publish their client URLs once they have started."""
     for member in local_records:
         if member.client_urls:
             raise LogLossError(
@@ -134,7 +134,7 @@ async def _find_local_member_id(
     initial: InitialCluster, running: RunningClusterInfo, matcher: UrlMatcher
 ) -> MemberID:
     """Return this member's id. Each running member must match a configured one by its peer URLs,
-    and vice versa. Raises CannotJoin."""
+    and vice versa. Raises ClusterJoinError."""
     error_prefix = f"error validating peerURLs {_format_cluster(running)}"
     if len(running.members) != len(initial.members):
         raise ClusterJoinError(f"{error_prefix}: member count is unequal")

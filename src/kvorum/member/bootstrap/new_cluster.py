@@ -35,8 +35,8 @@ lg = get_logger()
 async def resolve_new_cluster(
     config: ServerConfig, http: HttpClient, resolver: DnsResolver
 ) -> BootstrappedCluster:
-    """Return the ids of this member in the new cluster, and all members. Raises BadInitialCluster,
-    DiscoveryFailed."""
+    """Return the ids of this member in the new cluster, and all members. Raises
+    BadInitialClusterError, DiscoveryError."""
     initial = await _load_initial_cluster(config, resolver)
     validate_initial_cluster(initial)
     await check_advertised_peer_urls(
@@ -94,8 +94,8 @@ async def _run_v3_discovery(config: ServerConfig, local_only: InitialCluster) ->
 
 
 async def _check_not_bootstrapped(initial: InitialCluster, http: HttpClient) -> None:
-    """Raise AlreadyStarted if the cluster is already running and includes this member. In that
-    case, its data was lost. It must not start with an empty log, because its votes and
+    """Raise AlreadyBootstrappedError if the cluster is already running and includes this member. In
+    that case, its data was lost. It must not start with an empty log, because its votes and
     acknowledgements have been counted."""
     try:
         queries = PeerQueryClient(http, MEMBERS_TIMEOUT_SECONDS)

@@ -47,7 +47,7 @@ class PeerQueryClient(NamedTuple):
 
         If ``urls`` is an iterator, the next call continues after that URL. A member that has just
         started has an empty list, and is skipped. With ``quiet``, failures are not logged. Raises
-        NoCluster.
+        ClusterUnreachableError.
         """
         reason = "could not retrieve cluster information from the given URLs"
         for url in urls:

@@ -106,7 +106,7 @@ async def restart_from_data_dir(
     was interrupted before it had written an entry. It must return the same ids as in that start.
 
     Raises:
-        BadDataDirectory: the files do not belong together, or belong to another member.
+        BadDataDirectoryError: the files do not belong together, or belong to another member.
         WALError, BackendError: a file cannot be opened, is corrupt, or is in use.
     """
     with ExitStack() as stack:
@@ -215,7 +215,7 @@ async def _open_data_dir(
 def _open_wal_from_start(
     wal_path: Path, database: Path, *, no_fsync: bool
 ) -> tuple[WAL, ReadResult, SnapshotRecord]:
-    """Open the log at its first entry, to fill an empty database. Raises DamagedDatabase."""
+    """Open the log at its first entry, to fill an empty database. Raises UnusableDatabaseError."""
     try:
         verify_complete_history(wal_path)
         return *open_log(wal_path, INITIAL_SNAPSHOT, unsafe_no_fsync=no_fsync), INITIAL_SNAPSHOT
@@ -246,7 +246,7 @@ def _unapplied_committed_entries(storage: MemoryStorage, applied: Index) -> list
 
 
 def _read_applied_index_and_term(files: _OpenDataDir) -> tuple[Index, Term]:
-    """Return the index and term of the last applied entry. Raises DamagedDatabase."""
+    """Return the index and term of the last applied entry. Raises UnusableDatabaseError."""
     with wrap_corruption_errors(files.backend):
         return read_consistent_index(files.backend)
 
@@ -284,7 +284,7 @@ async def _finish_snapshot_install(files: _OpenDataDir) -> None:
 
 def _load_membership(config: ServerConfig, files: _OpenDataDir) -> RaftCluster:
     """Create the cluster from its ids, which are in the metadata of the log, and its members, which
-    are in the database. Raises BadDataDirectory."""
+    are in the database. Raises BadDataDirectoryError."""
     metadata = pb.Metadata.FromString(files.log.metadata)
     local = MemberID(metadata.NodeID)
     cluster = RaftCluster(
@@ -324,8 +324,8 @@ def _load_membership(config: ServerConfig, files: _OpenDataDir) -> RaftCluster:
 
 
 def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, applied: Index) -> None:
-    """Raise BadDataDirectory unless the last applied entry is between the snapshot and the end of
-    the log.
+    """Raise BadDataDirectoryError unless the last applied entry is between the snapshot and the end
+    of the log.
 
     With a snapshot at entry 100 and a log that ends at 150, ``applied`` must be between 100 and
     150. An entry is synced before it is applied, and a snapshot covers only what the backend has
@@ -366,13 +366,14 @@ def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, appli
     term, _, commit = state
     if state != EMPTY_HARD_STATE and (commit > last_index or (entries and term < entries[-1].term)):
         raise LogLossError(
-            f"the log ends at entry {last_index} in term {entries[-1].term if entries else 0}, but its"
-            f" last state is from term {term} and has the commit index {commit}"
+            f"the log ends at entry {last_index} in term {entries[-1].term if entries else 0}, but"
+            f" its last state is from term {term} and has the commit index {commit}"
         )
     path = files.backend.path
     if applied < snapshot_index:
         raise UnusableDatabaseError(
-            f"the database {path} ends at entry {applied}, before the snapshot at entry {snapshot_index}"
+            f"the database {path} ends at entry {applied}, before the snapshot at entry"
+            f" {snapshot_index}"
         )
     # The log starts at entry 1 even if the member's initial data came from a backup.
     can_replay = files.manifest.data.can_replay_log(config.max_learners)

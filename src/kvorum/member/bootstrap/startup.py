@@ -58,7 +58,8 @@ async def bootstrap(
     repeated.
 
     Raises:
-        BadDataDirectory, BadInitialCluster, CannotJoin, DiscoveryFailed: the member cannot run with
+        BadDataDirectoryError, BadInitialClusterError, ClusterJoinError, DiscoveryError: the member
+        cannot run with
             this directory, these settings, or this cluster.
         WALError, BackendError: a file cannot be opened, is corrupt, or is in use.
     """
@@ -125,8 +126,8 @@ def _clear_rejoin_request(config: ServerConfig, manifest: DataDirManifest) -> No
 
 
 def _reject_managed_directory(config: ServerConfig) -> None:
-    """Raise BadDataDirectory for a directory of ``kvorum up`` or ``embed.join``. Their data is one
-    level deeper, and a new, empty member would make it look lost."""
+    """Raise BadDataDirectoryError for a directory of ``kvorum up`` or ``embed.join``. Their data is
+    one level deeper, and a new, empty member would make it look lost."""
     directory = Path(config.data_dir)
     if os.path.exists(directory / "kvorumctl.env") and not os.path.exists(config.member_dir):
         owner = "embed.join" if os.path.exists(directory / "copy.json") else "`kvorum up`"

@@ -253,11 +253,12 @@ class Lessor:
         """Renew a lease for its full duration, and return that duration.
 
         Raises:
-            NotPrimary: only the primary can renew leases.
+            NotPrimaryError: only the primary can renew leases.
             errors.LeaseNotFound: the lease does not exist.
-            LeaseExpired: it is too late. Use `call_when_revoked` to respond when the lease is
+            LeaseExpiredError: it is too late. Use `call_when_revoked` to respond when the lease is
                 revoked.
-            CheckpointFirst: the lease has a checkpoint, which must be reset to 0 first.
+            CheckpointResetRequiredError: the lease has a checkpoint, which must be reset to 0
+                first.
         """
         if not self.primary:
             raise NotPrimaryError
@@ -288,9 +289,9 @@ class Lessor:
     def call_when_revoked(self, id: LeaseID, callback: RevokeCallback) -> None:
         """Call ``callback`` with errors.LeaseNotFound once an expired lease has been revoked.
 
-        If this member stops being the primary first, the error is NotPrimary. If either has already
-        happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests if too
-        many renewals are waiting for this lease.
+        If this member stops being the primary first, the error is NotPrimaryError. If either has
+        already happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests
+        if too many renewals are waiting for this lease.
         """
         if not self.primary or id not in self._leases:
             callback(errors.LeaseNotFound() if self.primary else NotPrimaryError())
@@ -467,7 +468,7 @@ class Lessor:
     def demote(self) -> None:
         """Stop being the primary.
 
-        Leases no longer expire here. Renewals that wait for a revocation fail with NotPrimary.
+        Leases no longer expire here. Renewals that wait for a revocation fail with NotPrimaryError.
         """
         self.primary = False
         self._granted.clear()

@@ -25,7 +25,7 @@ class UnsupportedClusterVersionError(ValueError):
 
 
 def check_version_supported(text: str) -> None:
-    """Raise FutureVersion if this member does not support a cluster version."""
+    """Raise UnsupportedClusterVersionError if this member does not support a cluster version."""
     version = parse_version(text)
     if version is None or version > MAX_SUPPORTED_VERSION:
         raise UnsupportedClusterVersionError(
@@ -69,8 +69,8 @@ class RaftCluster:
     def restore(self) -> None:
         """Replace everything with the content of the backend.
 
-        Raises ValueError if a record is invalid, and FutureVersion if this member is too old for
-        the cluster.
+        Raises ValueError if a record is invalid, and UnsupportedClusterVersionError if this member
+        is too old for the cluster.
         """
         self.members.clear()
         self.removed.clear()
@@ -250,7 +250,7 @@ class RaftCluster:
     def set_version(self, version: str) -> None:
         """Store the cluster version that the leader has proposed.
 
-        Raises FutureVersion if this member is too old for that version.
+        Raises UnsupportedClusterVersionError if this member is too old for that version.
         """
         # Check the version before storing it, because a member that does not support it must stop
         # with a clear error.

@@ -76,7 +76,7 @@ def decide_cluster_version(
         servers: the releases of all members, with None for those that did not respond.
         target: the target of the current downgrade, or None if there is none.
 
-    Raises InvalidDowngrade if the target is not the version just below.
+    Raises InvalidDowngradeError if the target is not the version just below.
     """
     versions = list(servers)
     reported = [version for version in versions if version is not None]

@@ -3,7 +3,7 @@
 The work is done in small steps, with pauses for other work, in four phases:
 
 1. The index is written to its file. Then a thread searches it for revisions that need not be kept
-   (``stored.scan_superseded_revisions``).
+   (``disk_index.scan_superseded_revisions``).
 2. A thread computes the compaction's hash, from a view that was created before any deletion.
 3. The revisions are deleted from the backend in order, with a commit after each batch. The last
    batch also contains the marker ``finishedCompactRev``.

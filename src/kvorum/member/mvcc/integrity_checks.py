@@ -23,7 +23,7 @@ ROWS_PER_STEP: Final = 1000
 
 def iter_corrupt_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
     """Yield the revisions whose records have wrong checksums. This needs no index. Raises
-    CorruptError."""
+    CorruptDatabaseError."""
     for revs in _iter_committed_revisions(reader):
         yield [rev for rev in revs if reader.is_record_corrupt(rev)]
 
@@ -35,7 +35,8 @@ def list_corrupt_revisions(reader: BackendReader) -> list[bytes]:
 
 def compute_content_checksum(store: StoreReader) -> int:
     """Return a checksum of all records that a client can read, at any revision. It does not depend
-    on how far a compaction has progressed. This blocks. Raises CorruptError, CorruptRecord."""
+    on how far a compaction has progressed. This blocks. Raises CorruptDatabaseError,
+    CorruptRecordError."""
     oldest, checksum = max(store.compact_rev, 1), 0
     for revs in store.iter_revision_batches(b"\0", OPEN_RANGE_END, oldest, ROWS_PER_STEP):
         for rev in revs:
@@ -59,8 +60,9 @@ def check_store_integrity(store: StoreReader) -> Iterator[None]:
     """Check everything except the checksums of records. Corrupt records are reported and skipped.
 
     Raises:
-        CorruptError: the database is corrupt.
-        Mismatch, DamagedFile: the index is wrong, or the database has lost a compacted record.
+        CorruptDatabaseError: the database is corrupt.
+        Mismatch, CorruptIndexFileError: the index is wrong, or the database has lost a compacted
+        record.
     """
     store.reader.verify_bucket_checksums()
     yield

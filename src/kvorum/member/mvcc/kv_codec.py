@@ -17,12 +17,14 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from kvorum.pb.varint import SHORT_VARINTS, VARINT_PREFIXES
-from kvorum.pb.wire_encoding import encode_int64_varint, encode_varint
+from kvorum.pb.varint import (
+    SHORT_VARINTS,
+    VARINT_PREFIXES,
+    encode_int64_varint,
+    encode_varint,
+    read_varint,
+)
 
-# Compiled code finds names in its own module faster than imported ones.
-_SHORT_VARINTS: Final = SHORT_VARINTS
-_LOW14_VARINTS: Final = VARINT_PREFIXES
 # Encoded numbers with their tags: the length of a key, the version, and the length of a value.
 # These lists are created at every start, so they cover only common values.
 _KEY_PREFIXES: Final = [b"\x0a" + v for v in SHORT_VARINTS[:1024]]
@@ -52,7 +54,7 @@ def encode_key_value(
     # Most revisions take three or four bytes, which two lookups provide without a function call.
     use_tables = 1 << 14 <= mod < 1 << 28
     mod_bytes = (
-        _LOW14_VARINTS[mod & 0x3FFF] + _SHORT_VARINTS[mod >> 14]
+        VARINT_PREFIXES[mod & 0x3FFF] + SHORT_VARINTS[mod >> 14]
         if use_tables
         else encode_varint(mod)
     )
@@ -91,25 +93,6 @@ def encode_tombstone_prefix(size: int) -> bytes:
 def encode_tombstone(key: bytes) -> bytes:
     """Encode the record for deleting ``key``."""
     return encode_tombstone_prefix(len(key)) + key
-
-
-def read_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the number at ``offset``, and the offset after it.
-
-    Raises IndexError if the data ends inside the number.
-    """
-    byte = data[offset]
-    if byte < 0x80:
-        return byte, offset + 1
-    # Each further byte contains the next seven bits.
-    number, shift = byte & 0x7F, 7
-    while True:
-        offset += 1
-        byte = data[offset]
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return number, offset + 1
-        shift += 7
 
 
 def decode_key(record: bytes) -> bytes:

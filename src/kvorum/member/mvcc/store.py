@@ -271,7 +271,7 @@ class Store(StoreReader):
         If the hash of a compaction at `rev` is saved, this returns it. Its ``compact_rev`` is
         the revision of the previous compaction. Raises errors.Compacted if `rev` is lower than the
         compaction revision, errors.FutureRev if it is higher than the newest revision, and
-        errors.DamagedRecord.
+        errors.CorruptRecord.
         """
         while True:
             try:

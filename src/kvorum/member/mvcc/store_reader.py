@@ -154,7 +154,7 @@ class StoreReader:
         Raises:
             errors.FutureRev: `rev` is higher than the newest revision.
             errors.Compacted: `rev` is lower than the compaction revision.
-            LargeRead: the records have more than `MAX_READ_BYTES` bytes.
+            ReadTooLargeError: the records have more than `MAX_READ_BYTES` bytes.
         """
         # Most reads request the current value of a single key.
         if not end and rev <= 0:
@@ -204,7 +204,7 @@ class StoreReader:
     def read_records(self, revs: Sequence[bytes]) -> list[bytes]:
         """Return the records of revisions.
 
-        Raises LargeRead if they have more than `MAX_READ_BYTES` bytes.
+        Raises ReadTooLargeError if they have more than `MAX_READ_BYTES` bytes.
         """
         # If this many copies of the largest record are within the limit, there is no need to check
         # any sizes.
@@ -263,7 +263,8 @@ class StoreReader:
         self, previous: bytes, last: int, compact_rev: int
     ) -> Iterator[KeyValuePair]:
         """Iterate over the records after the revision ``previous``, up to the main revision
-        ``last``. Raises CorruptError if any are missing that are newer than ``compact_rev``."""
+        ``last``. Raises CorruptDatabaseError if any are missing that are newer than
+        ``compact_rev``."""
         start = previous + b"\0" if previous else b""
         for item in self.reader.scan(Bucket.KEY, start, rev_lower_bound(last + 1)):
             if not is_valid_next_revision(previous, item[0], compact_rev):

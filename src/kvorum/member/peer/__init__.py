@@ -1,6 +1,6 @@
 """Communication between members: etcd's protocol for raft messages, "rafthttp", over HTTP/1.1.
 
-Read ``interface`` first, the contract between a member and its transport. Then read ``rafthttp``,
-the transport; ``peers``, its connections to another member; ``handshake`` and the codecs, the wire
-format; and ``create_http_handler``, which serves requests on the peer port.
+Read ``transport_interface`` first, the contract between a member and its transport. Then read
+``rafthttp``, the transport; ``peers``, its connections to another member; ``handshake`` and the
+codecs, the wire format; and ``create_http_handler``, which serves requests on the peer port.
 """

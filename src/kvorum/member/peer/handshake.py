@@ -63,7 +63,7 @@ class StreamKind(Enum):
 
 class HistoryID(NamedTuple):
     """Identifies a cluster's history. Unlike the cluster ID, it changes with every restore.
-    `repair.history` explains the fields. A field is 0 if it is unknown."""
+    `repair.cluster_lineage` explains the fields. A field is 0 if it is unknown."""
 
     origin: int = 0
     first_revision: int = 0

@@ -17,7 +17,6 @@ from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.protobuf_wire import (
     encode_bytes_field,
     encode_uint_field,
-    encode_varint,
     iter_fields,
     read_repeated_uints,
     read_varint,
@@ -38,7 +37,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.pb.varint import SHORT_VARINTS, VARINT_PREFIXES
+from kvorum.pb.varint import MAX_VARINT_BYTES, SHORT_VARINTS, VARINT_PREFIXES, encode_varint
 
 _E = TypeVar("_E", bound=IntEnum)
 
@@ -64,8 +63,6 @@ def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
 # Consecutive entries usually differ only in the lower 14 bits of the index, which are the first two
 # bytes of its varint. These two bytes come from a table, and the bytes around them from a cache.
 
-# Compiled code finds names in its own module faster than imported ones.
-_LOW14: Final = VARINT_PREFIXES
 # The tag and length of an entry's data, by its length in bytes.
 _DATA_PREFIXES: Final = [b"\x22" + length for length in SHORT_VARINTS[: 1 << 12]]
 
@@ -105,7 +102,7 @@ def encode_entry(entry: Entry) -> bytes:
         )
     else:
         prefix, suffix = _entry_headers[entry.type, entry.term, index >> 14]
-        header = prefix + _LOW14[index & 0x3FFF] + suffix
+        header = prefix + VARINT_PREFIXES[index & 0x3FFF] + suffix
     data = entry.data
     if not data:
         return header
@@ -131,7 +128,7 @@ def decode_expected_entry(buf: bytes, start: int, end: int, term: int, index: in
         header = b"\x08\x00\x10%b\x18%b\x22" % (encode_varint(term), encode_varint(index))
     else:
         prefix, suffix = _entry_headers[0, term, index >> 14]
-        header = prefix + _LOW14[index & 0x3FFF] + suffix + b"\x22"
+        header = prefix + VARINT_PREFIXES[index & 0x3FFF] + suffix + b"\x22"
     if start < end and buf[start] == 0x10:  # etcd 3.7 omits the type if it is 0
         header = header[2:]
     pos = start + len(header)
@@ -376,7 +373,6 @@ _INT_FIELDS: Final = {
 _ID_FIELDS: Final = {0x10: "to", 0x18: "from_"}
 _TYPE_TAG: Final = 0x08
 _ENTRIES_TAG: Final = 0x3A
-_MAX_VARINT_BYTES: Final = 10
 
 
 class _MemberIDCache(dict[bytes, tuple[int, int]]):
@@ -436,9 +432,9 @@ def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Messag
 def _read_member_id(buf: bytes, pos: int, end: int) -> tuple[int, int]:
     """Return the member ID at ``pos``, and the position after it."""
     # The cache key is ten bytes long, but fewer bytes remain in the message.
-    if pos + _MAX_VARINT_BYTES > end:
+    if pos + MAX_VARINT_BYTES > end:
         return read_varint(buf, pos, end)
-    value, length = _member_ids[buf[pos : pos + _MAX_VARINT_BYTES]]
+    value, length = _member_ids[buf[pos : pos + MAX_VARINT_BYTES]]
     return value, pos + length
 
 

@@ -12,11 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.member.raft.types import NO_LIMIT, Entry
-
-
-def varint_size(value: int) -> int:
-    """Return the size of ``value`` as a varint, in bytes."""
-    return (value.bit_length() + 6) // 7 or 1
+from kvorum.pb.varint import varint_size
 
 
 def entry_size(entry: Entry) -> int:

@@ -197,7 +197,7 @@ class Progress:
             return False
         self.match = index
         # A member may acknowledge its commit index, which can be higher than what this leader has
-        # sent (`following.on_append`).
+        # sent (`follower.on_append`).
         if self.next <= index:
             self.next = Index(index + 1)
         assert self.match < self.next, (self.match, self.next)

@@ -10,28 +10,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.member.raft.errors import DecodeError
+from kvorum.pb.varint import encode_varint, read_bounded_varint
 
 _WIRE_VARINT, _WIRE_BYTES = 0, 2
 _FIXED_SIZES: Final = {1: 8, 5: 4}  # size in bytes by wire type
 _MASK64: Final = (1 << 64) - 1
-
-
-def encode_varint(value: int) -> bytes:
-    """Encode ``value`` (0 to 2**64 - 1) in groups of seven bits, lowest first."""
-    # A negative index into ``_ONE_BYTE_VARINTS`` would return the wrong byte.
-    assert value >= 0, value
-    if value < 0x80:
-        return _ONE_BYTE_VARINTS[value]
-    # Member IDs take up to ten bytes. Joining ten separate pieces would take three times as long.
-    out = bytearray()
-    while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
-
-
-_ONE_BYTE_VARINTS: Final = tuple(bytes((value,)) for value in range(0x80))
 
 
 def read_varint(buf: bytes, pos: int, end: int) -> tuple[int, int]:
@@ -39,16 +22,10 @@ def read_varint(buf: bytes, pos: int, end: int) -> tuple[int, int]:
     # Most numbers are below 128 and take one byte.
     if pos < end and buf[pos] < 0x80:
         return buf[pos], pos + 1
-    value = shift = 0
-    # Ten bytes are enough for 64 bits. A longer varint is either corrupt or an attack.
-    while pos < end and shift < 70:
-        byte = buf[pos]
-        pos += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value & _MASK64, pos
-        shift += 7
-    raise DecodeError("bad varint")
+    value, pos = read_bounded_varint(buf, pos, end)
+    if value < 0:
+        raise DecodeError("bad varint")
+    return value & _MASK64, pos
 
 
 WireField = tuple[int, int, int, int]

@@ -161,7 +161,7 @@ def _on_append_rejected(r: Raft, m: Message, pr: Progress) -> None:
     The response to a probe at 9 contains the hint (6, term 2). The leader skips its entries of
     terms 5 and 3, so the next probe is at 1. This takes at most one probe for each term in the
     leader's log. Before it responds, the follower skips its own entries in the same way
-    (``following.on_append``), which helps if it has a long tail of entries with later terms than
+    (``follower.on_append``), which helps if it has a long tail of entries with later terms than
     the leader's.
     """
     r.logger.debug(

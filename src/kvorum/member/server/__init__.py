@@ -8,5 +8,5 @@ between members. `bootstrap` opens or creates a data directory, and `cluster` ha
 between members other than Raft's messages.
 
 `server` starts and stops a member. `wiring` creates its components (listed in `components`), and
-`events` passes events between them.
+`event_dispatcher` passes events between them.
 """

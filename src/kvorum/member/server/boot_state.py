@@ -159,6 +159,6 @@ def make_missing_wal_error(database: Path, wal_dir: Path) -> LogLossError:
     """Return the error for a database without its log. The member must not start a new log, because
     it would forget votes and entries that the other members have counted."""
     return LogLossError(
-        f"{database} contains a database, but there is no log in {wal_dir}. If the log is elsewhere,"
-        " pass its directory as --wal-dir"
+        f"{database} contains a database, but there is no log in {wal_dir}. If the log is"
+        " elsewhere, pass its directory as --wal-dir"
     )

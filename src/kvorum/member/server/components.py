@@ -1,4 +1,4 @@
-"""The components of a server, grouped by purpose. They are created in `assembly`."""
+"""The components of a server, grouped by purpose. They are created in `wiring`."""
 
 from __future__ import annotations
 

@@ -303,7 +303,7 @@ class EventDispatcher:
         database that the leader has sent.
 
         Raises:
-            BadDataDirectory: the database is older than the snapshot's index.
+            BadDataDirectoryError: the database is older than the snapshot's index.
         """
         state = self._state
         meta = snapshot.metadata

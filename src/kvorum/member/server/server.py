@@ -1,4 +1,4 @@
-"""Starts, runs and stops one member. Its components are created in `assembly`."""
+"""Starts, runs and stops one member. Its components are created in `wiring`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from kvorum.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.http2.server.http_messages import HttpHandler
 from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.backend import BackendError, CorruptRecordError
-from kvorum.member.ipc.exit_report import EXIT_REPORT_PATH as EXIT_REPORT_PATH
+from kvorum.member.ipc.exit_report import EXIT_REPORT_PATH
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.transport_interface import TransportFactory
 from kvorum.member.server import wiring
-from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS as AUTH_TICK_SECONDS
+from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS
 from kvorum.member.server.authn.token_provider import (
-    KEY_RELOAD_INTERVAL_SECONDS as KEY_RELOAD_INTERVAL_SECONDS,
+    KEY_RELOAD_INTERVAL_SECONDS,
 )
 from kvorum.member.server.boot_state import BootState
 from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
@@ -36,12 +36,12 @@ from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.event_dispatcher import EventDispatcher
 from kvorum.member.server.maintenance.lease_expiry import (
-    EXPIRY_INTERVAL_SECONDS as EXPIRY_INTERVAL_SECONDS,
+    EXPIRY_INTERVAL_SECONDS,
 )
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
 from kvorum.member.server.sidecar.supervisor import (
-    REPORT_INTERVAL_SECONDS as REPORT_INTERVAL_SECONDS,
+    REPORT_INTERVAL_SECONDS,
 )
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
 from kvorum.member.server.task_manager import TaskManager
@@ -159,7 +159,7 @@ class Server:
 
     async def check_log_with_peers(self) -> None:
         """Ask the other members whether this one may take part under its ID. Call this before
-        `start`. Raises LostLog or BadDataDirectory, and then the server is stopped."""
+        `start`. Raises LogLossError or BadDataDirectoryError, and then the server is stopped."""
         try:
             await self.repair.check_log_with_peers()
         except StartError as error:
@@ -273,7 +273,7 @@ class Server:
         that case ``files`` stay open, as after a crash, and no acknowledged write is lost.
 
         Raises:
-            WriteFailed: the disk did not respond within `WAL_DRAIN_TIMEOUT_SECONDS`.
+            WALWriteError: the disk did not respond within `WAL_DRAIN_TIMEOUT_SECONDS`.
         """
         drained = asyncio.Event()
         # The writer works in order, so this empty job finishes after all earlier writes.

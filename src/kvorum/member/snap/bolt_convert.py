@@ -52,7 +52,8 @@ def convert_bolt_to_backend(
         BoltError: the source is not a valid bolt file, or contains something that etcd never
         writes.
         FileExistsError: ``target`` already exists.
-        OpenError, CommitError, OSError: the source cannot be read, or the target cannot be written.
+        DatabaseOpenError, CommitError, OSError: the source cannot be read, or the target cannot be
+        written.
     """
     with BoltFile(source) as file:
         reader = _ValidatingBoltReader(file, progress)

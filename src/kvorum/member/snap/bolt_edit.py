@@ -30,7 +30,7 @@ def update_bolt_buckets(path: Path, changes: Mapping[Bucket, BucketWrites]) -> N
     """Apply ``changes`` to the buckets of the file at ``path``, creating buckets if necessary.
 
     Each changed bucket is read and rewritten completely. Raises BoltError if the file is corrupt,
-    BoltLocked if it is in use, and OSError.
+    BoltLockedError if it is in use, and OSError.
     """
     with BoltFile(path, exclusive=True) as file:
         # The other buckets keep their pages, and the new root refers to them like the old one.

@@ -174,7 +174,8 @@ class Decoder:
             raise
 
     def _check_length_word(self, body: bytes, length: int) -> None:
-        """Raise CorruptLog if a record is intact, but its length word contains a different length.
+        """Raise CorruptLogError if a record is intact, but its length word contains a different
+        length.
 
         An interrupted write cannot cause this, because it leaves either the word or zeros in a
         sector. Therefore the data after this record was also written, and `repair` would delete it.

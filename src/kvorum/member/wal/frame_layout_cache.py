@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvorum.member.raft.protobuf_wire import encode_varint
 from kvorum.member.wal.record import FRAME_HEADER_SIZE, decode_length_word, encode_length_word
+from kvorum.pb.varint import encode_varint
 
 MIN_FIVE_BYTE_CRC: Final = 1 << 28
 """The smallest checksum whose varint takes five bytes."""

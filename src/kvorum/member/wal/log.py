@@ -303,7 +303,7 @@ class WAL:
 
         Raises `WALWriteError`, like `write_all`.
         """
-        assert not self._pending, f"{len(self._pending)} chunks came after `begin`"
+        assert not self._pending, f"{len(self._pending)} chunks came after `begin_external_sync`"
         if self.write_error is not None:
             raise self.write_error
         if error is not None:
@@ -475,7 +475,7 @@ class WAL:
     def _pwrite(self, segment: Segment, data: bytes, offset: int) -> None:
         """Write ``data`` at ``offset``, and measure the time.
 
-        Raises WriteFailed if some of the data was not written.
+        Raises WALWriteError if some of the data was not written.
         """
         started_at = time.perf_counter()
         written = os.pwrite(segment.fd, data, offset)

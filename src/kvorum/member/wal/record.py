@@ -21,8 +21,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from google_crc32c import extend
 
-from kvorum.member.raft.protobuf_wire import encode_varint, read_varint
+from kvorum.member.raft.protobuf_wire import read_varint
 from kvorum.pb import walpb
+from kvorum.pb.varint import encode_varint
 
 FRAME_HEADER_SIZE: Final = 8
 SECTOR_SIZE: Final = 512

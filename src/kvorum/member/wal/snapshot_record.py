@@ -8,9 +8,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common.types import Index, Term
 from kvorum.member.raft import codec
-from kvorum.member.raft.protobuf_wire import encode_varint
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfState, SnapshotMetadata
 from kvorum.pb import walpb
+from kvorum.pb.varint import encode_varint
 
 
 class SnapshotRecord(NamedTuple):

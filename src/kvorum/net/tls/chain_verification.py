@@ -18,7 +18,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID
 
 _SAFE_HASHES: Final = (hashes.SHA256, hashes.SHA384, hashes.SHA512, type(None))
 """None is for signature algorithms with a built-in hash, such as Ed25519."""
-_SUPPORTED_EXTENSIONS: Final = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage)
 _NETSCAPE_TYPE: Final = x509.ObjectIdentifier("2.16.840.1.113730.1.1")
 
 

@@ -44,7 +44,7 @@ class AsyncPartitions:
     never interrupts its work. Partitions move only when that makes the shares more even. If a
     worker dies, its partitions become free after ``ttl`` seconds.
 
-    A worker that freezes for longer than ``ttl`` may continue without its partitions; `Place`
+    A worker that freezes for longer than ``ttl`` may continue without its partitions; `Claim`
     explains how to prevent late writes. All workers must use the same `count`, which can be up to
     1,024. Do not create other keys that start with ``name + "/"``.
     """

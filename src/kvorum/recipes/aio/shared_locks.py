@@ -34,7 +34,7 @@ class AsyncSemaphore:
     def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
         self._db = check_client_type(db)
         self._name = check_nonempty_str("name", name)
-        self._permits = check_int("places", permits, 1)
+        self._permits = check_int("permits", permits, 1)
 
     def take(
         self,

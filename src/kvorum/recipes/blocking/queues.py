@@ -52,7 +52,7 @@ class Queue(Generic[V]):
     dies, after ``ttl`` seconds. Jobs are taken in the order in which they were added.
 
     A job can be done twice, for example if a worker freezes for longer than ``ttl``. Make sure that
-    this does no harm, or prevent late writes as described in `Place`. A job that always fails is
+    this does no harm, or prevent late writes as described in `Claim`. A job that always fails is
     retried forever, so check ``job.attempt``.
 
     With a `typed` client, jobs are objects of that type.

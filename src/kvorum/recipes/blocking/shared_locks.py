@@ -36,7 +36,7 @@ class Semaphore:
     def __init__(self, db: Client[Any], name: str, permits: int) -> None:
         self._db = check_client_type(db)
         self._name = check_nonempty_str("name", name)
-        self._permits = check_int("places", permits, 1)
+        self._permits = check_int("permits", permits, 1)
 
     def take(
         self,

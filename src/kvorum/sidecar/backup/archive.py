@@ -248,7 +248,7 @@ class Archive:
     async def download(self, backup: BackupObject, target: Path) -> None:
         """Download an object to a new file. The result is decrypted but still compressed.
 
-        Raises DamagedBackup, or ArchiveError if the archive does not respond.
+        Raises CorruptBackupError, or ArchiveError if the archive does not respond.
         """
         with create_private_file(target) as file:
             await self._read_and_verify(backup, file.write)
@@ -263,8 +263,8 @@ class Archive:
     async def _read_and_verify(
         self, backup: BackupObject, on_chunk: Callable[[Any], object]
     ) -> None:
-        """Call ``on_chunk`` with each chunk, in a thread. Raises DamagedBackup at the end if the
-        content does not match the checksums in the name."""
+        """Call ``on_chunk`` with each chunk, in a thread. Raises CorruptBackupError at the end if
+        the content does not match the checksums in the name."""
         if not backup.size:
             raise CorruptBackupError(backup, "it is empty")
         checksums = ChecksumAccumulator()

@@ -127,7 +127,8 @@ class ClientBackupSource:
         self._last_revision = current if end is None else end.revision
         if self._last_revision > current:
             raise HistoryGapError(
-                f"the backups reach revision {self._last_revision}, but the cluster is only at {current}"
+                f"the backups reach revision {self._last_revision}, but the cluster is only at"
+                f" {current}"
             )
         # The last revision is read again to check that the cluster still has the same history.
         self._watch_revision = self._last_revision - 1
@@ -237,8 +238,8 @@ class ClientBackupSource:
         Return early if many changes are pending: they have to be taken first, because the watch may
         be paused until then (`MAX_PENDING_BYTES`)."""
         watch, read_task = self._watch, self._read_task
-        assert watch is not None, "follow was not called"
-        assert read_task is not None, "follow was not called"
+        assert watch is not None, "start_collecting was not called"
+        assert read_task is not None, "start_collecting was not called"
         try:
             async with asyncio.timeout(PROGRESS_TIMEOUT_SECONDS) as timeout:
                 while watch.received_revision < revision and not (

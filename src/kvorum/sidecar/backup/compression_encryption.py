@@ -68,7 +68,8 @@ def check_free_space(file: IO[bytes]) -> None:
     disk = os.fstatvfs(file.fileno())
     if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
         raise BackupError(
-            f"not enough disk space for {file.name}: at least {MIN_FREE_BYTES >> 20} MiB must stay free"
+            f"not enough disk space for {file.name}: at least {MIN_FREE_BYTES >> 20} MiB must stay"
+            " free"
         )
 
 

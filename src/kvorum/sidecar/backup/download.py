@@ -156,5 +156,5 @@ class BackupDownloader:
 
 
 def _verify_increment_file(path: Path, backup: BackupObject) -> None:
-    """Raises DamagedBackup if the content of a file does not match its name."""
+    """Raises CorruptBackupError if the content of a file does not match its name."""
     IncrementReader(path, backup).read_metadata()

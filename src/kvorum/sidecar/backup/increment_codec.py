@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from kvorum.common.types import KeyValuePair
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
 from kvorum.pb import backuppb as pb
+from kvorum.pb.varint import MAX_VARINT_BYTES, read_bounded_varint
 from kvorum.sidecar.backup.compression_encryption import (
     iter_decompressed_chunks,
     open_compressed_writer,
@@ -195,13 +196,12 @@ def _read_varint(data: bytearray, offset: int) -> tuple[int, int]:
     value = data[offset]
     if value < 0x80:
         return value, offset + 1
-    value &= 0x7F
-    for shift in range(7, 70, 7):
-        offset += 1
-        byte = data[offset]
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, offset + 1
+    encoded = bytes(data[offset : offset + MAX_VARINT_BYTES])
+    value, size = read_bounded_varint(encoded, 0, len(encoded))
+    if value >= 0:
+        return value, offset + size
+    if size < MAX_VARINT_BYTES:
+        raise IndexError("the data ends inside a varint")
     raise ValueError("its changes cannot be decoded")
 
 

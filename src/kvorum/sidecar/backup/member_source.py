@@ -101,7 +101,7 @@ class MemberBackupSource:
         self.stop_collecting()
         # Otherwise, a member that is not up to date would conclude that the archive has a different
         # history.
-        reason = await self._call_server("fresh")
+        reason = await self._call_server("wait_until_up_to_date")
         if reason:
             raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
         store = await self._context.files.refresh()
@@ -130,7 +130,7 @@ class MemberBackupSource:
             ) from None
 
     async def _check_not_compacted(self, after: int) -> None:
-        """Raises Missed if a revision later than ``after`` may have been deleted."""
+        """Raises HistoryGapError if a revision later than ``after`` may have been deleted."""
         compacted = await self._call_server("compacted")
         if compacted > after:
             raise HistoryGapError(

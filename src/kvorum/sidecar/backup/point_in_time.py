@@ -85,8 +85,8 @@ async def resolve_restore_point(
     ]
     if older:
         raise NoMatchingBackupError(
-            f"{format_time(time)} UTC occurred twice, because a clock was set back. Specify a revision"
-            f" instead, from {min(older)} to {revision}"
+            f"{format_time(time)} UTC occurred twice, because a clock was set back. Specify a"
+            f" revision instead, from {min(older)} to {revision}"
         )
     later = _find_first_increment_after(timeline, time, revision)
     if later is not None:
@@ -103,8 +103,8 @@ def _find_first_increment_after(
     timeline: Timeline, time: float, revision: int
 ) -> BackupObject | None:
     """Return the first changes after a time, or None if there are none. They contain everything
-    after revision ``revision`` that was written by then. Raises NotCovered if these changes are
-    missing."""
+    after revision ``revision`` that was written by then. Raises NoMatchingBackupError if these
+    changes are missing."""
     after = sorted(
         (backup for backup in timeline.changes if backup.time > time),
         key=lambda backup: backup.time,
@@ -116,6 +116,6 @@ def _find_first_increment_after(
         if backup.after <= revision < backup.last:
             return backup
     raise NoMatchingBackupError(
-        f"the backups do not cover {format_time(time)} UTC: revisions {revision + 1} to {after[0].after}"
-        f" are missing. Try --at {revision}"
+        f"the backups do not cover {format_time(time)} UTC: revisions {revision + 1} to"
+        f" {after[0].after} are missing. Try --at {revision}"
     )

@@ -72,7 +72,7 @@ MAX_UNSIGNED_LISTED: Final = 100_000
 """Maximum number of unsigned backups to list when deleting old ones. If there are more, all
 unsigned backups are kept."""
 KEY_DIRECTORY: Final = "key"
-"""A directory, because earlier versions delete unknown files here."""
+"""A directory, because unknown files here are deleted."""
 
 lg = get_logger()
 
@@ -110,7 +110,7 @@ class BackupSource(Protocol):
 
     async def start_collecting(self, end: TimelineEnd | None) -> None:
         """Start collecting changes after the end of a timeline, or from now on if ``end`` is None.
-        Raises Missed."""
+        Raises HistoryGapError."""
 
     async def take_changes(self) -> ChangeBatch:
         """Return the changes since the last call. After Missed, `start_collecting` must be called
@@ -351,7 +351,7 @@ class BackupScheduler:
     async def _list_archive(self) -> BackupListing:
         """List the archive, after making sure that it has an endorsement of the signing key."""
         cluster, signer = self._source.cluster, self.archive.signer
-        assert signer is not None, "_find_key was not called"
+        assert signer is not None, "_load_signing_key was not called"
         for endorser in (signer, self._local_key):
             if endorser is not None:
                 await publish_key_endorsement(self.archive, cluster, signer.public_key, endorser)
@@ -566,7 +566,7 @@ class BackupScheduler:
         # the store's time, so that backups do not seem older than they are.
         now = min(self._unix_time(), listing.last_stored_at or inf)
         expired = await asyncio.to_thread(find_expired_backups, all_timelines, retention, now)
-        # Unsigned backups are from earlier versions, or from anyone. They are treated separately,
+        # Anyone may have written the unsigned backups. They are treated separately,
         # so that they never displace signed ones. Backups signed by others are left alone.
         if not listing.omitted_count:
             without_signature = [backup for backup in listing.unsigned if not backup.signer]

@@ -140,8 +140,8 @@ def detect_cluster_id_conflict(timelines: Sequence[Timeline], since: float = 0.0
         if end > max(start + MAX_OVERLAP_SECONDS, since):
             return (
                 f"two clusters with the id {timeline.cluster:x} wrote to this archive from"
-                f" {format_time(start)} to {format_time(end)} UTC, in the timelines {longest.name} and"
-                f" {timeline.name}"
+                f" {format_time(start)} to {format_time(end)} UTC, in the timelines {longest.name}"
+                f" and {timeline.name}"
             )
         longest = max(longest, timeline, key=lambda timeline: timeline.end_time)
     return ""
@@ -167,7 +167,7 @@ def find_restore_chain(timeline: Timeline, revision: int) -> RestoreChain:
 
     Newer full backups are tried first, because they need fewer changes.
 
-    Raises NotCovered if no full backup is followed by all changes up to the revision.
+    Raises NoMatchingBackupError if no full backup is followed by all changes up to the revision.
     """
     last_covered = 0
     for full in reversed(timeline.fulls):
@@ -188,8 +188,8 @@ def find_restore_chain(timeline: Timeline, revision: int) -> RestoreChain:
     later = [backup.last for backup in timeline.fulls if backup.last > last_covered]
     suffix = f", and continue at {min(later)}" if later else ""
     raise NoMatchingBackupError(
-        f"revision {revision} is not in the backups: they end at revision {last_covered}{suffix}. Try --at"
-        f" {last_covered}"
+        f"revision {revision} is not in the backups: they end at revision {last_covered}{suffix}."
+        f" Try --at {last_covered}"
     )
 
 
@@ -214,7 +214,7 @@ def find_timeline_by_revision(timelines: Sequence[Timeline], revision: int) -> T
     """Return the newest timeline that contains a revision. After a restore, a cluster can write the
     same revision again.
 
-    Raises NotCovered.
+    Raises NoMatchingBackupError.
     """
     failure = NoMatchingBackupError("there are no backups here")
     for timeline in reversed(timelines):
@@ -228,7 +228,7 @@ def find_timeline_by_revision(timelines: Sequence[Timeline], revision: int) -> T
 
 
 def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timeline:
-    """Return the timeline that was current at a time. Raises NotCovered."""
+    """Return the timeline that was current at a time. Raises NoMatchingBackupError."""
     covering = [
         timeline for timeline in timelines if timeline.start_time <= time <= timeline.end_time
     ]
@@ -240,7 +240,8 @@ def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timelin
     before = [timeline for timeline in timelines if timeline.end_time < time]
     if not before:
         raise NoMatchingBackupError(
-            f"{format_time(time)} UTC is before the first backup, which is from {format_time(next_start)}"
+            f"{format_time(time)} UTC is before the first backup, which is from"
+            f" {format_time(next_start)}"
         )
     if next_start:
         raise NoMatchingBackupError(

@@ -90,8 +90,8 @@ async def verify_in_subprocess(
 
 
 def check_hash_matches_cluster(actual: int, timeline: Timeline, expected: KeyValueHash) -> None:
-    """Raises FailedTest if the hash of a backup differs from the cluster's. Any object could be
-    the cause, so this blames the full backup, which the others depend on."""
+    """Raises VerificationError if the hash of a backup differs from the cluster's. Any object could
+    be the cause, so this blames the full backup, which the others depend on."""
     if actual != expected.hash:
         raise VerificationError(
             f"the backup differs from the cluster at revision {expected.rev}: its hash is"
@@ -104,7 +104,7 @@ async def download_and_hash(
     downloader: BackupDownloader, timeline: Timeline, revision: int, compact_rev: int
 ) -> int:
     """Download everything up to a revision, and return its hash. Raises BackupError, which is
-    FailedTest if an object is corrupt, even if an older backup can replace it."""
+    VerificationError if an object is corrupt, even if an older backup can replace it."""
     try:
         chain = await downloader.download_for_revision(timeline, revision)
     except NoMatchingBackupError as error:

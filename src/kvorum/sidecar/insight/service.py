@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -13,7 +13,18 @@ from kvorum.member.ipc.sidecar_messages import ActivityReport
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.event_log import EventLog, SlowDiskDetector
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
-from kvorum.sidecar.insight.handlers.base import InsightHandler, create_handlers
+from kvorum.sidecar.insight.handlers.backups import BackupsHandler
+from kvorum.sidecar.insight.handlers.base import InsightHandler
+from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
+from kvorum.sidecar.insight.handlers.events import EventsHandler
+from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
+from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
+from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
+from kvorum.sidecar.insight.handlers.members import MembersHandler
+from kvorum.sidecar.insight.handlers.permissions import PermissionsHandler, UserLastSeenHandler
+from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
+from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
+from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
 from kvorum.sidecar.insight.health_tracker import HealthTracker
 from kvorum.sidecar.insight.launch_info import LaunchInfoTracker
 from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
@@ -25,6 +36,21 @@ from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
 
 HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
 """The status, body and headers of an HTTP response."""
+
+_HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
+    MembersHandler,
+    DiagnoseHandler,
+    EventsHandler,
+    TrafficHandler,
+    SpaceUsageHandler,
+    KeyTreeHandler,
+    KeyHistoryHandler,
+    RevisionAuthorsHandler,
+    LeasesAndLocksHandler,
+    PermissionsHandler,
+    UserLastSeenHandler,
+    BackupsHandler,
+)
 
 
 class InsightService:
@@ -44,7 +70,7 @@ class InsightService:
         self.backups: Any = None
         """The component that takes this member's backups (a `BackupProvider`), if enabled."""
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
-        self._handlers = create_handlers(self)
+        self._handlers = {handler.method: handler(self) for handler in _HANDLER_TYPES}
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
 
     def observe(self, report: ActivityReport) -> None:

@@ -27,7 +27,7 @@ class ServerProcessClient(Protocol):
 
 class StoreProvider(Protocol):
     """Access to the member's store. Between two calls of `refresh`, ``store`` does not change, and
-    it can only be read for `KEPT` seconds."""
+    it can only be read for `IDLE_RELEASE_SECONDS`."""
 
     @property
     def store(self) -> StoreReader: ...

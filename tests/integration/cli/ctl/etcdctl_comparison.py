@@ -149,7 +149,7 @@ def _extract_error_line(text: str) -> str:
 KVORUMCTL_COMMAND = (
     sys.executable,
     "-c",
-    "from kvorum.cli.ctl.main import start; start()",
+    "from kvorum.cli.ctl.main import run_and_exit; run_and_exit()",
 )
 """The command that runs kvorumctl in a new interpreter."""
 

@@ -351,7 +351,7 @@ class TestMemberProcess:
         member.stop()
 
 
-@pytest.mark.parametrize("binary", ["kvorum", "new_etcd"])
+@pytest.mark.parametrize("binary", ["kvorum", "etcd37_binary"])
 def test_unused_settings_do_not_prevent_startup(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:
@@ -368,7 +368,7 @@ def test_unused_settings_do_not_prevent_startup(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("binary", ["kvorum", "new_etcd"])
+@pytest.mark.parametrize("binary", ["kvorum", "etcd37_binary"])
 def test_member_waiting_for_quorum_responds_to_probes(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:

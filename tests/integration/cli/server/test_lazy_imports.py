@@ -13,9 +13,9 @@ from kvorum.pb import etcdserverpb as pb
 MEMBER_SCRIPT = """
 import sys
 
-from kvorum.common.fast_imports import import_trees
+from kvorum.common.fast_imports import preload_btrees
 
-import_trees()
+preload_btrees()
 
 import asyncio
 

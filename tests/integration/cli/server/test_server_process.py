@@ -22,19 +22,19 @@ from types import SimpleNamespace
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup may have set it to be ignored
 import kvorum.cli.server.member_runner as run
 from kvorum.cli.server.main import main
-from kvorum.member.server.errors import BadInitialCluster, StartError
+from kvorum.member.server.errors import BadInitialClusterError, StartError
 
 class Member:
     server = SimpleNamespace(state=SimpleNamespace(cluster=None))
-    server.tasks = SimpleNamespace(every=lambda *_: None)
-    keeps_sidecar = False
+    server.tasks = SimpleNamespace(call_every=lambda *_: None)
+    starts_sidecar_eagerly = False
     def __init__(self, config):
         self.died = asyncio.get_running_loop().create_future()
     async def start(self):
         {start}
     async def stop(self):
         {stop}
-    async def abdicate(self):
+    async def step_down(self):
         pass
     async def wait_fatal(self):
         return await asyncio.shield(self.died)
@@ -161,7 +161,7 @@ def test_fatal_signals_exit_immediately_like_etcd(
     [
         ("StartError('listen x: taken')", "listen x: taken", False),
         ("OSError(28, 'No space left')", "[Errno 28] No space left", False),
-        ("BadInitialCluster('no name')", "no name", False),
+        ("BadInitialClusterError('no name')", "no name", False),
         ("run.WALError('log', 'cut off')", "wal: log: cut off", False),
         ("ValueError('oops')", "oops", True),
     ],

@@ -136,7 +136,8 @@ def test_malformed_environment_variable_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(("term", "message"), [("panic", "{}"), ('panic("why")', "why")])
 def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
     code = (
-        "import os; from kvorum.common import failpoint; failpoint.start(os.environ)\n"
+        "import os; from kvorum.common import failpoint; "
+        "failpoint.init_from_gofail_env(os.environ)\n"
         f"try: failpoint.hit({FAILPOINT_NAME!r})\n"
         "finally: print('not reached')\n"
     )

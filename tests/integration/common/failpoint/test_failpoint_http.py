@@ -102,7 +102,7 @@ def test_invalid_requests_are_rejected(
 FAILPOINT_LOOP_SCRIPT = """
 import sys
 from kvorum.common import failpoint, failpoint_http
-server = failpoint_http.serve("127.0.0.1:0")
+server = failpoint_http.start_failpoint_server("127.0.0.1:0")
 print(server.server_address[1], flush=True)
 while True:
     if failpoint.active:

@@ -39,7 +39,7 @@ class ReadCountingStore:
         self.read_count = 0
 
     def __getattr__(self, name: str) -> Any:
-        self.read_count += name in ("range_kvs", "slices", "count")
+        self.read_count += name in ("range_kvs", "iter_revision_batches", "count")
         return getattr(self.store, name)
 
 

@@ -28,17 +28,16 @@ SOURCE_DIR: Final = str(Path(kvorum.__file__).parent)
 
 ERROR_BOUNDARIES: Final = frozenset(
     (
-        "Call._tell",
-        "Feed.publish",
-        "GrpcServer._expire",
-        "GrpcServer.guarded",
-        "Link.data_received",
-        "LongReads._advance",
-        "LinearizableReads._answer",
-        "Responder._await",
-        "Responder._run",
-        "Responder._send_later",
-        "Tasks.answer.<locals>.guarded",
+        "ServerCall._run_callback",
+        "AppliedBatchFeed.publish",
+        "GrpcServer.call_or_abort_connection",
+        "ServerSocketProtocol.data_received",
+        "ChunkedReadScheduler._run_step",
+        "LinearizableReadQueue._serve_read",
+        "HttpDispatcher._await_and_send",
+        "HttpDispatcher._call_handler",
+        "HttpDispatcher._send_deferred_response",
+        "TaskManager.spawn_request_handler.<locals>.run_and_report_errors",
     )
 )
 """Exceptions raised in code called by these functions must affect only one client."""
@@ -46,10 +45,10 @@ STATE_CHANGING_FUNCTIONS: Final = frozenset(
     (
         "Applier.apply",
         "Backend.put",
-        "RaftNode._advance",
-        "RaftNode._logged",
-        "Reactions.after_commit",
-        "Reactions.before_commit",
+        "RaftNode._step_and_process_ready",
+        "RaftNode._on_wal_write_done",
+        "EventDispatcher.after_commit",
+        "EventDispatcher.before_commit",
     )
 )
 """Exceptions raised in these functions may leave the member's state inconsistent."""
@@ -67,7 +66,7 @@ def is_serving_client(frame: FrameType) -> bool:
     """Return whether `frame` is server code that is running on behalf of a client."""
     if (
         not frame.f_code.co_filename.startswith(SOURCE_DIR)
-        or "/h2/client/" in frame.f_code.co_filename
+        or "/http2/client/" in frame.f_code.co_filename
     ):
         return False
     caller = frame.f_back
@@ -124,7 +123,8 @@ async def _send_http_request(member: Member, request_line: str, body: str = "") 
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     length = len(body.encode())
     writer.write(
-        f"{request_line} HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n"
+        f"{request_line} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n"
+        f"content-length: {length}\r\n\r\n"
         f"{body}".encode()
     )
     try:

@@ -469,5 +469,5 @@ def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -
         hit_if_target_member(name)
 
     return SimpleNamespace(
-        active=True, hit=hit_if_target_member, evaluate=hit_if_target_member, passed=hit_async
+        active=True, hit=hit_if_target_member, evaluate=hit_if_target_member, hit_async=hit_async
     )

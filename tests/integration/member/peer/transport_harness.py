@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
@@ -249,12 +248,6 @@ async def start_nodes(
 
 def iter_node_pairs(nodes: list[TransportNode]) -> Iterator[tuple[TransportNode, TransportNode]]:
     return ((node, other) for node in nodes for other in nodes if node is not other)
-
-
-async def yield_to_event_loop() -> None:
-    """Let the event loop run for a few iterations."""
-    for _ in range(5):
-        await asyncio.sleep(0)
 
 
 __all__ = [

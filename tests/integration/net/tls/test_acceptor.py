@@ -16,8 +16,7 @@ import uvloop
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvorum.net.dialer import Dialer
-from kvorum.net.tls import acceptor as acceptor_module
-from kvorum.net.tls import handshake_errors
+from kvorum.net.tls import acceptor, handshake_errors
 from kvorum.net.tls.acceptor import TlsAcceptor
 from kvorum.net.tls.config import TlsConfig
 from kvorum.net.tls_credentials import TlsCredentials
@@ -436,7 +435,7 @@ async def test_stalled_handshakes_do_not_block_other_clients(
 ) -> None:
     """The oldest stalled connections are dropped, whether or not they have started a handshake, so
     that a legitimate client can still connect."""
-    monkeypatch.setattr(acceptor_module, "MAX_PENDING_HANDSHAKES", 20)
+    monkeypatch.setattr(acceptor, "MAX_PENDING_HANDSHAKES", 20)
     client = ca.issue("client")[:2]
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         silent = []
@@ -459,7 +458,7 @@ async def test_stalled_handshake_times_out(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, sent: str
 ) -> None:
     """GHSA-6vch-q96h-7gc3: handshakes must have a time limit."""
-    monkeypatch.setattr(acceptor_module, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(acceptor, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         reader, writer = await echo_server.open_tcp_connection()
         if sent:
@@ -477,7 +476,7 @@ async def test_handshakes_per_iteration_are_limited(
     """A burst of handshakes is spread over many event loop iterations."""
     counts: list[int] = []
     started = 0
-    run_handshake = acceptor_module.PendingConnection.perform_handshake
+    run_handshake = acceptor.PendingConnection.perform_handshake
 
     async def count_handshake(pending: Any, context: Any) -> None:
         nonlocal started
@@ -490,7 +489,7 @@ async def test_handshakes_per_iteration_are_limited(
         started = 0
         loop.call_soon(record_iteration)
 
-    monkeypatch.setattr(acceptor_module.PendingConnection, "perform_handshake", count_handshake)
+    monkeypatch.setattr(acceptor.PendingConnection, "perform_handshake", count_handshake)
     loop = asyncio.get_running_loop()
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         clients = [await echo_server.open_tcp_connection() for _ in range(40)]
@@ -501,7 +500,7 @@ async def test_handshakes_per_iteration_are_limited(
             assert await reader.read(1)
             writer.transport.abort()
         assert sum(counts) == 40
-        assert max(counts) <= acceptor_module.MAX_HANDSHAKES_PER_ITERATION
+        assert max(counts) <= acceptor.MAX_HANDSHAKES_PER_ITERATION
 
 
 def test_rejection_log_is_rate_limited(
@@ -528,14 +527,14 @@ def test_rejection_log_is_rate_limited(
 async def test_handshake_is_skipped_for_disconnected_client(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started: list[acceptor_module.PendingConnection] = []
-    run_handshake = acceptor_module.PendingConnection.perform_handshake
+    started: list[acceptor.PendingConnection] = []
+    run_handshake = acceptor.PendingConnection.perform_handshake
 
-    async def count_handshake(self: acceptor_module.PendingConnection, context: Any) -> None:
+    async def count_handshake(self: acceptor.PendingConnection, context: Any) -> None:
         started.append(self)
         await run_handshake(self, context)
 
-    monkeypatch.setattr(acceptor_module.PendingConnection, "perform_handshake", count_handshake)
+    monkeypatch.setattr(acceptor.PendingConnection, "perform_handshake", count_handshake)
     client = ca.issue("client")[:2]
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         client_hello = build_client_hello(ca)

@@ -72,7 +72,7 @@ def test_mixed_cluster_replicates_over_tls(
 
 
 @pytest.mark.etcd
-@pytest.mark.parametrize("binary_fixture", ["kvorum", "new_etcd"])
+@pytest.mark.parametrize("binary_fixture", ["kvorum", "etcd37_binary"])
 def test_member_serves_even_if_peers_reject_its_client_certificate(
     members: MemberFactory, tmp_path: Path, binary_fixture: str, request: pytest.FixtureRequest
 ) -> None:

@@ -18,8 +18,7 @@ from kvorum.client.rpc_methods import TIME_TO_LIVE
 from kvorum.client.settings import ClientSettings
 from kvorum.member.mvcc.revision import main_revision
 from kvorum.net.urls import parse_url
-from kvorum.sidecar.backup import client_source as source_module
-from kvorum.sidecar.backup import scheduler as scheduler_module
+from kvorum.sidecar.backup import client_source, scheduler
 from kvorum.sidecar.backup.client_source import ClientBackupSource
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.scheduler import BackupSchedule, BackupScheduler, TimelineEnd
@@ -59,42 +58,42 @@ async def run_backups(
     """Take backups in the background, like `kvorumctl backup run`."""
     async with open_backup_source(etcd) as source:
         directory = storage.work_dir / "waiting"
-        scheduler = BackupScheduler(
+        backups = BackupScheduler(
             source, storage.archive, BackupSchedule(), directory=directory, unix_time=time.time
         )
-        task = asyncio.create_task(scheduler.run())
+        task = asyncio.create_task(backups.run())
         try:
-            yield scheduler
+            yield backups
         finally:
             task.cancel()
             await asyncio.wait((task,))
 
 
-async def wait_for_backup(scheduler: BackupScheduler) -> None:
+async def wait_for_backup(backups: BackupScheduler) -> None:
     now = time.time()
-    await poll_until(lambda: scheduler.state.complete_until > now and scheduler.state.last_full_at)
+    await poll_until(lambda: backups.state.complete_until > now and backups.state.last_full_at)
 
 
 @async_test
 async def test_any_etcd_revision_can_be_restored(
     etcd: MemberProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler_module, "POLL_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(scheduler, "POLL_INTERVAL_SECONDS", 0.05)
     storage, writer = ArchiveFixture(tmp_path), RandomWriter()
     client = create_client(etcd)
     await writer.write(client, 5)
-    async with run_backups(etcd, storage) as scheduler:
-        await wait_for_backup(scheduler)
+    async with run_backups(etcd, storage) as backups:
+        await wait_for_backup(backups)
         first = writer.last_revision
         lease_id = (await client.call(LEASE_GRANT, TTL=500)).ID
         await writer.write(client, 30, lease=lease_id)
-        await wait_for_backup(scheduler)
-        await poll_until(lambda: scheduler.state.last_verified_at or scheduler.state.corruption)
-        assert not scheduler.state.corruption
+        await wait_for_backup(backups)
+        await poll_until(lambda: backups.state.last_verified_at or backups.state.corruption)
+        assert not backups.state.corruption
     # The next run resumes at the end of the archive, because etcd still has the later revisions.
     await writer.write(client, 10)
-    async with run_backups(etcd, storage) as scheduler:
-        await wait_for_backup(scheduler)
+    async with run_backups(etcd, storage) as backups:
+        await wait_for_backup(backups)
     assert len({backup.timeline for backup in await storage.list_backups()}) == 1
     revisions = [revision for revision in writer.states if revision >= first]
     await assert_revisions_restorable(
@@ -105,8 +104,8 @@ async def test_any_etcd_revision_can_be_restored(
     await writer.write(client, 5)
     await client.call(COMPACT, revision=writer.last_revision)
     await writer.write(client, 5)
-    async with run_backups(etcd, storage) as scheduler:
-        await wait_for_backup(scheduler)
+    async with run_backups(etcd, storage) as backups:
+        await wait_for_backup(backups)
     assert len({backup.timeline for backup in await storage.list_backups()}) == 2
     await assert_revisions_restorable(storage, writer, writer.last_revision)
     await client.close()
@@ -131,15 +130,15 @@ async def test_source_catches_up_on_large_backlog(
     etcd sends 1,000 revisions per response. Delaying each response makes the total exceed the
     timeout, however fast etcd is.
     """
-    read = source_module.WatchStream.read
+    read = client_source.WatchStream.read
 
     async def read_with_delay(changes: Any) -> Any:
         await asyncio.sleep(delay_seconds)
         return await read(changes)
 
-    monkeypatch.setattr(source_module.WatchStream, "read", read_with_delay)
+    monkeypatch.setattr(client_source.WatchStream, "read", read_with_delay)
     for name, value in limits.items():
-        monkeypatch.setattr(source_module, name, value)
+        monkeypatch.setattr(client_source, name, value)
     client = create_client(etcd)
     async with open_backup_source(etcd) as source:
         await source.start_collecting(None)

@@ -126,7 +126,7 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
         await wait_for_backup(member)
         moved = tmp_path / "aside"
         storage.directory.rename(moved)
-        storage.directory.write_text("no folder")
+        storage.directory.write_text("not a directory")
         await writer.write(client, 20)
         await wait_for_report(member, lambda report: report.waiting > 0 and report.errors)
         await client.call(COMPACT, revision=writer.last_revision, physical=True)

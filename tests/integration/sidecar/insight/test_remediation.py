@@ -54,7 +54,7 @@ def get_suggested_command(reason: str = "connection refused", **overrides: Any) 
             {"cgroup": SYSTEMD_CGROUP, "environ": {"SYSTEMD_EXEC_PID": "4711"}},
             "systemctl start etcd-main",
         ),
-        ({"pid": 1, "parent": 0, "mounts": DOCKER_MOUNTS}, "docker start abababababab"),
+        ({"pid": 1, "parent_pid": 0, "mounts": DOCKER_MOUNTS}, "docker start abababababab"),
         # The member was started from a shell inside a service or a container.
         ({"cgroup": SYSTEMD_CGROUP, "environ": {"SYSTEMD_EXEC_PID": "9"}}, " ".join(COMMAND_LINE)),
         ({"mounts": DOCKER_MOUNTS}, " ".join(COMMAND_LINE)),

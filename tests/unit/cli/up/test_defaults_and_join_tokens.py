@@ -126,11 +126,3 @@ def test_corrupt_token_is_rejected() -> None:
             parse_join_token(corrupted)
     with pytest.raises(SetupError, match="not a join token"):
         parse_join_token("")
-
-
-def test_token_from_earlier_version_is_rejected() -> None:
-    """An older cluster would send its secrets in a form that any token holder could decrypt
-    later."""
-    text = "kv1.10.0.0.1:2379.AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8j"
-    with pytest.raises(SetupError, match="earlier version"):
-        parse_join_token(text)

@@ -155,7 +155,7 @@ class UnprintableValue:
 def test_unprintable_value_does_not_drop_line(logger: log.Logger, sink: MemorySink) -> None:
     logger.info("m", value=UnprintableValue(), other=1)
     record = sink.records()[0]
-    assert record["value"] == "<unprintable Spiteful: RuntimeError('no text for you')>"
+    assert record["value"] == "<unprintable UnprintableValue: RuntimeError('no text for you')>"
     assert record["other"] == 1
 
 

@@ -75,7 +75,7 @@ def test_defrag_shrinks_file_and_preserves_data(tmp_path: Path) -> None:
     assert list_file_names(tmp_path) == ["kvorum.mdb", "kvorum.mdb-lock"]
 
 
-@pytest.mark.parametrize("stage", ["make_copy", "catch_up", "install"])
+@pytest.mark.parametrize("stage", ["make_copy", "apply_backlog", "install_copy"])
 def test_reads_and_writes_continue_at_every_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: str
 ) -> None:

@@ -26,14 +26,14 @@ print(locked, later)
 """
 UNPRIVILEGED_SCRIPT = """
 import os, resource
-from kvorum.member.backend.errors import OpenError
+from kvorum.member.backend.errors import DatabaseOpenError
 from kvorum.member.backend.mmap_control import lock_memory
 resource.setrlimit(resource.RLIMIT_MEMLOCK, (1 << 20, 1 << 20))
 if os.geteuid() == 0:
     os.setuid(65534)
 try:
     lock_memory()
-except OpenError as error:
+except DatabaseOpenError as error:
     print(error, resource.getrlimit(resource.RLIMIT_MEMLOCK)[0])
 """
 

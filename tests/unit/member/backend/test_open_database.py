@@ -134,11 +134,11 @@ def test_truncated_file_raises_instead_of_crashing(db_path: Path) -> None:
 import sys
 from pathlib import Path
 import lmdb
-from kvorum.member.backend import Backend, OpenError
+from kvorum.member.backend import Backend, DatabaseOpenError
 try:
     backend = Backend(Path(sys.argv[1]))
     print(len(backend.range("key", b"", None)))
-except (OpenError, lmdb.Error) as error:
+except (DatabaseOpenError, lmdb.Error) as error:
     print("refused", error)
 """
     result = subprocess.run(

@@ -32,7 +32,11 @@ def read_in_random_batches(revs: SortedRevisions, rng: random.Random) -> Iterato
 def test_revisions_are_read_in_sorted_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, memory_limit: int, shuffled: bool
 ) -> None:
-    for name, value in (("IN_MEMORY", memory_limit), ("BLOCK", 36), ("_MERGED", 7)):
+    for name, value in (
+        ("MAX_IN_MEMORY_BYTES", memory_limit),
+        ("MERGE_BUFFER_BYTES", 36),
+        ("_CHUNK_REVISIONS", 7),
+    ):
         monkeypatch.setattr(sorted_revisions, name, value)
     rng = random.Random(1)
     expected = sorted({make_rev_key(rng.randrange(1000), rng.randrange(3)) for _ in range(900)})

@@ -14,7 +14,6 @@ from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.hash import hash_view
-from kvorum.member.mvcc.index import disk_index
 from kvorum.member.mvcc.store import Store
 from kvorum.member.snap.bolt_convert import export_view_to_bolt
 from kvorum.member.snap.bolt_export import BoltExporter
@@ -102,15 +101,12 @@ def copy_crash_state(data_dir: Path, name: str) -> Path:
     return Path(shutil.copytree(data_dir, data_dir.with_name(name)))
 
 
-@pytest.mark.parametrize("written_by", ["this release", "one without ids"])
-def test_index_stays_trusted_after_crash_during_startup(tmp_path: Path, written_by: str) -> None:
+def test_index_stays_trusted_after_crash_during_startup(tmp_path: Path) -> None:
     data_dir = tmp_path / "member"
     store = open_store(data_dir)
     put_keys(store, b"k")
     flush_index(store)
     store.backend.close()
-    if written_by == "one without ids":
-        remove_database_ids(data_dir)
     asyncio.run(check_each_crash_point(data_dir))
 
 
@@ -134,38 +130,6 @@ async def check_each_crash_point(data_dir: Path) -> None:
     for state in states:
         assert is_index_trusted(state), state.name
         assert is_index_trusted(state), f"{state.name}, after a second restart"
-
-
-def remove_database_ids(data_dir: Path) -> None:
-    """Remove the ID from both files, as if a release without IDs had written them."""
-    store = open_store(data_dir)
-    store.backend.delete(Bucket.META, INDEX_OWNER_KEY)
-    file = store.backend.index_file
-    file.write(lambda tables: tables[disk_index.META_TABLE].delete([b"owner"]))
-    store.backend.close()
-
-
-def test_index_without_id_is_rejected_once_database_has_id(tmp_path: Path) -> None:
-    """An index without an ID is trusted only right after an upgrade, while the database also has
-    none."""
-    for name in ("x", "z"):
-        store = open_store(tmp_path / name)
-        put_keys(store, name.encode(), b"last")
-        flush_index(store)
-        store.backend.close()
-        remove_database_ids(tmp_path / name)
-    other_dir = copy_crash_state(tmp_path / "z", "foreign")
-    asyncio.run(start_and_stop(tmp_path / "x"))
-    copy_index(other_dir, tmp_path / "x")
-    assert not is_index_trusted(tmp_path / "x")
-
-
-async def start_and_stop(data_dir: Path) -> None:
-    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
-    store.restore()
-    assert store.index.disk is not None
-    await store.index_manager.commit_database_id()
-    store.backend.close()
 
 
 def test_database_id_is_excluded_from_hashes_and_bolt_exports(tmp_path: Path) -> None:

@@ -354,8 +354,8 @@ async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
 
     for cls, names in (
         (derived_index_file.ChecksummedTable, ("put", "delete")),
-        (derived_index_file.DerivedIndexFile, ("_do", "_fill_up", "view")),
-        (database.Database, ("write", "_sizes")),
+        (derived_index_file.DerivedIndexFile, ("_run_transaction", "_extend_file", "refresh_view")),
+        (database.Database, ("write", "_compute_sizes")),
     ):
         for name in names:
             setattr(cls, name, add_crash_point(getattr(cls, name)))
@@ -395,7 +395,7 @@ def test_flush_survives_subprocess_failure(
 
     def faulty_call(self: IndexSubprocess, *request: Any) -> Any:
         nonlocal call_count
-        call_count += request[0] in {"begin", "write"}
+        call_count += request[0] in {"start_write", "write"}
         if call_count == 3 and lost == "the request":
             self.kill()
         if call_count == 3 and lost == "all progress":

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvorum.member.mvcc import kv_codec
 from kvorum.pb import mvccpb
-from kvorum.pb.wire_encoding import encode_varint
+from kvorum.pb.varint import encode_varint, read_varint
 
 positive_ints = st.one_of(
     st.integers(1, 300),
@@ -56,7 +56,7 @@ def test_record_encoding_matches_protobuf(
 @given(st.integers(0, 2**64 - 1))
 def test_varint_round_trips(number: int) -> None:
     encoded = encode_varint(number)
-    assert kv_codec.read_varint(b"x" + encoded + b"x", 1) == (number, 1 + len(encoded))
+    assert read_varint(b"x" + encoded + b"x", 1) == (number, 1 + len(encoded))
 
 
 @pytest.mark.parametrize("length", [1, 127, 128, 20000])

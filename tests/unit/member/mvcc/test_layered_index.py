@@ -46,16 +46,16 @@ FULL_RANGE: Final = (b"", b"\x00")
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in (
-        (layered_index, "PAGE", 3),
-        (disk_index, "MOST", 6),
-        (disk_index, "FEW", 2),
-        (disk_index, "RANKS", 3),
-        (disk_index, "_SORTED", 4),
-        (disk_index, "PART", 5),
-        (disk_index, "STEP", 5),
-        (derived_index_file, "CHUNK", 3),
-        (derived_index_file, "PIECE", 2),
-        (derived_index_file, "FIRST", 2),
+        (layered_index, "KEYS_PER_PAGE", 3),
+        (disk_index, "MAX_ROWS_PER_FENCE", 6),
+        (disk_index, "MAX_DIRECT_COUNT", 2),
+        (disk_index, "RANK_CACHE_SIZE", 3),
+        (disk_index, "_KEYS_PER_SORT", 4),
+        (disk_index, "KEYS_PER_TXN", 5),
+        (disk_index, "COMPACTION_STEP_ROWS", 5),
+        (derived_index_file, "READ_CHUNK_ROWS", 3),
+        (derived_index_file, "WRITE_CHUNK_ROWS", 2),
+        (derived_index_file, "INITIAL_READ_ROWS", 2),
     ):
         monkeypatch.setattr(module, name, value)
 

@@ -34,7 +34,8 @@ from kvorum.member.server.kv.txn_flatten import flatten_txn
 from kvorum.member.server.kv.validate import validate_txn_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
-from kvorum.pb.wire_encoding import encode_delimited, encode_tag, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.flatten import flatten_chunks
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller, StoreFixture

@@ -18,7 +18,7 @@ from kvorum.member.server.errors import ApplyError
 from kvorum.member.server.kv.put_parser import parse_put
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
-from kvorum.pb.wire_encoding import encode_varint
+from kvorum.pb.varint import encode_varint
 from tests.unit.member.server.applier_harness import (
     CLUSTER_ID,
     LOCAL_ID,

@@ -17,7 +17,8 @@ from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryTyp
 from kvorum.member.server.consensus.request_codec import REQUEST_TAGS, encode_request
 from kvorum.member.server.errors import ApplyError
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited, encode_tag, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 from tests.unit.member.server.applier_harness import ApplierHarness, make_bootstrap_entry
 
 REQUEST_COUNT = 3000

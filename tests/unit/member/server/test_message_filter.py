@@ -10,7 +10,8 @@ from kvorum.member.server.consensus import message_filter as filter_module
 from kvorum.member.server.consensus.request_codec import encode_request
 from kvorum.member.server.errors import ApplyError, LogLossError
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited
 from tests.unit.member.server.test_inbox import LEADER_ID, LOCAL_ID, PEER_ID, InboxHarness
 
 ELECTION_TICKS = 10

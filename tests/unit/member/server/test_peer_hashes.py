@@ -128,7 +128,7 @@ class FakeResponse(NamedTuple):
     body: bytes
 
 
-ResponsesByUrl = dict[str, "Reply | Exception"]
+ResponsesByUrl = dict[str, "FakeResponse | Exception"]
 
 
 class FakeHttpClient:

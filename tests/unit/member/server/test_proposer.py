@@ -92,7 +92,9 @@ def test_user_and_role_names_are_limited_to_bbolt_key_size(kind: str) -> None:
     assert harness.proposer.take_batch() == []
 
 
-@pytest.mark.parametrize(("name", "limit"), [("MAX_WAITING", 2), ("MAX_WAITING_BYTES", 20)])
+@pytest.mark.parametrize(
+    ("name", "limit"), [("MAX_PENDING_PROPOSALS", 2), ("MAX_PENDING_BYTES", 20)]
+)
 @pytest.mark.interpreted_only
 def test_proposals_over_pending_limit_are_rejected(
     harness: ProposerHarness, monkeypatch: pytest.MonkeyPatch, name: str, limit: int

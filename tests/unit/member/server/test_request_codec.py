@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common.types import ANONYMOUS, MemberID, Principal
-from kvorum.member.mvcc.kv_codec import read_varint
 from kvorum.member.server.consensus.request_codec import (
     REQUEST_TAGS,
     RequestIdGenerator,
@@ -23,7 +22,8 @@ from kvorum.member.server.consensus.request_codec import (
 from kvorum.member.server.kv.put_parser import SimplePutRequest, parse_put
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
-from kvorum.pb.wire_encoding import encode_delimited, encode_varint
+from kvorum.pb.varint import encode_varint, read_varint
+from kvorum.pb.wire_encoding import encode_delimited
 
 
 def test_put_encoding_matches_etcd() -> None:

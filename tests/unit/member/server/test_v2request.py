@@ -13,7 +13,8 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.server.apply.v2request import apply_v2_request, is_v2_request
 from kvorum.member.server.consensus.request_codec import REQUEST_TAGS, encode_request
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 from tests.harness.fake_backend import InMemoryBackend
 from tests.unit.member.server.applier_harness import encode_v2_request
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from pathlib import Path
 
-BucketTree = dict[bytes, "bytes | Tree"]
+BucketTree = dict[bytes, "bytes | BucketTree"]
 
 
 def parse_bolt_file(path: Path) -> dict[bytes, dict[bytes, bytes]]:

@@ -90,16 +90,16 @@ def test_corrupt_page_aborts_conversion(tmp_path: Path, fraction: float) -> None
 _PAUSING_CONVERSION_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend import bulk
-from kvorum.member.snap import convert
+from kvorum.member.backend import bulk_load
+from kvorum.member.snap import bolt_convert
 
 def wait(done, total):
     print(done, flush=True)
     sys.stdin.readline()
 
-bulk.BATCH_BYTES = 1000
-convert.PROGRESS_PAGES = 8
-convert.convert_bolt(Path(sys.argv[1]), Path(sys.argv[2]), wait)
+bulk_load.BATCH_BYTES = 1000
+bolt_convert.PROGRESS_INTERVAL_PAGES = 8
+bolt_convert.convert_bolt_to_backend(Path(sys.argv[1]), Path(sys.argv[2]), wait)
 """
 
 

@@ -105,7 +105,7 @@ _MEASURE_MEMORY_SCRIPT = """
 import sys
 from pathlib import Path
 from kvorum.member.backend import Backend
-from kvorum.member.snap.bolt_export import BoltExport
+from kvorum.member.snap.bolt_export import BoltExporter
 
 def peak():
     lines = Path("/proc/self/status").read_text().splitlines()
@@ -114,7 +114,7 @@ def peak():
 backend = Backend(Path(sys.argv[1]))
 view = backend.read_view()
 before = peak()
-size = sum(map(len, BoltExport(view, nap=lambda: None).pieces()))
+size = sum(map(len, BoltExporter(view, yield_gil=lambda: None).iter_chunks()))
 print(size, peak() - before)
 """
 

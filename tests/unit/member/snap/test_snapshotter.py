@@ -177,7 +177,7 @@ def test_temporary_files_left_by_crash_are_removed(
 ) -> None:
     """The leftovers are a received database and the directory where its index was being built."""
     (tmp_path / "tmp-received").write_bytes(b"half")
-    (tmp_path / "tmp-folder").mkdir()
-    (tmp_path / "tmp-folder" / "index.mdb").write_bytes(b"half")
+    (tmp_path / "tmp-dir").mkdir()
+    (tmp_path / "tmp-dir" / "index.mdb").write_bytes(b"half")
     snapshot_files.remove_temp_files()
     assert list(tmp_path.iterdir()) == []

@@ -70,9 +70,8 @@ def format_diagnosis(response: pb.DiagnoseResponse) -> Iterator[str]:
     """Yield the state of the cluster, then the findings with their commands."""
     for fact in response.facts:
         detail = f": {fact.detail}" if fact.detail else ""
-        yield f"{_SEVERITY_LABELS[_get_effective_severity(fact)]:<{_LABEL_WIDTH}}{fact.answer}{detail}".rstrip(
-            "."
-        )
+        label = _SEVERITY_LABELS[_get_effective_severity(fact)]
+        yield f"{label:<{_LABEL_WIDTH}}{fact.answer}{detail}".rstrip(".")
     yield ""
     is_healthy = compute_exit_code(response) == EXIT_HEALTHY
     # A certificate that is valid for months only distracts from a problem that exists now.
@@ -87,7 +86,10 @@ def format_diagnosis(response: pb.DiagnoseResponse) -> Iterator[str]:
             location = f"   (on {finding.on})" if finding.on else ""
             yield f"{'':<{_LABEL_WIDTH}}do: {finding.command}{location}"
     if not response.findings and _get_effective_severity(response.facts[0]) == pb.SOUND:
-        yield f"{_SEVERITY_LABELS[pb.SOUND]:<{_LABEL_WIDTH}}No problems found: {response.checks} checks passed."
+        yield (
+            f"{_SEVERITY_LABELS[pb.SOUND]:<{_LABEL_WIDTH}}No problems found: {response.checks}"
+            " checks passed."
+        )
 
 
 def _format_finding(finding: pb.Finding) -> str:

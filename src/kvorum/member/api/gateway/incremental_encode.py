@@ -20,8 +20,8 @@ from kvorum.member.api.gateway.jsonpb import (
     get_fields_by_number,
     message_to_json,
 )
-from kvorum.member.mvcc.kv_codec import read_varint
 from kvorum.pb import get_message_class, lenient_decoder
+from kvorum.pb.varint import read_varint
 
 BYTES_PER_STEP: Final = 8 * 1024
 """Bytes of a message to parse and convert in one step. With many small fields, this takes about a

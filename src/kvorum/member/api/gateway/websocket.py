@@ -1,65 +1,50 @@
-"""Implement the server side of WebSocket (RFC 6455) without I/O: bytes go in, messages and replies
-come out."""
+"""The server side of WebSocket (RFC 6455), without I/O.
+
+wsproto encodes and decodes the frames. This module joins them into messages itself, because etcd
+accepts text messages that are not valid UTF-8, and because wsproto has no size limit.
+"""
 
 from __future__ import annotations
 
-import base64
-import hashlib
 from collections.abc import Iterator
 from typing import Final
 
-_HANDSHAKE_GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # section 1.3
-_CONTINUATION, _TEXT, _BINARY, _CLOSE, _PING, _PONG = 0, 1, 2, 8, 9, 10
-_FIN_BIT: Final = 0x80
-_MASK_BIT: Final = 0x80
-_MAX_CONTROL_PAYLOAD_BYTES: Final = 125
-_CHUNK_BYTES: Final = 64 * 1024
-"""Bytes of a frame's payload to process at a time, which takes half a millisecond. Unmasking a
-frame of 8 MB at once blocked the event loop for 60 ms."""
+from wsproto.frame_protocol import CloseReason, FrameDecoder, FrameProtocol, Opcode, ParseFailed
+from wsproto.utilities import generate_accept_token
 
-CLOSE_NORMAL: Final = 1000
-CLOSE_PROTOCOL_ERROR: Final = 1002
-CLOSE_TOO_LARGE: Final = 1009
+CLOSE_NORMAL: Final = CloseReason.NORMAL_CLOSURE
+
+_CHUNK_BYTES: Final = 64 * 1024
+"""How many bytes to decode at a time. Unmasking 8 MB at once would block the event loop."""
+
+_SINGLE_FRAME_ENCODER: Final = FrameProtocol(client=False, extensions=[])
+"""Shared by all connections, because an encoder only has state within a fragmented message."""
 
 
 def compute_websocket_accept(key: str) -> str:
-    """Return the value of Sec-WebSocket-Accept, which proves that the server has understood the
-    opening handshake (section 4.2.2)."""
-    return base64.b64encode(hashlib.sha1(key.encode("latin-1") + _HANDSHAKE_GUID).digest()).decode()
-
-
-def encode_websocket_frame(opcode: int, payload: bytes, final: int = _FIN_BIT) -> bytes:
-    """Return a complete frame from the server. Only clients mask their frames."""
-    size = len(payload)
-    if size < 126:
-        return bytes((final | opcode, size)) + payload
-    if size < 1 << 16:
-        return bytes((final | opcode, 126)) + size.to_bytes(2, "big") + payload
-    return bytes((final | opcode, 127)) + size.to_bytes(8, "big") + payload
+    """Return the value of the header Sec-WebSocket-Accept for a client's key (section 4.2.2)."""
+    return generate_accept_token(key.encode("latin-1")).decode()
 
 
 def encode_text_frames(texts: Iterator[str]) -> Iterator[bytes]:
     """Yield the frames of one text message whose text arrives in pieces (section 5.4). For an empty
     piece, yield an empty value instead of a frame."""
-    opcode, pending = _TEXT, ""
+    encoder, pending = _SINGLE_FRAME_ENCODER, ""
     for text in texts:
         if not text:
             yield b""
             continue
         if pending:
-            yield encode_websocket_frame(opcode, pending.encode("utf-8", "replace"), final=0)
-            opcode = _CONTINUATION
-        pending = text
-    yield encode_websocket_frame(opcode, pending.encode("utf-8", "replace"))
+            if encoder is _SINGLE_FRAME_ENCODER:
+                encoder = FrameProtocol(client=False, extensions=[])
+            yield bytes(encoder.send_data(pending, fin=False))
+        # wsproto cannot encode lone surrogates.
+        pending = text if text.isascii() else text.encode("utf-8", "replace").decode()
+    yield bytes(encoder.send_data(pending))
 
 
-def encode_close_frame(code: int) -> bytes:
-    return encode_websocket_frame(_CLOSE, code.to_bytes(2, "big"))
-
-
-class _WebSocketProtocolError(Exception):
-    """Raised when the client violates the protocol. The argument is the status code to send in the
-    close frame."""
+def encode_close_frame(code: int | None) -> bytes:
+    return bytes(_SINGLE_FRAME_ENCODER.close(code))
 
 
 class WebSocketReader:
@@ -74,19 +59,14 @@ class WebSocketReader:
         self.closed = False
         self._max_bytes = max_bytes
         self._buffer = bytearray()
+        self._decoder = FrameDecoder(client=False)
         self._message = bytearray()
-        # Whether a message has started and more of its frames must follow.
         self._expects_continuation = False
-        # For the current frame of a message: the number of missing payload bytes, the mask for the
-        # next four bytes, and whether this is the final frame.
-        self._remaining = 0
-        self._mask = b""
-        self._is_final = False
 
     @property
     def buffered_bytes(self) -> int:
         """The number of bytes that wait for the end of a frame or a message."""
-        return len(self._buffer) + len(self._message)
+        return len(self._buffer) + len(self._decoder.buffer) + len(self._message)
 
     def feed(self, data: bytes) -> None:
         if not self.closed:
@@ -98,91 +78,48 @@ class WebSocketReader:
         if self.closed:
             return False
         try:
-            return self._read_payload_chunk() if self._remaining else self._read_frame()
-        except _WebSocketProtocolError as error:
-            self._close(encode_close_frame(error.args[0]))
+            return self._read_frame()
+        except ParseFailed as error:
+            self._close(error.code)
             return True
 
-    def _close(self, reply: bytes) -> None:
+    def _close(self, code: int | None) -> None:
         self.closed = True
-        self.reply = reply
+        self.reply = encode_close_frame(code)
         self._buffer.clear()
 
     def _read_frame(self) -> bool:
-        """Process a complete control frame, or only the header of a data frame (section 5.2)."""
-        buffer = self._buffer
-        if len(buffer) < 2:
+        decoder = self._decoder
+        if self._buffer and len(decoder.buffer) < _CHUNK_BYTES:
+            decoder.receive_bytes(bytes(self._buffer[:_CHUNK_BYTES]))
+            del self._buffer[:_CHUNK_BYTES]
+        frame = decoder.process_buffer()
+        self._check_message_size(len(frame.payload) if frame else 0)
+        if frame is None:
             return False
-        first_byte, size, offset = buffer[0], buffer[1] & 0x7F, 2
-        # No extension was negotiated, so the reserved bits must be 0. Frames from clients must be
-        # masked (section 5.1).
-        if first_byte & 0x70 or not buffer[1] & _MASK_BIT:
-            raise _WebSocketProtocolError(CLOSE_PROTOCOL_ERROR)
-        is_control = bool(first_byte & 0x08)
-        if size > _MAX_CONTROL_PAYLOAD_BYTES:
-            if is_control:
-                raise _WebSocketProtocolError(CLOSE_PROTOCOL_ERROR)
-            offset = 4 if size == 126 else 10
-            if len(buffer) < offset:
-                return False
-            size = int.from_bytes(buffer[2:offset], "big")
-        if size + len(self._message) > self._max_bytes:
-            raise _WebSocketProtocolError(CLOSE_TOO_LARGE)
-        end = offset + 4 + (size if is_control else 0)
-        if len(buffer) < end:
-            return False
-        mask, payload = bytes(buffer[offset : offset + 4]), bytes(buffer[offset + 4 : end])
-        del buffer[:end]
-        if is_control:
-            self._handle_control_frame(first_byte, _unmask_payload(payload, mask))
-        else:
-            self._start_data_frame(first_byte, size, mask)
+        payload = frame.payload
+        assert isinstance(payload, bytes)
+        if frame.opcode is Opcode.CLOSE:  # echo the client's status code (section 5.5.1)
+            self._close(int.from_bytes(payload[:2], "big") if len(payload) >= 2 else None)
+        elif frame.opcode is Opcode.PING:
+            self.reply = bytes(_SINGLE_FRAME_ENCODER.pong(payload))
+        elif frame.opcode is not Opcode.PONG:
+            is_last = frame.frame_finished and frame.message_finished
+            self._add_fragment(frame.opcode, payload, is_last)
         return True
 
-    def _handle_control_frame(self, first_byte: int, payload: bytes) -> None:
-        opcode = first_byte & 0x0F
-        if not first_byte & _FIN_BIT or opcode not in (_CLOSE, _PING, _PONG):
-            raise _WebSocketProtocolError(CLOSE_PROTOCOL_ERROR)
-        if opcode == _CLOSE:
-            # Echo the client's status code (section 5.5.1).
-            self._close(encode_websocket_frame(_CLOSE, payload[:2]))
-        elif opcode == _PING:
-            self.reply = encode_websocket_frame(_PONG, payload)
+    def _check_message_size(self, new_bytes: int) -> None:
+        """Reject an oversized message as soon as a frame header announces it."""
+        header = self._decoder.header
+        missing_bytes = header.payload_len - self._decoder.payload_consumed if header else 0
+        if len(self._message) + new_bytes + missing_bytes > self._max_bytes:
+            raise ParseFailed("the message is too large", CloseReason.MESSAGE_TOO_BIG)
 
-    def _start_data_frame(self, first_byte: int, size: int, mask: bytes) -> None:
-        """Start reading the payload of a data frame."""
-        opcode = first_byte & 0x0F
-        if opcode not in (_CONTINUATION, _TEXT, _BINARY) or self._expects_continuation != (
-            opcode == _CONTINUATION
-        ):
-            raise _WebSocketProtocolError(CLOSE_PROTOCOL_ERROR)
-        self._is_final = bool(first_byte & _FIN_BIT)
-        self._expects_continuation = not self._is_final
-        self._remaining, self._mask = size, mask
-        if not size:
-            self._end_frame()
-
-    def _read_payload_chunk(self) -> bool:
-        chunk = bytes(self._buffer[: min(self._remaining, _CHUNK_BYTES)])
-        del self._buffer[: len(chunk)]
-        self._message += _unmask_payload(chunk, self._mask)
-        self._remaining -= len(chunk)
-        # A piece may end within the four bytes of the mask. Rotate the mask for the next piece.
-        shift = len(chunk) % 4
-        self._mask = self._mask[shift:] + self._mask[:shift]
-        if not self._remaining:
-            self._end_frame()
-        return bool(chunk)
-
-    def _end_frame(self) -> None:
-        if self._is_final:
+    def _add_fragment(self, opcode: Opcode, payload: bytes, is_last: bool) -> None:
+        if self._expects_continuation != (opcode is Opcode.CONTINUATION):
+            raise ParseFailed(f"unexpected {opcode.name} frame")
+        self._expects_continuation = not is_last
+        self._message += payload
+        if is_last:
             self.message = bytes(self._message)
             self._message.clear()
-
-
-def _unmask_payload(payload: bytes, mask: bytes) -> bytes:
-    """Apply the mask to each byte (section 5.3). XOR of two large integers processes all bytes at
-    once."""
-    size = len(payload)
-    key = (mask * (size // 4 + 1))[:size]
-    return (int.from_bytes(payload, "big") ^ int.from_bytes(key, "big")).to_bytes(size, "big")

@@ -1,5 +1,5 @@
 """Profiles of a running member's CPU time and memory, for /debug/pprof/.
 
-``cpu`` and ``heap`` create a ``profile``, which ``pprof`` encodes for ``go tool pprof``. From
-outside the process, py-spy does the same without the member's help.
+``cpu`` and ``heap`` create a profile (``profile_data``), which ``pprof`` encodes for ``go tool
+pprof``. From outside the process, py-spy does the same without the member's help.
 """

@@ -12,7 +12,8 @@ from collections import defaultdict
 from itertools import count
 
 from kvorum.member.api.profiles.profile_data import Profile, StackFrame
-from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
 
 def encode_pprof(profile: Profile) -> bytes:

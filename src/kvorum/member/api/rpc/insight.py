@@ -47,7 +47,7 @@ class InsightService:
         server.events.leader_listeners.append(self._revoke_guest_tokens_if_leader_known)
 
     def forward_to_sidecar(self, call: ServerCall, request: Message) -> None:
-        """Forward a request that the sidecar handles (`sidecar.insight.insight`)."""
+        """Forward a request that the sidecar handles (`sidecar.insight.service`)."""
         call.retain_request()
         spawn_cancelable_handler(self._server.tasks, call, self._query_sidecar(call, request))
 

@@ -35,7 +35,7 @@ POLL_SECONDS: Final = 0.01
 
 class LargeDeleteQueue:
     """A queue that prepares and proposes one delete at a time. That bounds the memory, and other
-    writes wait for at most one of them. See `mvcc.deletion`."""
+    writes wait for at most one of them. See `mvcc.index.delete_plan`."""
 
     def __init__(self, store: Store, proposer: Proposer, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store

@@ -1,5 +1,5 @@
 """The services of a member, and the methods that its connections serve: one for each row of
-`api.methods`."""
+`api.method_table`."""
 
 from __future__ import annotations
 

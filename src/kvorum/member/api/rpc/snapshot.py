@@ -94,7 +94,8 @@ class SnapshotService:
             if not await streamer.send_file(database, version):
                 call.fail(
                     Code.ABORTED,
-                    f"snapshot: canceled because the client read no data for {STALL_TIMEOUT_SECONDS:.0f} seconds",
+                    "snapshot: canceled because the client read no data for"
+                    f" {STALL_TIMEOUT_SECONDS:.0f} seconds",
                 )
                 return
         took = timedelta(seconds=server.loop.time() - started_at)

@@ -14,8 +14,7 @@ member may be killed in between::
 Until the index has the new ID, it is therefore accepted with the old one, but only in the state
 that it had at startup. Any other index with the old ID belongs to a copy.
 
-Files from before IDs were introduced are treated as if their ID consisted of zeros. Older releases
-do not change the IDs.
+A file that has no ID yet is treated as if its ID consisted of zeros.
 """
 
 from __future__ import annotations

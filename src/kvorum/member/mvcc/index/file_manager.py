@@ -152,7 +152,7 @@ class IndexFileManager:
         """Make the database accept the index only with the new ID, and no longer with the former
         one.
 
-        Raises BackendError if this cannot be written, and ViewLostError if the store's content is
+        Raises BackendError if this cannot be written, and ViewClosedError if the store's content is
         replaced in the meantime.
         """
         index, database_id = self._store.index, self._database_id
@@ -211,7 +211,8 @@ class IndexFileManager:
         self._store.max_record_size = 0
 
     def _replay_records_after(self, last: bytes, finished_rev: int, scheduled_rev: int) -> None:
-        """Read the records after the revision `last`. Raises CorruptError if some are missing."""
+        """Read the records after the revision `last`. Raises CorruptDatabaseError if some are
+        missing."""
         store, count = self._store, 0
         records = store.iter_records_after(last, store.rev, max(finished_rev, scheduled_rev))
         with _gc_disabled():
@@ -329,7 +330,7 @@ class IndexFileManager:
         """Write the index, and find the revisions up to `max_rev` that a compaction at `main` need
         not keep.
 
-        See `stored.scan_superseded_revisions`. Raises ViewLostError if the store's content is
+        See `disk_index.scan_superseded_revisions`. Raises ViewClosedError if the store's content is
         replaced in the meantime.
         """
         await self.flush()

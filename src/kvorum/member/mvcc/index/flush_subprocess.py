@@ -45,7 +45,7 @@ class SubprocessIndexWriter:
 
     @property
     def write_id(self) -> bytes:
-        """Identifies the latest write in the file. See `stored.plan_flush_steps`."""
+        """Identifies the latest write in the file. See `disk_index.plan_flush_steps`."""
         return self._subprocess.token + self._write_count.to_bytes(8, "big")
 
     def send_memtable(self, memtable: Memtable, checkpoint: IndexCheckpoint) -> int:

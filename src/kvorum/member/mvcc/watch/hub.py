@@ -437,7 +437,7 @@ class WatchHub:
     def sync_step(self) -> bool:
         """Do a limited part of the work of catching up. Return whether there is more to do now.
 
-        After a CorruptRecord, no watcher has missed anything, and the step can be repeated.
+        After a CorruptRecordError, no watcher has missed anything, and the step can be repeated.
         """
         if self._closing:
             self._remove_watcher_batch(self._closing[0])

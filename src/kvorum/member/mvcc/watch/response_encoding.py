@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.common.types import Revision
-from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
 CREATED_FIELD: Final = b"\x18\x01"
 CANCELED_FIELD: Final = b"\x20\x01"

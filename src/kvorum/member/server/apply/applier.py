@@ -174,8 +174,8 @@ class Applier:
             self.conf_changed = True
 
     def validate_entry(self, entry: Entry) -> Proposal | None:
-        """Check that an entry can be applied, as in `entry_check.validate_entry`, and return its
-        request."""
+        """Check that an entry can be applied, as in `entry_validation.validate_entry`, and return
+        its request."""
         return validate_entry(entry, self._proposer)
 
     def _decode_or_apply_entry(

@@ -29,7 +29,7 @@ def validate_entry(entry: Entry, proposer: Proposer) -> Proposal | None:
     membership change, a request of etcd's v2 API, or the empty entry that starts a leader's term.
 
     Raises:
-        CannotApply: applying the entry would stop the member.
+        ApplyError: applying the entry would stop the member.
     """
     data = entry.data
     try:

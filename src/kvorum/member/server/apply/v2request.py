@@ -13,7 +13,7 @@ from kvorum.common.gocompat.json import parse_json, parse_string_list
 from kvorum.common.types import MemberID
 from kvorum.member.membership import RaftCluster
 from kvorum.member.membership.cluster import check_version_supported
-from kvorum.member.mvcc.kv_codec import read_varint
+from kvorum.pb.varint import read_varint
 
 _ATTRIBUTES_PATH_PATTERN: Final = re.compile(r"/0/members/([0-9a-f]{1,16})/attributes")
 _VERSION_PATH: Final = "/0/version"

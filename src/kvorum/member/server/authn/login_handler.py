@@ -45,7 +45,7 @@ class LoginHandler:
             errors.AuthNotEnabled: authentication is disabled.
             errors.AuthFailed: the name or the password is wrong, or the user has no password.
             errors.RequestTooManyRequests: too many logins of this client are already waiting.
-            EtcdError, RequestFailed: the log entry for the login was not applied.
+            EtcdError, RequestFailedError: the log entry for the login was not applied.
         """
         # Otherwise, a member that lags behind would accept an old password.
         await wait_for_read_index(self.reads)

@@ -74,7 +74,7 @@ class LeaseForwarder:
         """Renew a lease as the leader. Return 0 if the lease does not exist.
 
         Raises:
-            NotPrimary: this member is not the leader, or has only just become the leader.
+            NotPrimaryError: this member is not the leader, or has only just become the leader.
             RequestFailedError: this member cannot determine whether it is the leader.
             EtcdError: too many committed entries have not been applied yet.
         """
@@ -110,8 +110,8 @@ class LeaseForwarder:
 
     async def _wait_for_revocation(self, lease: LeaseID) -> Exception:
         """Wait until an expired lease has been revoked. Return the error for the client:
-        LeaseNotFound once the lease is revoked, or NotPrimary if this member stops leading before
-        that."""
+        LeaseNotFound once the lease is revoked, or NotPrimaryError if this member stops leading
+        before that."""
         future: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
 
         def on_revoked_or_demoted(error: Exception) -> None:

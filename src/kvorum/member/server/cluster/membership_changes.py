@@ -174,8 +174,8 @@ class MembershipManager:
         return error
 
     def has_stable_connection(self, member: MemberID) -> bool:
-        """Whether a member has been connected for at least `quorum.HEALTH_INTERVAL_SECONDS`
-        seconds."""
+        """Whether a member has been connected for at least
+        `reconfig_checks.HEALTH_INTERVAL_SECONDS` seconds."""
         if member == self.cluster.local:
             return True
         since = self.raft.transport.active_since(member)

@@ -16,7 +16,7 @@ from kvorum.net.urls import is_ip
 def require_peer_host_and_cluster_id(
     config: ServerConfig, cluster: RaftCluster, handler: HttpHandler
 ) -> HttpHandler:
-    """Wrap a handler to require the cluster ID header, and a ``TransportHost`` that matches one of
+    """Wrap a handler to require the cluster ID header, and a ``Host`` that matches one of
     this member's peer URLs. A web page can set the former, but after DNS rebinding, the latter is
     the attacker's domain. With TLS, the certificate already prevents this attack."""
 

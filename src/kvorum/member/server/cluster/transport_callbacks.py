@@ -27,7 +27,7 @@ lg = get_logger(__name__)
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class ServerTransportHost:
-    """Implements `peer.interface.TransportHost`, which describes the methods."""
+    """Implements `peer.transport_interface.TransportHost`, which describes the methods."""
 
     cluster: RaftCluster
     raft: RaftNode
@@ -41,7 +41,7 @@ class ServerTransportHost:
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this event loop iteration or the next one.
-        Raises RemovedMember, WrongMember."""
+        Raises RemovedMemberError, WrongRecipientError."""
         self._check_sender_and_recipient(message)
         if message.type is MsgType.SNAP:
             # Snapshots must arrive through `receive_snapshot`, because they are useless without
@@ -51,7 +51,8 @@ class ServerTransportHost:
         self.raft.receive(message)
 
     async def receive_snapshot(self, message: Message, database: Path) -> None:
-        """Accept a MsgSnap with its database. Raises RemovedMember, WrongMember, SnapError."""
+        """Accept a MsgSnap with its database. Raises RemovedMemberError, WrongRecipientError,
+        SnapError."""
         self._check_sender_and_recipient(message)
         assert message.snapshot is not None
         # The database comes first. Once Raft has the message, the snapshot is recorded in the log,
@@ -60,14 +61,14 @@ class ServerTransportHost:
         self.raft.receive(message)
 
     async def receive_key_index(self, message: Message, index: Path) -> None:
-        """Accept the key index of a database that is sent next. Raises RemovedMember, WrongMember,
-        OSError."""
+        """Accept the key index of a database that is sent next. Raises RemovedMemberError,
+        WrongRecipientError, OSError."""
         self._check_sender_and_recipient(message)
         await self.installer.save_received_index(index)
 
     def _check_sender_and_recipient(self, message: Message) -> None:
-        """Raise RemovedMember or WrongMember if the message comes from a removed member, or is not
-        for this one."""
+        """Raise RemovedMemberError or WrongRecipientError if the message comes from a removed
+        member, or is not for this one."""
         # A removed member that is still running would disturb the others with its elections (Raft
         # paper, section 6). The transport notifies it that it was removed.
         if message.from_ in self.cluster.removed:

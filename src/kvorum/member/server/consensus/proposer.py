@@ -16,7 +16,6 @@ from kvorum.common.errors import ErrorReporter, EtcdError, status_for_exception
 from kvorum.common.request_error_log import log_request_error
 from kvorum.common.types import ANONYMOUS, Principal, Revision
 from kvorum.http2.server.call import ServerCall
-from kvorum.member.mvcc.kv_codec import read_varint
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfChange, Entry, EntryType
 from kvorum.member.server.consensus.request_codec import (
@@ -29,6 +28,7 @@ from kvorum.member.server.consensus.request_codec import (
 )
 from kvorum.member.server.kv.put_parser import SimplePutRequest
 from kvorum.member.server.kv.txn import DeferredResponse
+from kvorum.pb.varint import read_varint
 
 MAX_PENDING_PROPOSALS: Final = 100_000
 """Number of requests that may wait for their responses at the same time. etcd has a different

@@ -24,13 +24,8 @@ from kvorum.member.server.kv.put_parser import SimplePutRequest, parse_put
 from kvorum.member.server.kv.txn_flatten import TXN, TxnSteps, flatten_txn
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
-from kvorum.pb.wire_encoding import (
-    CONTINUATION_BYTES,
-    encode_delimited,
-    encode_int64_field,
-    encode_tag,
-    encode_varint,
-)
+from kvorum.pb.varint import VARINT_PREFIXES, encode_varint, read_bounded_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_tag
 
 _REQUEST_FIELDS: Final = {
     field.name: field
@@ -85,7 +80,7 @@ class RequestIdGenerator:
         if count >> 14 != self._upper:
             self._upper = count >> 14
             self._upper_bytes = encode_varint(request_id >> 14)
-        return request_id, CONTINUATION_BYTES[count & 16383] + self._upper_bytes
+        return request_id, VARINT_PREFIXES[count & 16383] + self._upper_bytes
 
 
 def encode_without_unknown_fields(request: Message | TxnSteps) -> bytes:
@@ -283,12 +278,9 @@ def _read_length_varint(data: bytes, offset: int) -> tuple[int, int]:
     if size < 128:
         # Most lengths have one byte.
         return size, offset + 1
-    size &= 127
-    for i in range(1, 5):
-        byte = data[offset + i] if offset + i < len(data) else 0
-        size |= (byte & 127) << 7 * i
-        if byte < 128:
-            return size, offset + i + 1
+    size, end = read_bounded_varint(data, offset, len(data))
+    if size >= 0 and end - offset <= 5:
+        return size, end
     return len(data), offset
 
 

@@ -354,7 +354,10 @@ class ChunkedReadScheduler:
         elif step:
             self._pause(response)
         elif response.size > MAX_RESPONSE_BYTES:
-            text = f"grpc: trying to send message larger than max ({response.size} vs. {MAX_RESPONSE_BYTES})"
+            text = (
+                f"grpc: trying to send message larger than max ({response.size} vs."
+                f" {MAX_RESPONSE_BYTES})"
+            )
             response.fail(Code.RESOURCE_EXHAUSTED, text)
         else:
             return False

@@ -24,7 +24,8 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
-from kvorum.pb.wire_encoding import encode_int64_field, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_int64_field
 
 NO_RANGE_END: Final = b""
 MORE_FIELD: Final = b"\x18\x01"
@@ -142,7 +143,7 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
     Raises:
         errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
             exists.
-        LargeRead: the range is too large to read at once, and must be read in steps
+        ReadTooLargeError: the range is too large to read at once, and must be read in steps
             (`execute_range_in_steps`).
     """
     key, end, rev = request.key, request.range_end, request.revision

@@ -67,7 +67,8 @@ class IgnoreValueTooLargeError(
 class TooManyDeletedKeysError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: one request may delete at most {MAX_DELETED_KEYS} keys; delete the range in parts",
+    message=f"kvorum: one request may delete at most {MAX_DELETED_KEYS} keys; delete the range in"
+    " parts",
 ):
     """Raised when the ranges that a request deletes contain too many keys."""
 
@@ -84,8 +85,8 @@ class DeletedKeysTooLargeError(
 class TooManyLeaseKeysError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: a lease may have at most {MAX_KEYS_PER_LEASE} keys, with {MAX_PROCESSED_BYTES} bytes in"
-    " total; use several leases",
+    message=f"kvorum: a lease may have at most {MAX_KEYS_PER_LEASE} keys, with"
+    f" {MAX_PROCESSED_BYTES} bytes in total; use several leases",
 ):
     """Raised when a request attaches a key to a lease that is already at its limit."""
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from kvorum.common.types import MemberID, Revision, Term
-from kvorum.pb.wire_encoding import encode_int64_field, encode_varint
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_int64_field
 
 
 class ResponseHeaderEncoder:

@@ -124,7 +124,7 @@ class CompactionRunner:
 
     async def _run_compaction(self, job: Compaction) -> None:
         clock, metrics = self.loop.time, self.metrics
-        # Large responses may still be reading old revisions (`kv.longreads`).
+        # Large responses may still be reading old revisions (`kv.chunked_reads`).
         await job.wait_for_reads()
         await self.before_delete(job.rev)
         self.deleted_revision = max(self.deleted_revision, Revision(job.rev))

@@ -13,17 +13,14 @@ All modules here keep these invariants:
 
 There are three repairs:
 
-=======================  ==========================  ==============================================
-corruption               found by                    repair
-=======================  ==========================  ==============================================
-single records           any read, `scrubber`        `records` fetches them while the member runs
-the rest of a database   `startup_check`,            `replace_db` at the next start, with the help
-                         `scrubber`, `comparison`    of another member's `serve_db`
-the log                  reading it, `log_loss`,     `rejoin` at the next start, under a new ID
-                         `applied_file`, `history`
-=======================  ==========================  ==============================================
+- Single records: any read or `scrubber` finds the corruption, and `record_repair` fetches the
+  records while the member runs.
+- The rest of a database: `startup_check`, `scrubber` or `peer_comparison` finds it. `replace_db`
+  repairs it at the next start, with the help of another member's `serve_db`.
+- The log: reading it, `log_loss`, `applied_index_file` or `cluster_lineage` finds it. `rejoin`
+  repairs it at the next start, under a new ID.
 
-A running member never replaces a file. It records what it has found in the `manifest` and stops.
-`startup` then chooses the repair, or refuses to start and gives the operator `advice`. `service`
-connects the components of a running member.
+A running member never replaces a file. It records what it has found (`datadir_manifest`) and stops.
+`startup_repair` then chooses the repair, or refuses to start and says what to do
+(`operator_advice`). `service` connects the components of a running member.
 """

@@ -91,7 +91,7 @@ class ChecksumCheckpointTracker:
     def _load_checksum(self) -> None:
         row = self._backend.get(Bucket.META, RECORD_CHECKSUM_KEY) or b"0 0 0"
         revision, base, records_checksum = map(int, row.split())
-        # A tool, or an earlier release, may have added records without updating the sum.
+        # A tool may have added records without updating the sum.
         if revision == self._get_revision():
             self._begin_epoch(base, records_checksum)
         else:

@@ -60,7 +60,8 @@ def compute_entries_checksum(entries: Sequence[Entry]) -> int:
 
 
 def check_applied_entry_matches_log(backend: MetaBackend, entry: Entry) -> None:
-    """Raise UnrelatedLog if the database has applied another entry in place of this one."""
+    """Raise LogDatabaseMismatchError if the database has applied another entry in place of this
+    one."""
     if has_applied_different_entry(backend.get(Bucket.META, HISTORY_ID_KEY), entry):
         reason = f"entry {entry.index} of the log is not the one that the database has applied"
         raise LogDatabaseMismatchError(f"{reason}: {_UNRELATED_FILES_HINT}")
@@ -74,7 +75,7 @@ def has_applied_different_entry(stored: bytes | None, entry: Entry) -> bool:
 
 
 def check_origin_matches_log(backend: MetaBackend, committed: Iterable[Entry]) -> None:
-    """Raise UnrelatedLog if the database's history did not begin with these entries."""
+    """Raise LogDatabaseMismatchError if the database's history did not begin with these entries."""
     origins = {_read_history_row(backend).origin, _compute_origin(committed)}
     if len(origins) > 1 and min(origins) > UNKNOWN:
         raise LogDatabaseMismatchError(

@@ -150,8 +150,8 @@ class LogLossDetector:
         return make_json_response(report._asdict())
 
     async def check_with_peers(self, urls: Iterable[str]) -> None:
-        """Query the members at these URLs, and ignore those that do not respond. Raises LostLog,
-        BadDataDirectory."""
+        """Query the members at these URLs, and ignore those that do not respond. Raises
+        LogLossError, BadDataDirectoryError."""
         for report in await asyncio.gather(*[self._fetch_report(url) for url in urls]):
             if report is None or report.member == self.raft.id or report.member in self.ignored:
                 continue
@@ -178,8 +178,8 @@ class LogLossDetector:
         self._stop_waiting_for(list(self._pending_peers))
 
     async def check_not_already_running(self, urls: Iterable[str]) -> None:
-        """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
-        this before listening for other members."""
+        """Raise BadDataDirectoryError if this member is already running at one of its own URLs.
+        Call this before listening for other members."""
         for url in urls:
             report = await self._fetch_report(url)
             if report is not None and report.member == self.raft.id:
@@ -198,8 +198,8 @@ class LogLossDetector:
         return parse_ack_report(response)
 
     def _has_same_history(self, report: PeerAckReport) -> bool:
-        """Return false if the other member has a wrong history. Raises BadDataDirectory if it may
-        be this one, because only an operator knows which history is the current one."""
+        """Return false if the other member has a wrong history. Raises BadDataDirectoryError if it
+        may be this one, because only an operator knows which history is the current one."""
         peer_history = HistoryID(report.origin, report.first_revision)
         if not self.get_history_id().conflicts_with(peer_history):
             return True
@@ -251,7 +251,7 @@ class LogLossDetector:
         if index > log.last_index():
             return False
         # No rollback changes a committed entry. If this one differs, the others have lost writes,
-        # and the `comparison` reports a fork.
+        # and the `peer_comparison` reports a fork.
         if index <= log.committed:
             return True
         return not report.ack_entry_term or log.term(index) in (None, report.ack_entry_term)

@@ -83,8 +83,9 @@ def advise_rejoin_cluster(config: ServerConfig, url: str) -> str:
     return (
         f"this member knows no other members, but the one at {url} belongs to its cluster: the"
         " data directory was lost or rolled back. To join the others again, run"
-        f" `echo {quote(url)} > {quote(str(request_file))}`, then start this member again. That loses"
-        " what was written to it since then. If it should be a new cluster, stop the former members"
+        f" `echo {quote(url)} > {quote(str(request_file))}`, then start this member again. That"
+        " loses what was written to it since then. If it should be a new cluster, stop the former"
+        " members"
     )
 
 
@@ -106,7 +107,8 @@ def advise_salvage_from_peer(config: ServerConfig) -> str:
     """Return the advice for members that wait for each other, because each has corrupt records."""
     return (
         f"If they cannot start either, copy member/snap/{DB_FILE_NAME} from one of them to this"
-        f" machine, and run `{_format_salvage_command(config, '--from=COPY')}`, which loses nothing."
+        f" machine, and run `{_format_salvage_command(config, '--from=COPY')}`, which loses"
+        " nothing."
     )
 
 
@@ -114,9 +116,9 @@ def advise_salvage_on_peer(config: ServerConfig) -> str:
     """Return the advice for when this member and a running peer each need records from the other,
     and the peer cannot send its records yet."""
     return (
-        f"Stop a member whose database is damaged, too, copy {config.snap_dir}/{DB_FILE_NAME} to its"
-        " machine, and run `kvorumutl salvage --data-dir=DIRECTORY --from=COPY` there, which loses"
-        " nothing. Then start both again"
+        f"Stop a member whose database is damaged, too, copy {config.snap_dir}/{DB_FILE_NAME} to"
+        " its machine, and run `kvorumutl salvage --data-dir=DIRECTORY --from=COPY` there, which"
+        " loses nothing. Then start both again"
     )
 
 
@@ -132,12 +134,12 @@ def advise_accept_data_loss(
     if surviving is SurvivingData.DATABASE:
         return (
             "Writes that were only in the log are lost: those of its last 100 ms, unless the"
-            f" database is outdated, too. To accept that, run `{_format_restore_command(config, None)}`, then"
-            " start this member again"
+            " database is outdated, too. To accept that, run"
+            f" `{_format_restore_command(config, None)}`, then start this member again"
         )
     restore = (
-        f"restore a backup with `{_format_restore_command(config, 'BACKUP')}`, which loses everything that was"
-        " written since"
+        f"restore a backup with `{_format_restore_command(config, 'BACKUP')}`, which loses"
+        " everything that was written since"
     )
     if surviving is SurvivingData.NOTHING:
         return f"To continue, {restore}"
@@ -164,11 +166,13 @@ def advise_accept_data_loss(
     if has_peers:
         return (
             "To drop the damaged records and the writes that were only in the log, run"
-            f" `{_format_salvage_command(config)} && {_format_restore_command(config, None)}`. Otherwise, {restore}"
+            f" `{_format_salvage_command(config)} && {_format_restore_command(config, None)}`."
+            f" Otherwise, {restore}"
         )
     return (
-        f"To drop the damaged records and all history, run `{_format_salvage_command(config)}`. Their keys are"
-        f" then missing or outdated, even if they had been deleted. Otherwise, {restore}"
+        f"To drop the damaged records and all history, run `{_format_salvage_command(config)}`."
+        " Their keys are then missing or outdated, even if they had been deleted. Otherwise,"
+        f" {restore}"
     )
 
 

@@ -1,6 +1,6 @@
 """Replaces corrupt records with copies from other members, while the member keeps running.
 
-A read that finds a corrupt record raises `CorruptRecord`, and reports it here. The reader then
+A read that finds a corrupt record raises `CorruptRecordError`, and reports it here. The reader then
 waits for the repair without blocking the event loop, and reads the record again.
 """
 
@@ -141,14 +141,15 @@ class RecordRepairer:
         self._wakeup.set()
 
     async def wait_for_repair(self, error: CorruptRecordError) -> None:
-        """Like `call_when_repaired`, for coroutines. Raises errors.DamagedRecord."""
+        """Like `call_when_repaired`, for coroutines. Raises errors.CorruptRecord."""
         result: asyncio.Future[bool] = self._loop.create_future()
         self.call_when_repaired(error, lambda ok: None if result.done() else result.set_result(ok))
         if not await result:
             raise errors.CorruptRecord from error
 
     async def run(self) -> None:
-        """Repair records until canceled. Raises CorruptError if the database must be replaced."""
+        """Repair records until canceled. Raises CorruptDatabaseError if the database must be
+        replaced."""
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()

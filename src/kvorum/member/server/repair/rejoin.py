@@ -91,7 +91,7 @@ class MemberReplacer:
 
     def _plan_replacement(self, old_id: MemberID, urls: Sequence[str]) -> ClusterMember:
         """Check everything that both steps need, and return the new member. The removal frees its
-        URLs and its learner slot. Raises CannotReplace, errors.MemberBadURLs."""
+        URLs and its learner slot. Raises MemberReplacementError, errors.MemberBadURLs."""
         cluster, transport = self.members.cluster, self.members.raft.transport
         old_member = cluster.members.get(old_id)
         if old_member is None or sorted(old_member.peer_urls) != sorted(urls):
@@ -170,7 +170,7 @@ async def fetch_cluster_view(
 
 async def request_member_replacement(http: HttpClient, view: ClusterView) -> bool:
     """Ask the member behind ``view`` to replace this one. Return false if it runs etcd, and never
-    will. Raises CannotReplace."""
+    will. Raises MemberReplacementError."""
     assert view.local_member is not None
     body = {"id": view.local_member.id, "peer_urls": view.local_member.peer_urls}
     peers = PeerClient(http, view.cluster_id)
@@ -183,8 +183,8 @@ async def request_member_replacement(http: HttpClient, view: ClusterView) -> boo
 
 
 def check_disk_for_rejoin(config: ServerConfig) -> None:
-    """Raise CannotReplace unless the old files can be quarantined, and new ones fit next to
-    them."""
+    """Raise MemberReplacementError unless the old files can be quarantined, and new ones fit next
+    to them."""
     database = Path(config.snap_dir) / DB_FILE_NAME
     log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
     sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}

@@ -97,7 +97,7 @@ class DatabaseReplacer:
         self._wal.close()
 
     def check_log_complete(self) -> None:
-        """Raise LostLog if the log has lost its end. A new database would hide that."""
+        """Raise LogLossError if the log has lost its end. A new database would hide that."""
         last_index, applied = (
             self._log_start.index + len(self._log.entries),
             read_applied_index(self._database),
@@ -117,8 +117,8 @@ class DatabaseReplacer:
         return removed
 
     async def replace_from_peer(self, http: HttpClient, url: str) -> None:
-        """Replace the database with that of the member at ``url``. Raises NoDatabase, and OSError
-        or WALError if this member's disk fails."""
+        """Replace the database with that of the member at ``url``. Raises DatabaseUnavailableError,
+        and OSError or WALError if this member's disk fails."""
         received = self._database.with_name(f"{TEMPORARY_PREFIX}-received-{DB_FILE_NAME}")
         converted = self._database.with_name(f"{TEMPORARY_PREFIX}-{DB_FILE_NAME}")
         cluster_id = f"{self.metadata.ClusterID:x}"
@@ -137,7 +137,7 @@ class DatabaseReplacer:
         lg.warn("replaced the damaged database", copied_from=url, index=snapshot.metadata.index)
 
     def _check_snapshot_matches_log(self, meta: SnapshotMetadata) -> None:
-        """Raise NoDatabase unless the log can continue after this snapshot."""
+        """Raise DatabaseUnavailableError unless the log can continue after this snapshot."""
         if meta.index < self._log_start.index:
             raise DatabaseUnavailableError("its database ends before this member's log begins")
         terms = [self._log_start.term, *(entry.term for entry in self._log.entries)]
@@ -152,8 +152,9 @@ class DatabaseReplacer:
             )
 
     def _check_same_history(self, meta: SnapshotMetadata, database: Path) -> None:
-        """Raise NoDatabase if the log would continue a database from another `history`. Equal terms
-        do not rule that out, because a restore starts again at term 1."""
+        """Raise DatabaseUnavailableError if the log would continue a database from another
+        `cluster_lineage`. Equal terms do not rule that out, because a restore starts again at term
+        1."""
         # An empty cluster and all its restores have the same entries in term 1.
         if meta.term <= 1:
             raise DatabaseUnavailableError(
@@ -319,7 +320,8 @@ def _convert_and_verify(received: Path, converted: Path) -> Path:
 
 
 async def _download_database(http: HttpClient, url: str, cluster_id: str, target: Path) -> Snapshot:
-    """Receive a database, and return its snapshot. Raises NoDatabase, OSError, ValueError."""
+    """Receive a database, and return its snapshot. Raises DatabaseUnavailableError, OSError,
+    ValueError."""
     parsed_url = parse_url(url)
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(STALL_TIMEOUT_SECONDS):

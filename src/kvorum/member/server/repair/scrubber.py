@@ -97,7 +97,8 @@ class DatabaseScrubber:
         self._requested.set()
 
     async def run(self) -> None:
-        """Scrub until canceled. Raises CorruptError if the database or the index is corrupt."""
+        """Scrub until canceled. Raises CorruptDatabaseError if the database or the index is
+        corrupt."""
         loop = asyncio.get_running_loop()
         delay = max(self._seconds_until_due(), min(self.interval, START_DELAY_SECONDS))
         while True:

@@ -206,7 +206,7 @@ class RepairService:
 
     async def check_log_with_peers(self) -> None:
         """Ask the other members whether this one has forgotten anything, or is already running.
-        Call this before it takes part. Raises LostLog, BadDataDirectory."""
+        Call this before it takes part. Raises LogLossError, BadDataDirectoryError."""
         await self._check_former_peer()
         local_member = self.cluster.members.get(self.cluster.local)
         # Unrelated single members with the default settings have the same ID and peer URL.

@@ -73,7 +73,7 @@ lg = get_logger()
 
 def check_database_files(database: Path, manifest: DataDirManifest) -> None:
     """Check the database and its index before they are opened, and delete a corrupt index. Raises
-    DamagedDatabase, LockedError."""
+    UnusableDatabaseError, DatabaseLockedError."""
     if manifest.data.fault == StorageFault.DIVERGED:
         raise UnusableDatabaseError(
             f"the database {database} differs from those of the other members"
@@ -104,7 +104,7 @@ def _make_suspect_error(database: Path, reason: object) -> DatabaseIndexMismatch
 
 def undo_unfinished_rebuild(database: Path, wal: Path, manifest: DataDirManifest) -> None:
     """If a rebuild has failed or was interrupted, put the corrupt database back, which has more
-    data. This can be repeated after an interruption. Raises LockedError, OSError."""
+    data. This can be repeated after an interruption. Raises DatabaseLockedError, OSError."""
     manifest_data = manifest.data
     has_failed = manifest_data.fault == StorageFault.REBUILD_FAILED
     # An empty file means that this start is about to run the rebuild.
@@ -173,8 +173,8 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
 
 
 def _is_index_readable(index: Path, is_thorough: bool) -> bool:
-    """Return false if the index has a page that LMDB cannot have used. Raises SuspectDatabase if
-    its pages are valid, but do not belong together."""
+    """Return false if the index has a page that LMDB cannot have used. Raises
+    DatabaseIndexMismatchError if its pages are valid, but do not belong together."""
     try:
         if not (is_thorough or is_small_file(index)):
             return True
@@ -195,7 +195,7 @@ def _is_index_readable(index: Path, is_thorough: bool) -> bool:
 
 def check_index_if_store_is_small(store: Store) -> None:
     """If a store that was just loaded is small, check its index against the records. Raises
-    CorruptError, SuspectDatabase."""
+    CorruptDatabaseError, DatabaseIndexMismatchError."""
     if store.backend.count_revisions() > SMALL_FILE_ROWS:
         return
     try:
@@ -210,8 +210,8 @@ def check_index_if_store_is_small(store: Store) -> None:
 
 
 def check_restore_is_finished(config: ServerConfig) -> None:
-    """Raise BadDataDirectory if the member's files were moved away for a restore that has failed,
-    or is still running. A new, empty member would make the data look lost."""
+    """Raise BadDataDirectoryError if the member's files were moved away for a restore that has
+    failed, or is still running. A new, empty member would make the data look lost."""
     data_dir = Path(config.data_dir)
     try:
         with FORK_LOCK:  # a forked child only closes files inside the member's directory
@@ -230,8 +230,8 @@ def check_restore_is_finished(config: ServerConfig) -> None:
 
 
 def check_log_is_usable(config: ServerConfig, manifest: DataDirManifest) -> None:
-    """Raise LostLog if the member must not take part under its old ID: because another member knew
-    of entries that its log had lost, or because of a `REJOIN_REQUEST_FILE`."""
+    """Raise LogLossError if the member must not take part under its old ID: because another member
+    knew of entries that its log had lost, or because of a `REJOIN_REQUEST_FILE`."""
     request_file = Path(config.data_dir) / REJOIN_REQUEST_FILE
     peer_urls = request_file.read_text().split() if request_file.exists() else []
     if any(str(url) in peer_urls for url in config.initial_advertise_peer_urls):
@@ -242,16 +242,16 @@ def check_log_is_usable(config: ServerConfig, manifest: DataDirManifest) -> None
         request_file.unlink()
     elif peer_urls and not _is_joining(config, peer_urls):
         raise LogLossError(
-            f"{request_file} requests that the member join its cluster again; to keep its data instead,"
-            " delete that file"
+            f"{request_file} requests that the member join its cluster again; to keep its data"
+            " instead, delete that file"
         )
     if not should_force_new_cluster(config):
         check_log_is_not_lost(manifest)
 
 
 def check_log_is_not_lost(manifest: DataDirManifest) -> None:
-    """Raise LostLog if another member has ever known of entries that the log had lost. That member
-    may have restarted and forgotten them, but they are still lost."""
+    """Raise LogLossError if another member has ever known of entries that the log had lost. That
+    member may have restarted and forgotten them, but they are still lost."""
     if manifest.data.fault == StorageFault.LOG_LOST:
         raise LogLossError("the log has lost votes or entries that other members had received")
 
@@ -270,7 +270,7 @@ def _is_joining(config: ServerConfig, peer_urls: list[str]) -> bool:
 
 
 def check_member_identity(config: ServerConfig, cluster: RaftCluster) -> None:
-    """Raise BadDataDirectory if the settings are those of one member, and the files those of
+    """Raise BadDataDirectoryError if the settings are those of one member, and the files those of
     another. Both would then act under the same ID."""
     urls = {str(url) for url in config.initial_advertise_peer_urls}
     owner = cluster.members.get(cluster.local)
@@ -297,7 +297,7 @@ def enable_crash_report(database: Path) -> None:
 def wrap_corruption_errors(
     backend: Backend, exclude: tuple[type[Exception], ...] = ()
 ) -> Iterator[None]:
-    """Turn exceptions in the ``with`` block into DamagedDatabase. The content was written
+    """Turn exceptions in the ``with`` block into UnusableDatabaseError. The content was written
     completely, so if it is invalid, it must be corrupt. The messages of such exceptions are not
     passed on, because they may contain keys and values, which do not belong in a log. Exceptions of
     the types ``exclude`` are raised unchanged."""

@@ -72,7 +72,8 @@ async def repair_and_open(
     """Repair the ``corruption`` that ``open_member`` has raised, and call it again. It gets other
     settings if the member joins its cluster again.
 
-    Raises DamagedDatabase or LostLog, with advice for the operator, if no repair is possible.
+    Raises UnusableDatabaseError or LogLossError, with advice for the operator, if no repair is
+    possible.
     """
     for _ in range(MAX_REPAIRS):
         lg.warn("a file is damaged", error=str(corruption))

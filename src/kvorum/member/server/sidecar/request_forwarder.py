@@ -61,7 +61,7 @@ class SidecarRequestForwarder:
                 self._state.permissions.check_key_accesses(((False, *keys, NO_LEASE),), principal)
             data = request.SerializeToString()
             response: bytes = await self._sidecar.call(
-                "answer", method, data, self._is_root(principal)
+                "client_request", method, data, self._is_root(principal)
             )
             return response
 
@@ -86,7 +86,7 @@ class SidecarRequestForwarder:
         try:
             async with self._peer_limiter.acquire_slot(request.peer.rpartition(":")[0]):
                 return await self._forward_http(
-                    "tell", request.path.removeprefix(INSIGHT_PATH_PREFIX), request.body
+                    "peer_request", request.path.removeprefix(INSIGHT_PATH_PREFIX), request.body
                 )
         except EtcdError as error:
             return text_response(503, error.message)
@@ -96,7 +96,9 @@ class SidecarRequestForwarder:
         headers = request.header("if-none-match"), request.header("accept-encoding")
         try:
             async with self._limiter.acquire_slot(request.peer.rpartition(":")[0]):
-                return await self._forward_http("show", request.method, request.path, *headers)
+                return await self._forward_http(
+                    "dashboard_file", request.method, request.path, *headers
+                )
         except EtcdError as error:
             return text_response(503, error.message)
 

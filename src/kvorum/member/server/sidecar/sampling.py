@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.http2.server.grpc_method import CallCounter
 from kvorum.member.ipc.key_truncation import MAX_PREFIX_BYTES
-from kvorum.member.mvcc.kv_codec import read_varint
+from kvorum.pb.varint import read_varint
 
 SAMPLES_PER_SECOND: Final = 64
 """Number of calls of a method to examine per second. If there are fewer, all are examined."""

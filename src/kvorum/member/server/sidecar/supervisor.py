@@ -105,7 +105,7 @@ class SidecarSupervisor:
         self._init_args = init_args
         self._handlers: dict[str, MessageHandler] = {
             **handlers,
-            "heard": self._on_report_acked,
+            "report_acked": self._on_report_acked,
             "report": self.send_report,
         }
         self._on_exit = on_exit
@@ -176,7 +176,7 @@ class SidecarSupervisor:
         if self._connection is None:
             return
         if self._connection.unsent_bytes <= MAX_UNSENT_BYTES:
-            self._connection.notify("observed", report)
+            self._connection.notify("report", report)
         else:
             self._dropped += 1
 
@@ -222,9 +222,9 @@ class SidecarSupervisor:
         )
         self._process = await self.launch(connection)
         self._unacked = self._dropped = 0
-        connection.notify("begin", *self._init_args, self._last_acked)
+        connection.notify("start", *self._init_args, self._last_acked)
         for report in self._reports:
-            connection.notify("observed", report)
+            connection.notify("report", report)
         self._connection = connection
         self._ready.set()
         try:

@@ -40,7 +40,7 @@ def import_bolt_database(
     The target gets its name once it is complete. If the conversion fails, there is no target.
 
     Raises:
-        BadDataDirectory: the source is corrupt, or contains something that etcd never writes.
+        BadDataDirectoryError: the source is corrupt, or contains something that etcd never writes.
         BackendError: the target cannot be written.
         ConversionAbortedError: ``should_stop`` has returned true.
     """

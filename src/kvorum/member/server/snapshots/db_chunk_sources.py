@@ -2,7 +2,7 @@
 
 A thread can start immediately, but it shares the interpreter with the event loop. Another process
 takes a moment to start, but does not slow down the member. So a small database is read by a thread,
-and a large one by another process (`snap.aside`).
+and a large one by another process (`snap.export_subprocess`).
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class LmdbImageSource:
             return [self._image.read(IMAGE_CHUNK_BYTES) for _ in range(self._chunks_per_read)][::-1]
 
     async def close(self) -> None:
-        # This makes a read in progress fail with ViewLostError, and release the lock.
+        # This makes a read in progress fail with ViewClosedError, and release the lock.
         self._image.view.close()
         await asyncio.get_running_loop().run_in_executor(None, self._close_image)
 
@@ -156,7 +156,7 @@ class ThreadedBoltSource:
         return await self._backend.run_in_thread(lambda: next(self._chunks, b""))
 
     async def close(self) -> None:
-        """Close the view. If a thread is still reading, it gets ViewLostError and stops."""
+        """Close the view. If a thread is still reading, it gets ViewClosedError and stops."""
         self._view.close()
 
 

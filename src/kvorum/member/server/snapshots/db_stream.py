@@ -93,7 +93,7 @@ async def open_database_stream(
     Kvorum file about 8 MiB.
 
     Raises:
-        BackendError: the database cannot be read. ``chunks`` also raises ViewLostError if the
+        BackendError: the database cannot be read. ``chunks`` also raises ViewClosedError if the
             backend had to close the view, and OSError if there is not enough space for the
             temporary file.
     """

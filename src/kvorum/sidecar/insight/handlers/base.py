@@ -1,4 +1,4 @@
-"""Base classes for the Insight service's RPC handlers, and the list of all handlers."""
+"""Base classes for the Insight service's RPC handlers."""
 
 from __future__ import annotations
 
@@ -114,35 +114,3 @@ class FanOutHandler(InsightHandler):
             self.method, peer_request, type(local_response)
         )
         return self.merge_peer_results(request, local_response, results)
-
-
-def create_handlers(insight: InsightService) -> dict[str, InsightHandler]:
-    """Return the handlers, by method name."""
-    # These modules import the classes above.
-    from kvorum.sidecar.insight.handlers.backups import BackupsHandler
-    from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
-    from kvorum.sidecar.insight.handlers.events import EventsHandler
-    from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
-    from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
-    from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
-    from kvorum.sidecar.insight.handlers.members import MembersHandler
-    from kvorum.sidecar.insight.handlers.permissions import PermissionsHandler, UserLastSeenHandler
-    from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
-    from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
-    from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
-
-    handler_types: tuple[type[InsightHandler], ...] = (
-        MembersHandler,
-        DiagnoseHandler,
-        EventsHandler,
-        TrafficHandler,
-        SpaceUsageHandler,
-        KeyTreeHandler,
-        KeyHistoryHandler,
-        RevisionAuthorsHandler,
-        LeasesAndLocksHandler,
-        PermissionsHandler,
-        UserLastSeenHandler,
-        BackupsHandler,
-    )
-    return {handler_type.method: handler_type(insight) for handler_type in handler_types}

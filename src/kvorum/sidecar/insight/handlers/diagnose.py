@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
@@ -19,7 +19,10 @@ from kvorum.sidecar.insight.rules.rule_engine import (
     get_finding_key,
     make_resolved_finding,
 )
-from kvorum.sidecar.insight.service import InsightService
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.service import InsightService
+
 
 MAX_DIAGNOSIS_GAP_MS: Final = 15_000
 """Milliseconds. If the last diagnosis is at most this old, new problems have started since then."""

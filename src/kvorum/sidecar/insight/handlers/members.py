@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.gocompat.json import parse_json
 from kvorum.common.types import MemberID
@@ -20,9 +20,12 @@ from kvorum.sidecar.insight.peer_client import ETCD_MEMBER_REASON, PEER_TIMEOUT_
 from kvorum.sidecar.insight.rules.cluster_state import reconcile_member_reports
 from kvorum.sidecar.insight.rules.remediation import NEVER_STARTED
 from kvorum.sidecar.insight.rules.report_sanitizer import sanitize_member_report
-from kvorum.sidecar.insight.service import InsightService
 from kvorum.sidecar.insight.traffic_history import estimate_latency_quantile
 from kvorum.version import ETCD_VERSION, VERSION
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.service import InsightService
+
 
 RELEASE: Final = f"kvorum {VERSION}"
 LATENCY_WINDOW_SECONDS: Final = 20.0

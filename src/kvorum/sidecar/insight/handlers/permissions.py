@@ -67,7 +67,10 @@ class UserLastSeenHandler(FanOutHandler):
     request_type = pb.RightsRequest
 
     async def handle_local(self, request: pb.RightsRequest) -> pb.RightsResponse:
-        now, idle_times = self.context.unix_time(), await self.context.server.request("silences")
+        now, idle_times = (
+            self.context.unix_time(),
+            await self.context.server.request("user_idle_times"),
+        )
         return _build_last_seen_response(
             (user, round((now - idle_seconds) * 1000)) for user, idle_seconds in idle_times.items()
         )

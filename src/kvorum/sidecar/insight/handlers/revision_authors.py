@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.common import errors
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.handlers.base import FanOutHandler
-from kvorum.sidecar.insight.service import InsightService
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.service import InsightService
+
 
 MAX_REVISIONS: Final = 1000
 """Maximum number of revisions in a request."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.member.ipc.key_truncation import Prefix
 from kvorum.pb import insightpb as pb
@@ -16,7 +16,6 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     sum_under_prefixes,
 )
 from kvorum.sidecar.insight.prefix_sizes import StorageUsage
-from kvorum.sidecar.insight.service import InsightService
 from kvorum.sidecar.insight.space_tracker import (
     MIN_GROWTH_WINDOW_SECONDS,
     SECONDS_PER_DAY,
@@ -25,6 +24,10 @@ from kvorum.sidecar.insight.space_tracker import (
     PrefixSizeSample,
     SpaceUsageTracker,
 )
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.service import InsightService
+
 
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100

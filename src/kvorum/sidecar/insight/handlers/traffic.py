@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from heapq import nlargest
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.member.ipc.key_truncation import Prefix, truncate_key, truncate_label
 from kvorum.pb import insightpb as pb
@@ -19,7 +19,6 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     sum_under_prefixes,
 )
 from kvorum.sidecar.insight.open_watch_counter import OpenWatchCounter
-from kvorum.sidecar.insight.service import InsightService
 from kvorum.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
     SECONDS_PER_MINUTE,
@@ -37,6 +36,10 @@ from kvorum.sidecar.insight.traffic_series import (
     make_time_grid,
     sum_member_series,
 )
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.service import InsightService
+
 
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100

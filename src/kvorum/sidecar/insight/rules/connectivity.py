@@ -73,8 +73,9 @@ def check_isolated_members(cluster: ClusterState) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"{member.name} is running, but is cut off from the other members.",
-            figures=f"It cannot connect to {join_names(failure.target.name for failure in outgoing)}:"
-            f" {outgoing[0].link.error}. {_build_troubleshooting_hint(outgoing)}",
+            figures="It cannot connect to"
+            f" {join_names(failure.target.name for failure in outgoing)}: {outgoing[0].link.error}."
+            f" {_build_troubleshooting_hint(outgoing)}",
             command=_suggest_firewall_list_command(outgoing),
             on=member.name,
             link="#/members",
@@ -111,7 +112,8 @@ def _make_broken_link_finding(fault: str, failures: list[LinkFailure]) -> pb.Fin
     return pb.Finding(
         severity=pb.WARNING,
         fault=fault,
-        figures=f"{format_as_sentence(failures[0].link.error)} {_build_troubleshooting_hint(failures)}",
+        figures=f"{format_as_sentence(failures[0].link.error)}"
+        f" {_build_troubleshooting_hint(failures)}",
         command=_suggest_firewall_list_command(failures),
         # Rules for incoming connections are the more common ones.
         on=failures[0].target.name,
@@ -172,7 +174,8 @@ def check_certificates_not_yet_valid(cluster: ClusterState) -> Iterator[pb.Findi
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"{name}'s clock {'is probably' if len(suspects) == 1 else 'may be'} wrong.",
-            figures=f"{sources} {rejects} the {certificates} of {join_names(targets)} as not yet valid."
+            figures=f"{sources} {rejects} the {certificates} of {join_names(targets)} as not yet"
+            " valid."
             + (" Correct the clock, then renew its certificate." if name in targets else ""),
             command="timedatectl set-ntp true",
             on=name,
@@ -211,8 +214,8 @@ def _infer_clock_skew_from_tls_rejections(cluster: ClusterState) -> Iterator[pb.
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name}'s clock is probably wrong.",
-                figures=f"It rejects the certificates of {join_names(sources)}, so it cannot work with"
-                " them. If a clock is far behind, certificates appear to be not yet valid.",
+                figures=f"It rejects the certificates of {join_names(sources)}, so it cannot work"
+                " with them. If a clock is far behind, certificates appear to be not yet valid.",
                 command="timedatectl set-ntp true",
                 on=member.name,
                 member=member.name,

@@ -99,7 +99,10 @@ def check_corrupt_records(cluster: ClusterState) -> Iterator[pb.Finding]:
             effect = "It needs one of them for the next write, and refuses requests until then."
         step = "Write these keys again and compact the history, or restore a backup."
         if cluster.unresponsive_members:
-            step = f"Start {join_names(report.name for report in cluster.unresponsive_members)}, which may have a copy."
+            step = (
+                f"Start {join_names(report.name for report in cluster.unresponsive_members)}, which"
+                " may have a copy."
+            )
         yield pb.Finding(
             severity=pb.FAILING,
             fault=f"{member.name} has {count:,} damaged record{'' if count == 1 else 's'}.",

@@ -61,7 +61,10 @@ def build_health_summary(cluster: ClusterState) -> list[pb.Fact]:
 def summarize_write_availability(cluster: ClusterState) -> pb.Fact:
     """Can I write?"""
     if not cluster.responsive_members:
-        detail = f"{format_member_count(len(cluster.members))} {_was_or_were(len(cluster.members))} asked"
+        detail = (
+            f"{format_member_count(len(cluster.members))} {_was_or_were(len(cluster.members))}"
+            " asked"
+        )
         # Unless the members are known to be down, the fault may lie with the querying machine.
         severity = (
             pb.FAILING if cluster.write_availability is WriteAvailability.REFUSED else pb.UNKNOWN
@@ -89,7 +92,10 @@ def summarize_write_availability(cluster: ClusterState) -> pb.Fact:
     fact = pb.Fact(answer="Writes work")
     slowest = max(cluster.responsive_members, key=lambda member: member.call_p99)
     if cluster.disconnected_voters:
-        fact.detail = f"but not through {join_names((member.name for member in cluster.disconnected_voters), 'or')}"
+        fact.detail = (
+            "but not through"
+            f" {join_names((member.name for member in cluster.disconnected_voters), 'or')}"
+        )
         fact.detail_severity = pb.WARNING
     elif slowest.call_p99 >= SLOW_CALL_SECONDS:
         fact.detail = f"request p99 {format_duration(slowest.call_p99)} on {slowest.name}"
@@ -106,7 +112,10 @@ def _get_write_refusal_reason(cluster: ClusterState) -> str:
     if cluster.write_availability is WriteAvailability.REFUSED:
         if cluster.has_majority:
             return "the cluster has no leader"
-        return f"{len(cluster.responsive_voters)} of {len(cluster.voters)} members up, {cluster.quorum_size} needed"
+        return (
+            f"{len(cluster.responsive_voters)} of {len(cluster.voters)} members up,"
+            f" {cluster.quorum_size} needed"
+        )
     # The majority may have disarmed an alarm that a member that is cut off still knows.
     if cluster.write_availability is WriteAvailability.UNKNOWN:
         return ""

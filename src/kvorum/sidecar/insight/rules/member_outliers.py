@@ -131,9 +131,10 @@ def check_slow_requests(cluster: ClusterState) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"Requests to {member.name} are slow.",
-            figures=f"Their p99 latency is {format_duration(member.call_p99)}{comparison}. Resolve any other"
-            " problems first. If there are none, run `kvorumctl top` to find the clients that cause"
-            f" the load, and check whether other programs keep {member.name}'s machine busy.",
+            figures=f"Their p99 latency is {format_duration(member.call_p99)}{comparison}. Resolve"
+            " any other problems first. If there are none, run `kvorumctl top` to find the clients"
+            f" that cause the load, and check whether other programs keep {member.name}'s machine"
+            " busy.",
             link="#/traffic",
             member=member.name,
             column="call_p99",
@@ -169,7 +170,8 @@ def check_clock_skew(cluster: ClusterState) -> Iterator[pb.Finding]:
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name}'s clock is wrong.",
-                figures=f"It is {format_duration(abs(skew))} {direction} the other members' clocks.",
+                figures=f"It is {format_duration(abs(skew))} {direction} the other members'"
+                " clocks.",
                 command="timedatectl set-ntp true",
                 on=member.name,
                 member=member.name,

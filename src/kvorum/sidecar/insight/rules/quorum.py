@@ -48,8 +48,9 @@ def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
         responsive_names = join_names(member.name for member in cluster.responsive_voters)
         fault = f"{responsive_names} cannot reach {join_names(names)}."
         details = (
-            f"Either they are down, or {responsive_names} {is_or_are(len(cluster.responsive_voters))} cut off while the"
-            f" cluster works. To find out, run kvorumctl doctor on {join_names(names, 'or')}."
+            f"Either they are down, or {responsive_names}"
+            f" {is_or_are(len(cluster.responsive_voters))} cut off while the cluster works. To find"
+            f" out, run kvorumctl doctor on {join_names(names, 'or')}."
         )
     elif not is_confirmed:
         fault = "No member can be reached from this machine."
@@ -83,8 +84,8 @@ def _make_force_new_cluster_finding(
     subject = "that machine is" if len(lost) == 1 else "those machines are"
     return pb.Finding(
         severity=pb.WARNING,
-        fault=f"Only if {join_names(lost)} {is_or_are(len(lost))} permanently lost, rebuild the cluster"
-        f" from {best.name}{reason}.",
+        fault=f"Only if {join_names(lost)} {is_or_are(len(lost))} permanently lost, rebuild the"
+        f" cluster from {best.name}{reason}.",
         figures=f"First confirm that {subject} switched off and will stay off, or you will have two"
         f" clusters with different data. Then stop all members, start {best.name} once with"
         " --force-new-cluster, and add new members. The latest writes may be lost.",
@@ -109,8 +110,8 @@ def check_no_leader(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.FAILING,
             fault="The cluster has no leader.",
             figures=f"{format_as_sentence(format_member_count(len(cluster.responsive_members)))[:-1]}"
-            f" {'is' if len(cluster.responsive_members) == 1 else 'are'} responding. Check that the members"
-            " can reach each other at their peer addresses.",
+            f" {'is' if len(cluster.responsive_members) == 1 else 'are'} responding. Check that the"
+            " members can reach each other at their peer addresses.",
             link="#/members",
         )
 
@@ -201,8 +202,8 @@ def check_even_voter_count(cluster: ClusterState) -> Iterator[pb.Finding]:
             # Two voting members are worse than one: if either of them fails, writes stop.
             severity=pb.LATER if tolerance else pb.WARNING,
             fault=f"The cluster has {spell_number(count)} voting members.",
-            figures=f"It survives {format_failure_count(tolerance)}. With {spell_number(count + 1)}, it would survive"
-            f" {spell_number(tolerance + 1)}.{step}",
+            figures=f"It survives {format_failure_count(tolerance)}. With"
+            f" {spell_number(count + 1)}, it would survive {spell_number(tolerance + 1)}.{step}",
             command=command,
             on=find_join_token_issuer(cluster.members),
         )

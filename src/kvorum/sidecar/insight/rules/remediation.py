@@ -106,10 +106,15 @@ def build_rejoin_command(replacement: pb.MemberReport, members: Iterable[pb.Memb
     if launch.by in _CONTAINER_RUNTIMES:
         tool, name = _SUPERVISOR_COMMANDS[launch.by], quote(launch.name)
         image = f"$({tool} inspect -f '{{{{.Image}}}}' {name})"
-        write_marker = f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c {quote(write_marker)}"
+        write_marker = (
+            f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c"
+            f" {quote(write_marker)}"
+        )
     # A supervisor may keep restarting the removed member, so `build_start_command` might do
     # nothing.
-    return f"{write_marker} && {build_restart_or_resume_command(launch) if launch.by in _SUPERVISOR_COMMANDS else build_start_command(launch)}"
+    if launch.by in _SUPERVISOR_COMMANDS:
+        return f"{write_marker} && {build_restart_or_resume_command(launch)}"
+    return f"{write_marker} && {build_start_command(launch)}"
 
 
 def explain_recovery_command(member: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:

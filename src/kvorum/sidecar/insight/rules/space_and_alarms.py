@@ -90,8 +90,8 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         # Without the flag, the command returns before the space is free.
         return (
             f"kvorumctl compaction {revision} --physical",
-            f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current values are kept,"
-            " but that history is lost for good.",
+            f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current"
+            " values are kept, but that history is lost for good.",
         )
     if free and member.db_size_in_use < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
@@ -143,7 +143,10 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
         remaining is not None and remaining < SECONDS_PER_DAY
     )
     growth_text, prefix = describe_database_growth(cluster)
-    used = f"It uses {format_percent(get_quota_usage(fullest))} of its {format_size(fullest.quota)} quota."
+    used = (
+        f"It uses {format_percent(get_quota_usage(fullest))} of its {format_size(fullest.quota)}"
+        " quota."
+    )
     command, step = suggest_space_reclaim_step(cluster, fullest)
     yield pb.Finding(
         severity=pb.FAILING if urgent else pb.WARNING,
@@ -202,8 +205,8 @@ def check_low_disk_space(cluster: ClusterState) -> Iterator[pb.Finding]:
             if _is_free_space_below(member, CRITICAL_DISK_THRESHOLDS)
             else pb.WARNING,
             fault=f"{member.name}'s disk is nearly full.",
-            figures=f"{format_size(member.disk_free)} of {format_size(member.disk_size)} is free. If the disk"
-            " fills up, the member stops. Delete other files on it, or enlarge it.",
+            figures=f"{format_size(member.disk_free)} of {format_size(member.disk_size)} is free."
+            " If the disk fills up, the member stops. Delete other files on it, or enlarge it.",
             command=remediation.build_disk_usage_command(member),
             on=member.name,
             link=f"#/members/{member.name}",
@@ -241,8 +244,8 @@ def check_disk_filling(cluster: ClusterState) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.FAILING if remaining < SECONDS_PER_DAY else pb.WARNING,
             fault=f"The database will fill {member.name}'s disk in {format_age(remaining)}.",
-            figures=f"{growth_text} Only {format_size(member.disk_free)} is free there. Free some space, or"
-            " enlarge the disk.",
+            figures=f"{growth_text} Only {format_size(member.disk_free)} is free there. Free some"
+            " space, or enlarge the disk.",
             link="#/space",
             member=member.name,
             column="disk_free",
@@ -298,8 +301,8 @@ def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The members' data differs, and no majority has the same data.",
-            figures=f"{_CORRUPT_ALARM_TEXT} Compare their hashes, and decide which member to trust. Then run"
-            " `kvorumctl member replace NAME` for each member with a different hash.",
+            figures=f"{_CORRUPT_ALARM_TEXT} Compare their hashes, and decide which member to trust."
+            " Then run `kvorumctl member replace NAME` for each member with a different hash.",
             command="kvorumctl endpoint hashkv --cluster",
         )
     else:

@@ -106,8 +106,9 @@ def suggest_fix_for_exit(exit_report: pb.LastWords) -> str:
             )
         case pb.LastWords.DISK_FAILED:
             return (
-                f"Check the disk that holds {location or 'its data'} (see `dmesg`). Start the member"
-                " again if the disk is writable, and replace the member if the disk is broken."
+                f"Check the disk that holds {location or 'its data'} (see `dmesg`). Start the"
+                " member again if the disk is writable, and replace the member if the disk is"
+                " broken."
             )
         case pb.LastWords.DAMAGED:
             return (
@@ -121,7 +122,7 @@ def suggest_fix_for_exit(exit_report: pb.LastWords) -> str:
             return f"Stop the program that uses the port{hint}, then start the member again."
         case pb.LastWords.CANNOT_LISTEN:
             return (
-                f"Check that the machine still has {location or 'the address'} (see `ip address`), or"
-                " change the member's settings. Then start it again."
+                f"Check that the machine still has {location or 'the address'} (see `ip address`),"
+                " or change the member's settings. Then start it again."
             )
     return "Fix the error, then start the member again. Its log has the details."

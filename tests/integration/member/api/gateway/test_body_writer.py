@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.http2.server import HttpRequest
 from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
-from kvorum.member.api import fair_scheduler as scheduler_module
+from kvorum.member.api import fair_scheduler
 from kvorum.member.api.fair_scheduler import FairScheduler
 from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
 from kvorum.member.api.gateway.responses import JsonLinesSink
@@ -53,7 +53,7 @@ class FakeResponseStream:
 class BodyWriterHarness:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         # Allow only one step per event loop iteration.
-        monkeypatch.setattr(scheduler_module, "TIME_SLICE_SECONDS", 0.0)
+        monkeypatch.setattr(fair_scheduler, "TIME_SLICE_SECONDS", 0.0)
         self.scheduler = FairScheduler(asyncio.get_running_loop())
         self.failures: list[BaseException] = []
         self.reader = FakeResponseStream()

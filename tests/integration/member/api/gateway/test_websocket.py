@@ -11,11 +11,10 @@ from kvorum.member.api.gateway.websocket import (
     compute_websocket_accept,
     encode_close_frame,
     encode_text_frames,
-    encode_websocket_frame,
 )
 
 MAX_MESSAGE_BYTES = 1024 * 1024
-TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
+TEXT, BINARY, CLOSE, PING = 1, 2, 8, 9
 
 
 def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes], list[bytes]]:
@@ -31,10 +30,12 @@ def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes],
 def build_client_frame(
     opcode: int, payload: bytes, *, final: bool = True, mask: bytes = b"\1\2\3\4"
 ) -> bytes:
-    """Build a client frame by masking a server frame."""
-    unmasked = encode_websocket_frame(opcode, payload)
-    size = len(unmasked) - len(payload)
-    header = bytes((unmasked[0] if final else opcode, unmasked[1] | 0x80)) + unmasked[2:size]
+    """Build a masked frame without wsproto, which refuses to build invalid ones."""
+    size = len(payload)
+    length, extra_bytes = (size, 0) if size < 126 else (126, 2) if size < 1 << 16 else (127, 8)
+    header = bytes((final << 7 | opcode, 0x80 | length))
+    if extra_bytes:
+        header += size.to_bytes(extra_bytes, "big")
     repeated = (mask * (len(payload) // 4 + 1))[: len(payload)]
     masked_payload = int.from_bytes(payload, "big") ^ int.from_bytes(repeated, "big")
     return header + mask + masked_payload.to_bytes(len(payload), "big")
@@ -65,7 +66,7 @@ def test_ping_between_fragments_gets_pong() -> None:
         + build_client_frame(PING, b"?")
         + build_client_frame(0, b"cd")
     )
-    assert feed_and_collect(reader, parts) == ([b"abcd"], [encode_websocket_frame(PONG, b"?")])
+    assert feed_and_collect(reader, parts) == ([b"abcd"], [b"\x8a\x01?"])
 
 
 def test_close_is_acknowledged_and_later_frames_are_ignored() -> None:
@@ -89,7 +90,8 @@ def test_close_is_acknowledged_and_later_frames_are_ignored() -> None:
         (build_client_frame(PING, b"x" * 126), 1002),
         (build_client_frame(PING, b"x", final=False), 1002),
         (b"\xc1\x80\0\0\0\0", 1002),
-        (b"\x81\xff" + (MAX_MESSAGE_BYTES + 1).to_bytes(8, "big"), 1009),
+        (b"\x81\xff" + (MAX_MESSAGE_BYTES + 1).to_bytes(8, "big") + b"mask", 1009),
+        (b"\x81\xfe\x00\x01maskx", 1002),  # the length is not in its shortest form
     ],
 )
 def test_protocol_violation_closes_with_error_code(data: bytes, code: int) -> None:
@@ -103,3 +105,10 @@ def test_size_limit_applies_to_fragmented_message() -> None:
     part = build_client_frame(TEXT, b"x" * (MAX_MESSAGE_BYTES // 2), final=False, mask=b"\0\0\0\0")
     rest = build_client_frame(0, b"x" * (MAX_MESSAGE_BYTES // 2 + 1), final=False, mask=b"\0\0\0\0")
     assert feed_and_collect(reader, part + rest) == ([], [encode_close_frame(1009)])
+
+
+def test_fragmented_message_does_not_affect_other_connections() -> None:
+    fragments = encode_text_frames(iter(["a", "b"]))
+    assert next(fragments) == b"\x01\x01a"
+    assert list(encode_text_frames(iter(["\ud800"]))) == [b"\x81\x01?"]
+    assert list(fragments) == [b"\x80\x01b"]

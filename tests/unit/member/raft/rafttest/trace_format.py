@@ -106,7 +106,8 @@ def format_read_states(states: Sequence[ReadState]) -> str:
 
 
 def format_message(m: Message) -> str:
-    text = f"{format_member_id(m.from_)}->{format_member_id(m.to)} {m.type} Term:{m.term} Log:{m.log_term}/{m.index}"
+    text = f"{format_member_id(m.from_)}->{format_member_id(m.to)} {m.type}"
+    text += f" Term:{m.term} Log:{m.log_term}/{m.index}"
     if m.reject:
         text += f" Rejected (Hint: {m.reject_hint})"
     if m.commit:
@@ -154,7 +155,8 @@ def format_storage_apply(member: MemberID, batch: Sequence[Entry]) -> str:
 
 
 def format_storage_apply_response(member: MemberID, batch: Sequence[Entry]) -> str:
-    return f"ApplyThread->{member:x} {MsgType.STORAGE_APPLY_RESP} Term:0 Log:0/0{_format_payload(batch)}"
+    payload = _format_payload(batch)
+    return f"ApplyThread->{member:x} {MsgType.STORAGE_APPLY_RESP} Term:0 Log:0/0{payload}"
 
 
 def format_ready_lines(write: PendingWrite | None, reads: Sequence[ReadState]) -> Iterator[str]:
