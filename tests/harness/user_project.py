@@ -32,7 +32,7 @@ class TempUserProject:
     def run_pytest(self, *arguments: str) -> str:
         """Run pytest and return its output."""
         # Reading a pipe would block until every child process had closed it.
-        output_path = self.directory / "said"
+        output_path = self.directory / "output"
         with output_path.open("w") as output:
             subprocess.run(
                 [sys.executable, "-m", "pytest", "-v", "--durations=0", *arguments],

@@ -35,7 +35,7 @@ class EtcdProxyBug(Enum):
     LOCKS = "it keeps locks and elections outside of the namespace"
     SHARED_CACHE = "it serves cached keys to clients that may not read them"
     STREAM_TOKEN = "it does not forward the token for Observe and LeaseKeepAlive"
-    EXPIRED = "it answers the renewal of an unknown lease with a TTL of -1 instead of 0"
+    EXPIRED = "it responds to the renewal of an unknown lease with a TTL of -1 instead of 0"
     EMPTY_KEY = "in a namespace, it accepts empty keys in transactions"
 
 

@@ -30,7 +30,7 @@ def main() -> int:
     try:
         return _run_node(LocalNode(apps))
     except AlreadyRunningError:
-        apps.report("restart", "another process runs this copy's member")
+        apps.report("restart", "another process runs this instance's member")
         return 0
     except ClusterLostError as loss_error:
         apps.report("lost", str(loss_error))
@@ -55,10 +55,10 @@ def _run_node(node: LocalNode) -> int:
 def _become_member(node: LocalNode) -> str:
     """Return ``--initial-cluster`` once the node has a member to run."""
     find_or_create_cluster(node)
-    if node.state.charter is not None:
+    if node.state.proposal is not None:
         from kvorum.autocluster.auth_bootstrap import bootstrap_cluster
 
-        bootstrap_cluster(node, node.state.charter)
+        bootstrap_cluster(node, node.state.proposal)
     if node.state.stage is NodeStage.MEMBER:
         if not node.has_wal():
             wait_for_majority(node)

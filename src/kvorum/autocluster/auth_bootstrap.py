@@ -26,8 +26,8 @@ def bootstrap_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
     client and of `kvorum.embed.run`."""
     if (node.address, node.state.name) not in proposal.initial_members:
         raise SetupError(
-            "this copy's address has changed while the cluster was being created: delete"
-            f" {node.member_dir.path}, and the copy joins as a new member"
+            "this instance's address has changed while the cluster was being created: delete"
+            f" {node.member_dir.path}, and the instance joins as a new member"
         )
     urls = ",".join(f"{name}={peer_url_for(address)}" for address, name in proposal.initial_members)
     node.write_member_config(

@@ -38,14 +38,14 @@ class BootstrapProposal(NamedTuple):
 
     token: str
     """Random. It becomes ``--initial-cluster-token``, which determines the cluster's ID."""
-    copies: tuple[tuple[str, str], ...]
+    nodes: tuple[tuple[str, str], ...]
     """The address and the name of each node, sorted by address."""
     members: int
     """How many of the first nodes become members."""
 
     @property
     def initial_members(self) -> tuple[tuple[str, str], ...]:
-        return self.copies[: self.members]
+        return self.nodes[: self.members]
 
 
 class PersistentNodeState(NamedTuple):
@@ -56,7 +56,7 @@ class PersistentNodeState(NamedTuple):
     stage: NodeStage = NodeStage.EMPTY
     cluster: str = ""
     """The token of the committed proposal. Once it is set, it never changes."""
-    charter: BootstrapProposal | None = None
+    proposal: BootstrapProposal | None = None
     """Only set in the stages PREPARED and BOOTSTRAPPING."""
 
 
@@ -94,17 +94,17 @@ def advance_bootstrap(
     clusters = {
         peer.state.cluster: address for address, peer in responding.items() if peer.state.cluster
     }
-    if state.charter is not None and state.charter.token in clusters:
-        return _make_committed_state(state, state.charter), ""
+    if state.proposal is not None and state.proposal.token in clusters:
+        return _make_committed_state(state, state.proposal), ""
     if len(clusters) > 1:
         raise SetupError(
             f"{' and '.join(sorted(clusters.values()))} belong to different clusters: stop the"
-            " copies of the cluster that you do not need, and delete their data directories"
+            " instances of the cluster that you do not need, and delete their data directories"
         )
     if clusters:
         return PersistentNodeState(state.name, NodeStage.STANDBY, next(iter(clusters))), ""
-    if state.charter is not None:
-        return _advance_prepared(own, state.charter, responding)
+    if state.proposal is not None:
+        return _advance_prepared(own, state.proposal, responding)
     if blocker := _find_bootstrap_blocker(own, others):
         return state, blocker
     first = own.view[0]
@@ -114,9 +114,9 @@ def advance_bootstrap(
         }
         nodes = tuple((address, names[address]) for address in own.view)
         return _make_prepared_state(state, BootstrapProposal(token, nodes, own.members)), ""
-    proposal = responding[first].state.charter
-    if proposal is not None and (own.address, state.name) in proposal.copies:
-        is_same = tuple(dict(proposal.copies)) == own.view and proposal.members == own.members
+    proposal = responding[first].state.proposal
+    if proposal is not None and (own.address, state.name) in proposal.nodes:
+        is_same = tuple(dict(proposal.nodes)) == own.view and proposal.members == own.members
         if is_same:
             return _make_prepared_state(state, proposal), ""
     return state, f"{first} has not proposed a cluster yet"
@@ -125,22 +125,24 @@ def advance_bootstrap(
 def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
     """Return why the nodes in this node's view cannot create a cluster; empty if they can."""
     if not own.may_found:
-        return "no copy of an existing cluster is responding, and create=False"
+        return "no instance of an existing cluster is responding, and create=False"
     if len(own.view) < own.members:
         return f"the DNS name has {len(own.view)} of the {own.members} addresses for a new cluster"
     if own.address not in own.view:
-        return f"no cluster is responding, and this copy ({own.address}) is not in the list"
+        return f"no cluster is responding, and this instance ({own.address}) is not in the list"
     names = {own.state.name}
     for address in own.view:
         other = own if address == own.address else others[address]
         if isinstance(other, str):
-            return f"a new cluster requires all copies in the list, but {address} {other}"
+            return f"a new cluster requires all instances in the list, but {address} {other}"
         if other.view != own.view:
-            return f"{address} sees a different list of copies: {', '.join(other.view) or 'none'}"
+            return (
+                f"{address} sees a different list of instances: {', '.join(other.view) or 'none'}"
+            )
         if other.members != own.members or not other.may_found:
             return f"{address} has different values for members= or create="
         if other is not own and other.state.name in names:
-            return f"the data directory of {address} is a duplicate of another copy's"
+            return f"the data directory of {address} is a duplicate of another instance's"
         names.add(other.state.name)
     return ""
 
@@ -152,21 +154,21 @@ def _advance_prepared(
     state, empty = own.state, PersistentNodeState(own.state.name)
     # Another directory at the same address does not know what the original one has prepared.
     by_name = {peer.state.name: peer for peer in responding.values()}
-    first, coordinator = proposal.copies[0]
+    first, coordinator = proposal.nodes[0]
     if coordinator != state.name:
-        if coordinator in by_name and by_name[coordinator].state.charter != proposal:
+        if coordinator in by_name and by_name[coordinator].state.proposal != proposal:
             return empty, ""
         return state, (
             f"{first} began to create the cluster, and must finish. Only if its data directory is"
-            " lost and the cluster has never run, delete the data directories of all copies"
+            " lost and the cluster has never run, delete the data directories of all instances"
         )
-    view = tuple(dict(proposal.copies))
-    participants = [by_name.get(name) for _, name in proposal.copies[1:]]
-    if all(peer is not None and peer.state.charter == proposal for peer in participants):
+    view = tuple(dict(proposal.nodes))
+    participants = [by_name.get(name) for _, name in proposal.nodes[1:]]
+    if all(peer is not None and peer.state.proposal == proposal for peer in participants):
         return _make_committed_state(state, proposal), ""
     if own.view != view or any(peer is None or peer.view != view for peer in participants):
         return empty, ""
-    return state, "not all copies have agreed to create the cluster yet"
+    return state, "not all instances have agreed to create the cluster yet"
 
 
 def _make_prepared_state(

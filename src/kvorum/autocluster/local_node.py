@@ -148,8 +148,8 @@ class LocalNode:
             raise SetupError(f"another process is using {directory} with a different secret")
         if address and self.address and address != self.address:
             raise SetupError(
-                f"another copy is using {directory} for {self.address}: each copy needs its own"
-                " data_dir"
+                f"another instance is using {directory} for {self.address}: each instance needs its"
+                " own data_dir"
             )
 
     def _load_or_create_state(self) -> PersistentNodeState:
@@ -197,7 +197,7 @@ class LocalNode:
 
     def report_directory_deleted(self) -> None:
         self.apps.report(
-            "failed", f"{self.member_dir.path} was deleted while this copy was running"
+            "failed", f"{self.member_dir.path} was deleted while this instance was running"
         )
 
     def _watch_for_deletion(self) -> NoReturn:
@@ -236,12 +236,12 @@ class LocalNode:
             self.state = state
 
     def enter_stage(self, stage: NodeStage) -> None:
-        self.save_state(self.state._replace(stage=stage, charter=None))
+        self.save_state(self.state._replace(stage=stage, proposal=None))
 
     def poll_peers(self) -> PeerStatuses:
         """Resolve the list again, and exchange status messages with all known nodes."""
         self.view = self._address_list.resolve()
-        proposed = dict(self.state.charter.copies) if self.state.charter else {}
+        proposed = dict(self.state.proposal.nodes) if self.state.proposal else {}
         return self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
 
     def check_split_brain_risk(self) -> None:
@@ -250,8 +250,8 @@ class LocalNode:
         if self._address_list.is_dns and self.options.create and len(self.view) > max_nodes:
             raise SetupError(
                 f"{self.options.copies[0]} has {len(self.view)} addresses, so incomplete DNS"
-                f" responses could create two clusters: start at most {max_nodes} copies until the"
-                " cluster exists, or list the addresses"
+                f" responses could create two clusters: start at most {max_nodes} instances until"
+                " the cluster exists, or list the addresses"
             )
 
     def filter_serving_peers(self, others: PeerStatuses) -> list[str]:
@@ -283,9 +283,7 @@ class LocalNode:
         desired = self.options.members
         self.apps.report_waiting("")
         if size < desired and not self.is_ready:
-            text = (
-                f"members={desired}, but the cluster keeps {size} until enough copies are running"
-            )
+            text = f"members={desired}, but the cluster keeps {size} until enough instances run"
             self.apps.report("warning", text)
         self.is_ready = True
         self.apps.report("ready", True)
@@ -356,7 +354,7 @@ def _lock_directory(directory: str, apps: AppConnections) -> int:
     """Lock a directory until this process exits, and return its descriptor. The previous process
     may still be stopping. Raises `AlreadyRunningError` if the application can share a running
     process."""
-    in_use_message = f"another copy is using {directory}: each copy needs its own data_dir"
+    in_use_message = f"another instance is using {directory}: each instance needs its own data_dir"
     os.makedirs(directory, mode=0o700, exist_ok=True)
     descriptor = os.open(directory, os.O_RDONLY)
     deadline = time.monotonic() + apps.options.handover + STOP_TIMEOUT_SECONDS + POLL_SECONDS
@@ -384,7 +382,7 @@ def _load_state(member_dir: MemberDir) -> PersistentNodeState | None:
         except (KeyError, TypeError, ValueError):
             raise SetupError(
                 f"{path} is damaged: if a majority of the members is running, delete"
-                f" {member_dir.path}, and this copy joins again"
+                f" {member_dir.path}, and this instance joins again"
             ) from None
     return None
 

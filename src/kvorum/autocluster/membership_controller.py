@@ -36,7 +36,7 @@ _MAX_OBSERVATION_GAP_SECONDS: Final = 5.0
 """After this long without reconciling as the leader, earlier observations no longer count: this
 process was paused, or another member was the leader."""
 
-REMOVED_MESSAGE: Final = "this copy's member was removed from the cluster"
+REMOVED_MESSAGE: Final = "this instance's member was removed from the cluster"
 
 lg = get_logger()
 
@@ -137,9 +137,9 @@ class MembershipController:
             ):
                 node.apps.report(
                     "lost",
-                    f"the copy at {address} runs this cluster with other members, so its directory"
-                    f" or {node.member_dir.path} was rolled back. Stop the outdated copy, move its"
-                    " directory away, and start both",
+                    f"the instance at {address} runs this cluster with other members, so its"
+                    f" directory or {node.member_dir.path} was rolled back. Stop the outdated"
+                    " instance, move its directory away, and start both",
                 )
                 os._exit(1)
 
@@ -192,7 +192,7 @@ class MembershipController:
         members = node.fetch_members(serving)
         own = self._find_own_member(members)
         node.apps.report_waiting(
-            "this copy's member is catching up" if members else describe_quorum_wait(node)
+            "this instance's member is catching up" if members else describe_quorum_wait(node)
         )
         if own is not None:
             self._update_peer_url(node.get_client(serving), own)

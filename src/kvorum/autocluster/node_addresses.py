@@ -41,7 +41,7 @@ class NodeAddressList:
         for url, other in combinations(map(client_url_for, self._entries), 2):
             if url.host == other.host and abs(url.port - other.port) < PORTS_PER_NODE:
                 raise SetupError(
-                    f"the ports of {url.netloc} and {other.netloc} overlap: each copy uses"
+                    f"the ports of {url.netloc} and {other.netloc} overlap: each instance uses"
                     f" {PORTS_PER_NODE} consecutive ports"
                 )
 
@@ -63,8 +63,8 @@ class NodeAddressList:
         local = [address for address, ips in resolved.items() if any(map(is_local_address, ips))]
         if len(local) > 1:
             raise SetupError(
-                f"several addresses belong to this machine ({', '.join(local)}): pass this copy's"
-                f' address, such as address="{local[0]}"'
+                f"several addresses belong to this machine ({', '.join(local)}): pass the"
+                f' address of this instance, such as address="{local[0]}"'
             )
         if local or not resolved or not all(resolved.values()):
             return local[0] if local else ""
@@ -80,8 +80,8 @@ def parse_address(text: str) -> str:
         if url.scheme == "https" and url.port > 0 and " " not in url.host:
             if url.port > _MAX_CLIENT_PORT:
                 raise SetupError(
-                    f"the port of {text} must be at most {_MAX_CLIENT_PORT}, because each copy uses"
-                    f" {PORTS_PER_NODE} consecutive ports"
+                    f"the port of {text} must be at most {_MAX_CLIENT_PORT}, because each instance"
+                    f" uses {PORTS_PER_NODE} consecutive ports"
                 )
             return url.netloc
     raise SetupError(f"an address must be HOST or HOST:PORT, such as 10.0.0.1:2379, not {text!r}")

@@ -61,8 +61,8 @@ def wait_for_majority(node: LocalNode) -> None:
     of its files may be all that is left, and an operator may put the log back."""
     while not node.fetch_members(node.filter_serving_peers(node.poll_peers())):
         node.apps.report_waiting(
-            f"{describe_quorum_wait(node)}. This copy's log is missing: if you put it back, restart"
-            " the program"
+            f"{describe_quorum_wait(node)}. This instance's log is missing: if you put it back,"
+            " restart the program"
         )
         time.sleep(2 * FAST_POLL_SECONDS)
 
@@ -102,7 +102,7 @@ def _explain_degraded_cluster(node: LocalNode, members: list[Member], others: Pe
     for address in voters:
         other = others.get(address)
         if address == node.address:
-            return "this copy has lost its data, and joins as a new member"
+            return "this instance has lost its data, and joins as a new member"
         if address not in serving or (isinstance(other, NodeStatus) and other.leaves):
             return (
                 f"the member at {address} is away. It is replaced unless it returns within"

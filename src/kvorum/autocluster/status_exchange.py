@@ -111,7 +111,7 @@ class StatusExchanger:
 
     async def _serve(self, listener: socket.socket) -> None:
         """Serve status requests. A connection is cheap until it has presented a certificate."""
-        acceptor = TlsAcceptor(self._server_credentials, "greeting")
+        acceptor = TlsAcceptor(self._server_credentials, "status")
         protocols = acceptor.wrap_protocol_factory(
             lambda: _StatusServerProtocol(self._handle_status),
             partial(has_enough_free_fds, reserved=_RESERVED_FDS),
@@ -200,7 +200,12 @@ def _parse_status(line: bytes) -> NodeStatus:
 
 
 def state_to_json(state: PersistentNodeState) -> dict[str, Any]:
-    return state._asdict() | {"charter": state.charter and state.charter._asdict()}
+    """The keys are stored on disk and sent to other nodes, so they must not change."""
+    proposal = None
+    if state.proposal is not None:
+        token, nodes, members = state.proposal
+        proposal = {"token": token, "copies": nodes, "members": members}
+    return {"name": state.name, "stage": state.stage, "cluster": state.cluster, "charter": proposal}
 
 
 def state_from_json(data: Any) -> PersistentNodeState:

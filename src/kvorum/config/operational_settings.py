@@ -35,7 +35,7 @@ class BackupSettings:
 
     backup_to: str = setting(
         "",
-        "Where to store continuous backups, such as s3://bucket/folder or file:///backups. "
+        "Where to store continuous backups, such as s3://bucket/prefix or file:///backups. "
         "Kvorum only.",
     )
     backup_full: float = setting(86400.0, "Interval between full backups. Kvorum only.")

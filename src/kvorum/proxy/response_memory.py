@@ -12,7 +12,7 @@ from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import wait_until_writable
 
-_OVER_BUDGET_MESSAGE: Final = "the proxy has no room for the response now"
+_OVER_BUDGET_MESSAGE: Final = "the proxy has no free memory for the response now"
 _PRERESERVED_BYTES: Final = 4096
 """Responses up to this size are covered by the memory that every call reserves."""
 

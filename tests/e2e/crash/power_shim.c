@@ -230,32 +230,32 @@ static struct sync *find(const struct iocb *operation)
 static int begin(const struct iocb *operation)
 {
     struct stat state;
-    struct sync *place;
+    struct sync *slot;
 
     if (operation->aio_lio_opcode != IOCB_CMD_FSYNC && operation->aio_lio_opcode != IOCB_CMD_FDSYNC)
         return 0;
     if (!watched((int)operation->aio_fildes, &state))
         return 0;
     pthread_mutex_lock(&guard);
-    place = find(NULL);
-    if (!place)
+    slot = find(NULL);
+    if (!slot)
         abort();
-    *place = (struct sync){operation, state.st_ino, sequence};
+    *slot = (struct sync){operation, state.st_ino, sequence};
     pthread_mutex_unlock(&guard);
     return 1;
 }
 
 static void end(const struct io_event *event)
 {
-    struct sync *place;
+    struct sync *slot;
 
     pthread_mutex_lock(&guard);
-    place = find((const struct iocb *)(uintptr_t)event->obj);
-    if (place) {
-        struct record entry = {place->sequence, place->inode, SYNC, 0, 0, 0};
+    slot = find((const struct iocb *)(uintptr_t)event->obj);
+    if (slot) {
+        struct record entry = {slot->sequence, slot->inode, SYNC, 0, 0, 0};
         if (event->res == 0)
             append(&entry, sizeof entry);
-        place->operation = NULL;
+        slot->operation = NULL;
     }
     pthread_mutex_unlock(&guard);
 }

@@ -30,8 +30,8 @@ CROSS_ORIGIN_ATTACK = """async (member) => {
     try { learnt.push(await work()); } catch {}
   };
   const text = async (...how) => {
-    const answer = await fetch(...how);
-    return answer.ok ? answer.text() : Promise.reject(answer.status);
+    const response = await fetch(...how);
+    return response.ok ? response.text() : Promise.reject(response.status);
   };
   for (const path of ["kv/range", "kv/put", "insight/members", "insight/visit"]) {
     // Try requests both with and without a CORS preflight.

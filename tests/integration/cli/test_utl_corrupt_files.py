@@ -68,7 +68,7 @@ def test_verify_accepts_intact_files(kvorumutl: KvorumutlRunner) -> None:
             f"{KEY_COUNT + 1} revisions up to {KEY_COUNT + 2}, applied up to entry 7"
             in findings["holds"]
         )
-    assert kvorumutl("verify", "backup").out.endswith("\nsound\n")
+    assert kvorumutl("verify", "backup").out.endswith("\nintact\n")
 
 
 def test_verify_reports_revisions_lost_with_corrupt_page(kvorumutl: KvorumutlRunner) -> None:

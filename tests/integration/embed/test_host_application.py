@@ -198,14 +198,14 @@ asyncio.run(main())
 def test_forked_child_can_exit_or_run_its_own_member(tmp_path: Path) -> None:
     script = """
 socket.setdefaulttimeout(60)
-ours, theirs = socket.socketpair()
-ours.setblocking(True)
+local_end, remote_end = socket.socketpair()
+local_end.setblocking(True)
 with embed.run(**settings) as member, Client(member.client_url) as db:
     db.put("a", "1")
     if not (leaving := os.fork()):
         sys.exit()
     assert os.waitpid(leaving, 0)[1] == 0
-    assert os.get_blocking(ours.fileno())
+    assert os.get_blocking(local_end.fileno())
     db.put("a", "2")
     if not (other := os.fork()):
         with embed.run(**settings | dict(data_dir="own")) as own, Client(own.client_url) as mine:

@@ -170,7 +170,7 @@ PADDING_CASES = [
         "PROTOCOL_ERROR",
     ),
     ViolationCase(
-        "HEADERS without room for priority",
+        "HEADERS without space for priority",
         lambda d: encode_frame(HEADERS, PRIORITY_FLAG | END_HEADERS, 1, b"xxx"),
         "FRAME_SIZE_ERROR",
     ),

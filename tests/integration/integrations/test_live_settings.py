@@ -128,13 +128,13 @@ django.conf.settings.configure()
 db.put("limits", '{"page_size": 7}')
 print(page_size_view(HttpRequest()).content.decode())
 
-async def ask():
+async def send_request():
     async def send(message):
         print(message.get("body", b"").decode(), end="")
     async with app.router.lifespan_context(app):
         scope = dict(type="http", method="GET", path="/page-size", headers=[], query_string=b"")
         await app(scope, None, send)
-asyncio.run(ask())
+asyncio.run(send_request())
 """
     environment = {"ETCDCTL_ENDPOINTS": shared_server_kvorum.endpoint}
     output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)

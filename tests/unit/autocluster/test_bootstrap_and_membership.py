@@ -49,7 +49,7 @@ class BootstrapSimulation:
 
     def step(self, address: str, *, loss_rate: float) -> None:
         status, received = self.nodes[address], self._received[address]
-        participants = dict(status.state.charter.copies) if status.state.charter else {}
+        participants = dict(status.state.proposal.nodes) if status.state.proposal else {}
         missing = sorted({*status.view, *participants} - {address, *received})
         if missing:
             other = self.random.choice(missing)

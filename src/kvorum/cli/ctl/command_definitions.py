@@ -284,7 +284,7 @@ _CLUSTER_COMMANDS: Final = (
                 Flag(
                     "to",
                     STRING,
-                    "where to store the backups, such as s3://bucket/folder",
+                    "where to store the backups, such as s3://bucket/prefix",
                     required=True,
                 ),
                 Flag(

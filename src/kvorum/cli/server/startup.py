@@ -120,7 +120,7 @@ def _log_compilation_status() -> None:
     if compiled_modules.is_compiled():
         lg.info("hot modules are compiled")
     elif os.environ.get("KVORUM_NO_EXTENSIONS"):
-        lg.info("hot modules run as plain Python because KVORUM_NO_EXTENSIONS is set")
+        lg.info("hot modules run as interpreted Python because KVORUM_NO_EXTENSIONS is set")
     else:
         lg.warn("hot modules are not compiled; the member runs at half speed")
 

@@ -73,7 +73,10 @@ def main(args: list[str]) -> int:
         except (ConfigError, FlagError) as error:
             return _report_failure(f"A member cannot start with these settings: {error}")
         if not isinstance(loaded, ResolvedConfig):
-            return _report_failure("These flags do not start a member.")
+            return _report_failure(
+                "Cannot install the service: with these flags, kvorum would exit without starting"
+                " a member."
+            )
         service = _unit_settings_from_config(loaded.config, [executable, *options.command])
         required_files += _list_configured_files(loaded.config)
     unit = render_unit(service, str(_get_secrets_path()))

@@ -234,7 +234,7 @@ def request_cluster_secrets(
         if secrets is not None:
             return secrets
         if not notified and now > started_at + _WAIT_NOTICE_SECONDS:
-            print_line("Waiting for a member of the cluster to admit this machine.")
+            print_line("Waiting for a member of the cluster to approve this machine.")
             notified = True
         time.sleep(RETRY_INTERVAL_SECONDS)
     raise SetupError(
@@ -250,7 +250,7 @@ def _make_token_rejected_error(token: JoinToken) -> SetupError:
         )
     return SetupError(
         f"The cluster at {token.address} does not accept this join token. It has probably been"
-        f" used already: each token admits only one machine. {NEW_TOKEN_HINT}\nIf none of your"
+        f" used already: each token is for only one machine. {NEW_TOKEN_HINT}\nIf none of your"
         " machines has used the token, it was stolen, and the thief has full access to the"
         " cluster. In that"
         ' case, see "Replace the cluster\'s secrets" in docs/operating.md.'

@@ -151,7 +151,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--backup-to",
         metavar="URL",
-        help="back up continuously to this archive, such as s3://bucket/folder, with the"
+        help="back up continuously to this archive, such as s3://bucket/prefix, with the"
         f' credentials in the environment; "{backup_setup.BACKUPS_OFF}" disables backups'
         " (default: the setting of this member, or of the cluster that it joins)",
     )

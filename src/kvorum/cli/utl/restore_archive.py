@@ -31,7 +31,7 @@ DOWNLOAD_DIR_SUFFIX: Final = ".loaded"
 def run_archive_restore(invocation: Invocation) -> int:
     if len(invocation.args) != 1 or not is_archive_url(invocation.args[0]):
         raise CommandError(
-            "restore requires one archive, such as s3://bucket/folder or file:///backups."
+            "restore requires one archive, such as s3://bucket/prefix or file:///backups."
             " To restore a single backup file, run `kvorumutl snapshot restore FILE`",
             EXIT_BAD_ARGS,
         )

@@ -76,4 +76,4 @@ def _format_findings(results: list[VerifyFindings]) -> Iterator[str]:
         yield f"{findings.path}: {findings.summary or 'nothing readable'}\n"
         yield from (f"  damaged: {text}\n" for text in findings.problems)
         yield from (f"  lost: {text}\n" for text in findings.lost_data)
-    yield "sound\n" if all(findings.is_intact for findings in results) else "damaged\n"
+    yield "intact\n" if all(findings.is_intact for findings in results) else "damaged\n"

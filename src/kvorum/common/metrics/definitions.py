@@ -64,8 +64,8 @@ class HealthMetrics:
     """The responses of /health, /livez and /readyz."""
 
     def __init__(self, r: MetricRegistry) -> None:
-        self.successes = r.counter("etcd_server_health_success", "Good answers of /health.")
-        self.failures = r.counter("etcd_server_health_failures", "Bad answers of /health.")
+        self.successes = r.counter("etcd_server_health_success", "Successful /health checks.")
+        self.failures = r.counter("etcd_server_health_failures", "Failed /health checks.")
         self.last_result = r.gauge_family(
             "etcd_server_healthcheck",
             "Last result of a livez or readyz check: 1 is good, 0 is bad.",
@@ -326,7 +326,7 @@ class ServerMetrics:
             "success",
         )
         self.slow_reads = r.counter(
-            "etcd_server_slow_read_indexes_total", "Read index rounds that had to ask again."
+            "etcd_server_slow_read_indexes_total", "Read index rounds that were retried."
         )
         self.failed_reads = r.counter(
             "etcd_server_read_indexes_failed_total", "Read index rounds that failed."
@@ -560,7 +560,7 @@ def _register_placeholder_metrics(r: MetricRegistry) -> None:
         "etcd_debugging_store_writes_failed_total", "Failed writes by action.", "action"
     )
     r.counter("etcd_debugging_store_expires_total", "Keys that expired.")
-    r.counter("etcd_debugging_store_watch_requests_total", "Watches asked for.")
+    r.counter("etcd_debugging_store_watch_requests_total", "Watch requests.")
     r.gauge("etcd_debugging_store_watchers", "Watches open.")
     r.gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watches merged by the proxy.")
     r.counter("etcd_grpc_proxy_events_coalescing_total", "Events merged by the proxy.")

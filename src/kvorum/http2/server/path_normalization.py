@@ -1,4 +1,4 @@
-"""Redirect paths to their normalized form, like Go's ServeMux, with which etcd serves plain
+"""Redirect paths to their normalized form, like Go's ServeMux, with which etcd serves non-gRPC
 HTTP."""
 
 from __future__ import annotations

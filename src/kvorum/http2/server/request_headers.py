@@ -83,8 +83,8 @@ def encode_trailers_only(
 class RequestHeaders:
     """The validated headers of a request.
 
-    ``method`` is set for a gRPC call, ``rejection`` for one that is rejected, and neither for plain
-    HTTP. ``fast_path_method`` is the method if its calls may use the fast path (see
+    ``method`` is set for a gRPC call, ``rejection`` for one that is rejected, and neither for
+    non-gRPC HTTP. ``fast_path_method`` is the method if its calls may use the fast path (see
     ``connection``), which means that it is unary. ``timeout`` is in seconds. ``counter`` counts the
     calls with these headers. ``token`` is the client's authentication token, or None.
     """

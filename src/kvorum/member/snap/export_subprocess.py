@@ -55,7 +55,7 @@ def decode_export_header(line: bytes) -> tuple[int, BucketContents]:
     try:
         size, buckets = fields["size"], fields["buckets"]
     except (KeyError, TypeError) as error:
-        raise ValueError(f"not the head of a file: {line[:100]!r}") from error
+        raise ValueError(f"not the header of a file: {line[:100]!r}") from error
     contents = {
         name: {bytes.fromhex(key): bytes.fromhex(value) for key, value in items.items()}
         for name, items in buckets.items()

@@ -87,7 +87,7 @@ class AsyncBarrier:
                 async with context.hold_lease(join_and_wait, ttl) as number:
                     pass
         except Compacted:
-            raise LeaseLost(f"the place at barrier {self._name!r} was lost in an outage") from None
+            raise LeaseLost(f"the slot at barrier {self._name!r} was lost in an outage") from None
         return number
 
     async def _find_missed_release(
@@ -145,5 +145,5 @@ class AsyncBarrier:
 
 def _parse_party_number(entry: Entry | None, key: str) -> int:
     if entry is None:
-        raise LeaseLost(f"the place at the barrier was lost: {key}")
+        raise LeaseLost(f"the slot at the barrier was lost: {key}")
     return int(entry.value)

@@ -133,7 +133,7 @@ def _acquire_in_order(
 ) -> Iterator[Claim]:
     """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than
     ``permits`` keys under ``blocker_prefix`` are older than that key."""
-    context = RecipeCallContext(db, f"a place in {own_prefix!r}", timeout)
+    context = RecipeCallContext(db, f"a queue position in {own_prefix!r}", timeout)
 
     def enqueue_and_wait(lease: Lease) -> Claim:
         key = f"{own_prefix}{lease.id:x}"
@@ -142,7 +142,7 @@ def _acquire_in_order(
             queue = context.commit(Get(key), Get(prefix=blocker_prefix))
             entry = queue.found.get(key)
             if entry is None:
-                raise LeaseLost(f"the place in the queue was lost: {key}")
+                raise LeaseLost(f"the queue position was lost: {key}")
             own_revision = entry.create_revision
             older = {
                 other.key for other in queue.found.values() if other.create_revision < own_revision

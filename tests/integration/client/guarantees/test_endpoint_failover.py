@@ -121,7 +121,7 @@ def test_client_does_not_use_discovered_address_of_another_cluster(
 
 
 SESSION_PLANS: dict[str, Callable[[Session], Plan[object]]] = {
-    "ask": lambda session: session.call(RANGE, pb.RangeRequest(), 1),
+    "call": lambda session: session.call(RANGE, pb.RangeRequest(), 1),
     "open": lambda session: session.open_stream(WATCH, pb.WatchRequest(), 1),
     "compacted": lambda session: session.fetch_compact_revision(1),
 }

@@ -81,7 +81,16 @@ def test_response_without_length_ends_when_connection_closes() -> None:
         (b"HTTP/1.1 2" + ScriptedHttpServer.CLOSE, ConnectionError),
         (None, ConnectionError),
     ],
-    ids=["junk", "chunk size", "upgrade", "large head", "short", "cut chunk", "cut head", "none"],
+    ids=[
+        "junk",
+        "chunk size",
+        "upgrade",
+        "large headers",
+        "short",
+        "cut chunk",
+        "cut headers",
+        "none",
+    ],
 )
 def test_malformed_or_truncated_response_raises_error(
     response: Any, error: type[Exception]

@@ -234,9 +234,9 @@ async def test_permissions_are_listed_for_prefix(tmp_path: Path) -> None:
         response = await call_insight(server.root, "Rights", prefix=b"/prod/")
         none, partial, full = 0, 1, 2
         access = {
-            right.user: (right.reads, list(right.reads_below), right.writes, list(right.roles))
-            for right in response.rights
-            if right.user in ("root", "deploy", "app", "other", "mara")
+            row.user: (row.reads, list(row.reads_below), row.writes, list(row.roles))
+            for row in response.rights
+            if row.user in ("root", "deploy", "app", "other", "mara")
         }
         assert access == {
             "deploy": (full, [], full, ["deploy"]),
@@ -256,7 +256,7 @@ async def test_only_active_users_have_last_seen_time(tmp_path: Path) -> None:
         await server.add_user("ghost", FULL_ACCESS)
         await (await server.login("app")).put(b"k")
         response = await call_insight(server.root, "Rights")
-        last_seen = {right.user: right.last_seen for right in response.rights if right.last_seen}
+        last_seen = {row.user: row.last_seen for row in response.rights if row.last_seen}
         assert {"root", "app"} <= last_seen.keys()
         assert "ghost" not in last_seen
         now = time.time() * 1000
@@ -275,7 +275,7 @@ def test_last_seen_time_is_latest_across_members() -> None:
     response = handler.merge_peer_results(
         request, make_response(app=7, ops=3), [other, unresponsive]
     )
-    assert {right.user: right.last_seen for right in response.rights} == {"app": 7, "ops": 9}
+    assert {row.user: row.last_seen for row in response.rights} == {"app": 7, "ops": 9}
 
 
 @async_test
@@ -307,7 +307,7 @@ async def test_join_tokens_do_not_clutter_users_leases_and_events(tmp_path: Path
                 for item in (await call_insight(server.root, "Held", ending=expiring)).leases
             ] == [2]
         permissions = await call_insight(server.root, "Rights")
-        assert [right.user for right in permissions.rights if "join" in right.user] == [misused]
+        assert [row.user for row in permissions.rights if "join" in row.user] == [misused]
         assert permissions.users == before + 1
         texts = [
             event.text

@@ -163,5 +163,5 @@ async def test_large_level_can_only_be_sorted_by_name(tmp_path: Path) -> None:
             member.server.state.store.put(b"%d" % number, b"", NO_LEASE)
         member.server.state.store.take_changes()
         assert len((await call_insight(client, "Tree", limit=5000)).nodes) == 1000
-        with pytest.raises(RpcError, match="can only be sorted by name"):
+        with pytest.raises(RpcError, match="sort by name instead"):
             await client.call(get_insight_rpc("Tree"), order=1)

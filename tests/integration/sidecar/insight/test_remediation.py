@@ -167,7 +167,7 @@ def make_rejoining_report() -> pb.MemberReport:
 def test_rejoining_member_is_identified_by_name() -> None:
     [finding] = get_findings("silent", N1, N2, make_rejoining_report())
     assert format_finding(finding).startswith("n3 has not rejoined the cluster yet.")
-    assert "sets its old data aside" in finding.figures
+    assert "quarantines its old data" in finding.figures
 
 
 def test_replace_waits_until_the_added_member_is_reported() -> None:

@@ -47,7 +47,7 @@ class PeerExitReportStore:
         try:
             report = decode_exit_report(request.body)
         except ValueError as error:
-            return text_response(400, f"invalid last words: {error}")
+            return text_response(400, f"invalid exit report: {error}")
         member = MemberID(report.member)
         if member == self.cluster.local or member not in self.cluster.members:
             return text_response(400, "not the id of another member")

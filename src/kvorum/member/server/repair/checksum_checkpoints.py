@@ -51,7 +51,7 @@ class ChecksumCheckpointTracker:
 
     The sum of the record checksums is stored in the database, so that a comparison also covers the
     entries that a member applies right after startup. ``base`` is the revision at which the sum
-    began, which is 1 unless the data came from etcd or from a backup. The sums of members with
+    began, which is 1 unless the data came from etcd or from a backup. The checksums of members with
     different bases differ, but always by the same amount.
 
     Batch boundaries differ between members, but every member ends a batch at each multiple of

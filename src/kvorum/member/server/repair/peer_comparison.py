@@ -53,8 +53,8 @@ class _CheckpointReport(NamedTuple):
 
 
 class _PairComparison(NamedTuple):
-    """The last comparison of two members. ``offset`` is the first difference between their sums of
-    records in these ``epochs``, or 0 if the sums have the same base."""
+    """The last comparison of two members. ``offset`` is the first difference between their
+    checksums of records in these ``epochs``, or 0 if the checksums have the same base."""
 
     epochs: tuple[int, int]
     applied_index: int

@@ -225,7 +225,7 @@ def prepare_to_rejoin(config: ServerConfig, view: ClusterView) -> ServerConfig:
         shutil.rmtree(quarantine, ignore_errors=True)
         directory.replace(quarantine)
         fsync_directory(directory.parent)
-        lg.warn("set aside files of the former member", path=str(quarantine))
+        lg.warn("quarantined files of the former member", path=str(quarantine))
     names = [
         f"{config.name if member == view.local_member else f'{member.id:x}'}={url}"
         for member in view.members
@@ -250,4 +250,4 @@ def _quarantine_wal_segments(wal_dir: Path, suffix: str) -> None:
         segment.replace(quarantine / segment.name)
     fsync_directory(quarantine)
     fsync_directory(wal_dir)
-    lg.warn("set aside the log of the former member", path=str(quarantine))
+    lg.warn("quarantined the log of the former member", path=str(quarantine))

@@ -41,7 +41,8 @@ _KEYS_PER_STEP: Final = 100
 class TooManyNamesToSortError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: more than {MAX_SORTED_NAMES} names can only be sorted by name",
+    message=f"kvorum: too many keys to sort this way (limit {MAX_SORTED_NAMES});"
+    " sort by name instead",
 ):
     """Raised when a prefix has more than `MAX_SORTED_NAMES` names, and they are not sorted by
     name."""

@@ -20,7 +20,7 @@ MAX_REVISIONS: Final = 1000
 class TooManyRevisionsError(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: ask for the writers of at most {MAX_REVISIONS} revisions at once",
+    message=f"kvorum: request the writers of at most {MAX_REVISIONS} revisions at once",
 ):
     """A request names more revisions than `MAX_REVISIONS`."""
 

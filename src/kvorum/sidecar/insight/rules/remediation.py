@@ -84,7 +84,7 @@ def explain_resume_command(command: str) -> str:
 def explain_rejoin_command(launch: pb.Launch) -> str:
     """Return a sentence that says what the command from `build_rejoin_command` does."""
     action = (
-        "deletes its old data" if launch.by == pb.Launch.KUBERNETES else "sets its old data aside"
+        "deletes its old data" if launch.by == pb.Launch.KUBERNETES else "quarantines its old data"
     )
     return f"This command {action} and starts it, so that it copies the data from the others."
 
