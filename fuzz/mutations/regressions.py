@@ -24,7 +24,7 @@ from kvorum.member.mvcc.index.file_identity import DatabaseIdentity
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.consensus import raftnode
-from kvorum.member.server.repair import serve_db
+from kvorum.member.server.repair import serve_db, startup_check
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.proxy import grpc_service as proxy
 from kvorum.proxy import message_rewriter
@@ -38,6 +38,8 @@ def _accept_any_index() -> None:
     patch_attribute(
         DatabaseIdentity, "matches_index", lambda _: lambda self, index_id, write_count: True
     )
+    # The full check of small databases at startup would hide the bug.
+    patch_attribute(startup_check, "SMALL_FILE_ROWS", lambda _: -1)
 
 
 @register_mutation("no-worker-timeout", target="files", seed=18)

@@ -73,7 +73,7 @@ class FakeCollector:
         for resource_spans in request.resource_spans:
             self.resources.append(_attributes_to_dict(resource_spans.resource.attributes))
             for scope in resource_spans.scope_spans:
-                self._received += scope.list_spans
+                self._received += scope.spans
         return trace_service.ExportTraceServiceResponse()
 
     def list_spans(self) -> list[SpanSummary]:

@@ -49,7 +49,7 @@ class DiskAndCertStatus:
 
     async def refresh(self) -> None:
         """Update the values, if the disk responds in time."""
-        # `mark_waiting_for_client` would cancel the update. This way it continues, and the next
+        # `wait_for` would cancel the update. This way it continues, and the next
         # request has its result.
         await asyncio.wait((self.start_refresh(),), timeout=DISK_TIMEOUT_SECONDS)
 

@@ -74,7 +74,7 @@ DEFAULT_GATES: Final = FeatureGates({})
 
 
 def parse_feature_gates(text: str) -> FeatureGates:
-    """Parse ``KeyTreeEntry=bool,...``. Raises ValueError for an unknown name or a value that is not
+    """Parse ``Name=bool,...``. Raises ValueError for an unknown name or a value that is not
     a boolean."""
     overrides = {}
     for entry in filter(None, text.split(",")):

@@ -23,8 +23,8 @@ from kvorum.net.acceptor_interface import ProtocolFactoryWrapper
 class SampleServer:
     """A test server's gRPC and HTTP handlers, and a record of what they received.
 
-    ``Now`` echoes immediately, and ``DeferredOpResponse`` in the next event loop iteration.
-    ``Hold`` leaves its calls pending. ``EchoProtocol`` streams each message back. ``Count`` streams
+    ``Now`` echoes immediately, and ``Later`` in the next event loop iteration.
+    ``Hold`` leaves its calls pending. ``Echo`` streams each message back. ``Count`` streams
     the requested number of messages, respecting backpressure. ``Sum`` adds up a stream of numbers.
     ``Fail`` returns an error.
     """

@@ -250,7 +250,7 @@ class ClientBackupSource:
                     await watch.request_progress()
                     # etcd does not respond to progress requests while a watch is catching up.
                     with suppress(TimeoutError):
-                        # Before Python 3.12, `mark_waiting_for_client` can swallow the outer
+                        # Before Python 3.12, `wait_for` can swallow the outer
                         # cancellation.
                         async with asyncio.timeout(PROGRESS_INTERVAL_SECONDS):
                             await self._response_received.wait()

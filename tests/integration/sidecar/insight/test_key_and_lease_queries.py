@@ -188,7 +188,7 @@ async def test_every_member_lists_locks_and_leases() -> None:
                 (0xC, 1, 3000, True),
             ]
             assert 990 <= response.leases[0].left <= 1000
-            assert response.leases[0].oldest_key == b"/locks/deploy/b"
+            assert response.leases[0].first_key == b"/locks/deploy/b"
             (lock,) = response.locks
             assert lock.name == b"/locks/deploy"
             assert lock.holder.lease == 0xB

@@ -9,7 +9,7 @@
   `late_heartbeats` warns about late heartbeats. `election_tick_advance` shortens the first
   election, and `timeout_cause` determines the cause of timeouts.
 - HTTP requests between members: `leader_forward` and `lease_forward` send them to the leader, and
-  `get_peer_routes` serves them.
+  `peer_routes` serves them.
 - `transport_callbacks` gives the transport access to this member.
 - Data corruption: `corruption` compares the members' data, using `peer_hashes`.
 """
