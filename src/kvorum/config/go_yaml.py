@@ -71,10 +71,9 @@ def _construct_ignoring_tag(loader: GoYamlLoader, node: yaml.Node) -> Any:
     return node.value
 
 
-# These patterns match any value that starts like a number or a boolean. The constructors check the
-# whole value.
+# This pattern matches any value that starts like a number. The constructor checks the whole value.
 GoYamlLoader.add_implicit_resolver(_INT_TAG, re.compile("."), list("+-.0123456789"))
 GoYamlLoader.add_constructor(_INT_TAG, _construct_yaml_number)
-GoYamlLoader.add_implicit_resolver(_BOOL_TAG, re.compile("[yYnN]"), list("yYnN"))
+GoYamlLoader.add_implicit_resolver(_BOOL_TAG, re.compile("[yYnN]$"), list("yYnN"))
 GoYamlLoader.add_constructor(_BOOL_TAG, _construct_yaml_bool)
 GoYamlLoader.add_constructor(None, _construct_ignoring_tag)
