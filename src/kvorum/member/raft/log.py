@@ -63,7 +63,7 @@ class LogSlice(NamedTuple):
         if terms[0] < self.prev.term or terms[-1] > self.term:
             return f"entry terms {terms[0]}..{terms[-1]} not in {self.prev.term}..{self.term}"
         # Usually all terms are equal, so there is no need to sort them.
-        if terms[0] != terms[-1] and terms != sorted(terms):
+        if terms.count(terms[0]) != len(terms) and terms != sorted(terms):
             return "entry terms decrease"
         return None
 

@@ -277,6 +277,7 @@ class TestRaftLog:
             ((2, 1), [(1, 2)], "not in 2..5"),
             ((1, 1), [(6, 2)], "not in 1..5"),
             ((1, 1), [(1, 2), (4, 3), (3, 4)], "terms decrease"),
+            ((1, 1), [(2, 2), (99, 3), (2, 4)], "terms decrease"),
         ],
     )
     def test_log_slice_validation_checks_indexes_and_terms(self, prev, ids, error_text):
