@@ -50,8 +50,7 @@ def get_message_layout(descriptor: Any) -> MessageLayout:
 
 def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
     """Return the number of fields in a message and in all messages inside it, or a number above
-    ``limit`` if there are more. Each byte of a packed list counts as a field. Counting ends where
-    the message is malformed, as parsing does."""
+    ``limit`` if there are more. Each byte of a packed list counts as a field."""
     count = offset = 0
     end = len(data)
     stack: list[tuple[MessageLayout, int]] = []
@@ -59,6 +58,9 @@ def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
         while offset >= end:
             if not stack:
                 return count
+            # A malformed field can extend past its message. The parser does not notice this inside
+            # an unknown group, and continues after the message.
+            offset = end
             layout, end = stack.pop()
         count += 1
         # Most tags and sizes have one byte, and a call would take longer than all the rest.

@@ -33,3 +33,11 @@ def test_layout_is_flat_without_repeated_or_message_fields() -> None:
 @given(st.binary(max_size=200))
 def test_count_fields_accepts_arbitrary_bytes(data: bytes) -> None:
     assert count_fields(TXN_LAYOUT, data, 1000) <= len(data)
+
+
+def test_malformed_message_in_unknown_group_does_not_hide_later_fields() -> None:
+    oversized_field = b"\x7a\xff\xff\x7f"
+    group = b"\x7b" + encode_delimited(2, oversized_field) + b"\x7c"
+    message = group + b"\x12\x00" * 1000
+    assert len(pb.TxnRequest.FromString(message).success) == 1000
+    assert count_fields(TXN_LAYOUT, message, 100) > 100
