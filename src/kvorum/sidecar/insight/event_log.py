@@ -283,9 +283,9 @@ class EventLog:
                 return
             active, passive = "created a join token", "A join token was created"
         user = truncate_label(event.user)
-        text = f"{user} {active}" if user else passive
         # Empty names are missing from the fields.
-        text = text.format_map({"name": "", "user": "", "role": "", **names})
+        values = {"name": "", "user": "", "role": "", **names}
+        text = f"{user} {active.format_map(values)}" if user else passive.format_map(values)
         self._record_request_event(event, text, kind=KIND_USERS, user=user)
 
     def _record_request_event(self, event: ClusterEvent, text: str, **fields: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -194,3 +195,12 @@ async def test_disk_slowdown_and_recovery_are_logged(tmp_path: Path) -> None:
         assert slow.startswith("m's log sync time rose from 5 ms to ")
         run_disk_checks(0.005, event_log.FAST_POLLS_TO_RECOVER)
         assert (await get_event_texts(member))[-1] == "m's log sync time is back to 5 ms"
+
+
+def test_user_name_may_contain_braces() -> None:
+    request = etcdpb.InternalRaftRequest(auth_role_add={"name": "reader"})
+    event = Mock(kind="auth_role_add", user="{admin}")
+    events = Mock()
+    with patch.object(event_log, "_decode_raft_request", return_value=request):
+        event_log._EVENT_HANDLERS[event.kind](events, event)
+    assert events._record_request_event.call_args.args[1] == "{admin} added role reader"
