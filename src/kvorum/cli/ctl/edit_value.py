@@ -12,7 +12,7 @@ import tempfile
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
 from kvorum.cli.ctl.error_messages import to_command_error
 from kvorum.cli.framework.argparser import Invocation
-from kvorum.cli.framework.errors import CommandError
+from kvorum.cli.framework.errors import CommandError, escape_braces
 from kvorum.client.errors import Error
 from kvorum.client.rpc_methods import RANGE, TXN
 from kvorum.pb import etcdserverpb as pb
@@ -37,7 +37,7 @@ def run_edit(invocation: Invocation) -> int:
     try:
         is_written = _put_if_unchanged(connection, key, after, kvs[0].mod_revision if kvs else 0)
     except Error as error:
-        raise to_command_error(error, invocation, "{}" + saved_hint) from None
+        raise to_command_error(error, invocation, "{}" + escape_braces(saved_hint)) from None
     if not is_written:
         raise CommandError(f"another client has changed {name} in the meantime{saved_hint}")
     os.unlink(path)

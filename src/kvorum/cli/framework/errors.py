@@ -28,3 +28,8 @@ class UsageError(CommandError):
     after the error."""
 
     path: list[Any] | None = None
+
+
+def escape_braces(text: str) -> str:
+    """Escape text for use in the template of an error message."""
+    return text.replace("{", "{{").replace("}", "}}")

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import escape_braces
 from kvorum.cli.utl.data_dir_files import (
     check_exists,
     find_database_in_data_dir,
@@ -23,7 +24,7 @@ lg = get_logger()
 
 def run_defrag(invocation: Invocation) -> int:
     data_dir = invocation["data-dir"]
-    error_template = f"Failed to defragment etcd data[{data_dir}] ({{}})"
+    error_template = f"Failed to defragment etcd data[{escape_braces(data_dir)}] ({{}})"
     path = find_database_in_data_dir(Path(data_dir))
     check_exists(path, error_template)
     with translate_file_errors(error_template):
