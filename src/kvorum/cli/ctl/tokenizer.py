@@ -50,7 +50,12 @@ def _decode_escape(match: re.Match[bytes]) -> bytes:
     if hex_digits or octal:
         return bytes((int(hex_digits, 16) if hex_digits else int(octal, 8),))
     if short or long:
-        return chr(int(short or long, 16)).encode()
+        try:
+            return chr(int(short or long, 16)).encode()
+        except (ValueError, OverflowError):
+            raise CommandError(
+                f"invalid escape sequence: {match.group().decode()}", EXIT_BAD_INPUT
+            ) from None
     if letter not in _SIMPLE_ESCAPES:
         raise CommandError(f"unknown escape sequence: {os.fsdecode(match.group())}", EXIT_BAD_INPUT)
     return _SIMPLE_ESCAPES[letter]
