@@ -47,9 +47,9 @@ class DiscoveryRegistry:
     def add_member(self, key: bytes, value: bytes, create_revision: int) -> str:
         """Add a member that has registered. If its record is ignored, return the reason, worded as
         in etcd. Otherwise, return an empty string."""
-        name = key.decode("utf-8", "replace").strip()
+        name = key.decode("utf-8", "surrogateescape").strip()
         info = value.decode("utf-8", "replace").strip()
-        if not name.startswith(self.members_key.decode()):
+        if not name.startswith(self.members_key.decode("utf-8", "surrogateescape")):
             return "invalid peer registry key"
         if "=" not in info:
             return "invalid peer info returned from discovery service"
@@ -63,7 +63,7 @@ class DiscoveryRegistry:
     def check_not_full(self, member: MemberID, size: int) -> None:
         """Raise DiscoveryRegistryError if the cluster is complete without this member."""
         assert size > 0, size
-        key = self.member_key(member).decode()
+        key = self.member_key(member).decode("utf-8", "surrogateescape")
         # A member whose first start was interrupted finds itself among them, and may continue.
         first_registered = [name for _, name, _ in self._members[:size]]
         if len(first_registered) == size and key not in first_registered:

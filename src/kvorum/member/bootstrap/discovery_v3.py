@@ -114,7 +114,9 @@ class _DiscoverySession:
             "register member itself", lambda: self.client.put(key, registration.encode())
         )
         lg.info(
-            "register member itself successfully", member_key=key.decode(), member_info=registration
+            "register member itself successfully",
+            member_key=key.decode("utf-8", "replace"),
+            member_info=registration,
         )
         # Check again, because other members may have registered since the first check, and taken
         # the last slots.
@@ -170,7 +172,10 @@ class _DiscoverySession:
 
     def _add_peer(self, key: bytes, value: bytes, create_revision: int) -> None:
         problem = self._registry.add_member(key, value, create_revision)
-        fields = {"member_key": key.decode(), "member_info": value.decode("utf-8", "replace")}
+        fields = {
+            "member_key": key.decode("utf-8", "replace"),
+            "member_info": value.decode("utf-8", "replace"),
+        }
         if problem:
             lg.warn(problem, **fields)
         else:

@@ -95,3 +95,10 @@ def test_member_is_rejected_when_cluster_is_full(
             registry.check_not_full(MemberID(member), size)
     else:
         registry.check_not_full(MemberID(member), size)
+
+
+def test_token_may_contain_invalid_utf8() -> None:
+    registry = make_registry(1, token="\udcff")
+    registry.check_not_full(MemberID(1), 1)
+    with pytest.raises(DiscoveryRegistryError):
+        registry.check_not_full(MemberID(2), 1)
