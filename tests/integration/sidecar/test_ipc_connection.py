@@ -101,3 +101,11 @@ async def test_disconnect_fails_pending_and_new_requests() -> None:
     await pair.canceled.wait()
     with pytest.raises(DisconnectedError):
         await pair.local.request("double", 1)
+
+
+@async_test
+async def test_request_while_disconnected_leaks_no_future() -> None:
+    connection = ConnectionPair().local
+    with pytest.raises(DisconnectedError):
+        await connection.request("double", 1)
+    assert not connection._pending_requests

@@ -75,8 +75,8 @@ class ProcessConnection(asyncio.Protocol):
             EtcdError: the function has failed, or the process has ended.
         """
         request_id = next(self._request_ids)
-        self._pending_requests[request_id] = future = self._loop.create_future()
         self._send(_REQUEST, request_id, name, arguments)
+        self._pending_requests[request_id] = future = self._loop.create_future()
         try:
             return await future
         finally:
