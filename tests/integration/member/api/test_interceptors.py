@@ -145,9 +145,12 @@ async def test_handler_is_skipped_if_call_ends_during_authentication(
     waiting: list[Any] = []
     async with run_embedded_member(tmp_path) as (member, _):
         server = member.server
-        monkeypatch.setattr(
-            server.tasks, "spawn_request_handler", lambda call, work: waiting.append(work)
-        )
+
+        def spawn(call: Any, work: Any) -> Any:
+            waiting.append(server.tasks.spawn(work))
+            return waiting[-1]
+
+        monkeypatch.setattr(server.tasks, "spawn_request_handler", spawn)
         interceptor = AuthInterceptor(server)
         monkeypatch.setattr(
             server.authn.authenticator, "identify_caller", lambda call: UNAUTHENTICATED_PRINCIPAL

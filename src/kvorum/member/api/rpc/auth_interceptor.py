@@ -7,6 +7,7 @@ known which keys it uses, and which permissions are in effect.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -78,7 +79,8 @@ class AuthInterceptor:
                     if not message:
                         call.pause_reading()
                     coro = self._handle_after_catch_up(call, handler, message, catch_up)
-                    self._server.tasks.spawn_request_handler(call, coro)
+                    task = self._server.tasks.spawn_request_handler(call, coro)
+                    self._track_waiting_call(task, size)
                     return
             handler(call, *message)
 
@@ -100,18 +102,22 @@ class AuthInterceptor:
             and self._waiting_bytes + size <= MAX_WAITING_BYTES
         )
 
+    def _track_waiting_call(self, task: asyncio.Task[None], size: int) -> None:
+        """Count a call from now until its task is done, even if the task never starts."""
+
+        def release(_: asyncio.Task[None]) -> None:
+            self._waiting_calls -= 1
+            self._waiting_bytes -= size
+
+        self._waiting_calls += 1
+        self._waiting_bytes += size
+        task.add_done_callback(release)
+
     async def _handle_after_catch_up(
         self, call: ServerCall, handler: Handler, message: tuple[bytes, ...], catch_up: CatchUpWait
     ) -> None:
-        size = len(message[0]) if message else 0
-        self._waiting_calls += 1
-        self._waiting_bytes += size
-        try:
-            with suppress(EtcdError, RequestFailedError):
-                await catch_up()
-        finally:
-            self._waiting_calls -= 1
-            self._waiting_bytes -= size
+        with suppress(EtcdError, RequestFailedError):
+            await catch_up()
         if not call.done:
             call.principal = self._authenticator.identify_caller(call)
             handler(call, *message)
