@@ -32,6 +32,7 @@ class _CacheEntry:
     end: bytes
     response: asyncio.Task[bytes]
     size: int
+    timer: asyncio.TimerHandle
 
 
 class RangeCache:
@@ -55,12 +56,12 @@ class RangeCache:
         size = len(key[0]) + sum(len(value) for _, value in key[1])
         if len(self.entries) >= MAX_ENTRIES or self.size + size > MAX_BYTES:
             return await fetch()
+        timer = asyncio.get_running_loop().call_later(TTL_SECONDS, self._remove, key)
         entry = self.entries[key] = _CacheEntry(
-            *_get_key_bounds(request), create_shared_task(fetch()), size
+            *_get_key_bounds(request), create_shared_task(fetch()), size, timer
         )
         self.size += size
         entry.response.add_done_callback(partial(self._on_response, key))
-        asyncio.get_running_loop().call_later(TTL_SECONDS, self._remove, key)
         return await asyncio.shield(entry.response)
 
     def _on_response(self, key: _CacheKey, response: asyncio.Task[bytes]) -> None:
@@ -78,10 +79,11 @@ class RangeCache:
     def _remove(self, key: _CacheKey) -> None:
         if (entry := self.entries.pop(key, None)) is not None:
             self.size -= entry.size
+            entry.timer.cancel()
 
     def clear(self) -> None:
-        self.entries.clear()
-        self.size = 0
+        for key in list(self.entries):
+            self._remove(key)
 
     def invalidate(self, write: Message) -> None:
         """Remove the entries that a put, delete or transaction may change."""
