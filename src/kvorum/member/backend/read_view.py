@@ -113,10 +113,12 @@ def iter_verified_rows(
             last_key = key
             yield item
     except lmdb.Error as error:
-        error_type = (
-            CorruptDatabaseError if isinstance(error, LMDB_CORRUPTION_ERRORS) else BackendError
-        )
-        raise source.report_corruption(error_type(f"cannot read the database: {error}")) from error
+        raise _report_read_error(source, error) from error
+
+
+def _report_read_error(source: ViewSource, error: lmdb.Error) -> BackendError:
+    error_type = CorruptDatabaseError if isinstance(error, LMDB_CORRUPTION_ERRORS) else BackendError
+    return source.report_corruption(error_type(f"cannot read the database: {error}"))
 
 
 def _take_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
@@ -217,7 +219,10 @@ class ReadView:
             return None
         lmdb_key = encode_lmdb_key(key)
         with self._lock_transaction() as txn:
-            value = txn.get(lmdb_key, None, self._database.dbs[Bucket(bucket)])
+            try:
+                value = txn.get(lmdb_key, None, self._database.dbs[Bucket(bucket)])
+            except lmdb.Error as error:
+                raise _report_read_error(self._database, error) from error
         if value is None:
             return None
         on_corrupt = make_corrupt_row_reporter(self._database, bucket)

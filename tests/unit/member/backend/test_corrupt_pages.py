@@ -1,0 +1,33 @@
+"""Tests that reads report corrupt pages instead of raising LMDB errors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import lmdb
+import pytest
+
+from kvorum.member.backend.bucket import Bucket
+from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.read_view import ReadView
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Iterator[Mock]:
+    """A database in which the only page of a table is zeroed."""
+    with lmdb.open(str(tmp_path), max_dbs=1) as env:
+        db = env.open_db(b"table")
+        with env.begin(write=True) as txn:
+            txn.put(b"marker", b"value", db=db)
+        page_size = env.stat()["psize"]
+        with (tmp_path / "data.mdb").open("r+b") as file:
+            file.seek(file.read().index(b"marker") // page_size * page_size)
+            file.write(bytes(page_size))
+        yield Mock(env=env, dbs={Bucket.KEY: db}, report_corruption=lambda error: error)
+
+
+def test_view_get_reports_corruption(source: Mock) -> None:
+    with ReadView(source) as view, pytest.raises(CorruptDatabaseError):
+        view.get(Bucket.KEY, b"marker")
