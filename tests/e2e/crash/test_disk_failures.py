@@ -39,11 +39,12 @@ class AckTrackingWriter:
         Calls ``inject_fault`` after the first ten.
         """
         ack_count = 0
+        first = len(self.acked)  # overwriting an earlier key would hide its loss
         with GrpcClient(self.endpoint) as client:
             for number in range(count):
                 if number == 10:
                     inject_fault()
-                key = b"ledger/%d/%d" % (size, number)
+                key = b"ledger/%d/%d" % (size, first + number)
                 put = pb.PutRequest(key=key, value=os.urandom(size // 2).hex().encode())
                 reply = client.call_raw(PUT.path, put.SerializeToString(), timeout=10.0)
                 if not reply.ok:
@@ -163,6 +164,7 @@ def test_second_server_on_same_data_dir_exits(
         wait_for(lambda: "flock" in second.log_text(), "a warning about the lock", timeout=30.0)
         second.kill()
     assert writer.put_keys(20) == 20
+    assert len(writer.acked) == 40
     member.kill()
     member.start()
     writer.assert_no_lost_writes()
