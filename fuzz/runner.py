@@ -86,14 +86,19 @@ class FuzzRunner:
 
     def _shrink_and_report(self, pending: list[tuple[Violation, list[ChoiceSequence]]]) -> None:
         """Shrink and report each violation, including new ones discovered while shrinking."""
+        dismissed: set[tuple[str, str]] = set()
         for violation, sequences in pending:
             reproducer = _ViolationReproducer(self.target, self.fixtures, violation)
             finding = self._shrink_finding(reproducer, sequences)
             if finding.reproduced or violation.kind not in FLAKY_KINDS:
                 self.on_finding(finding)
+            else:
+                dismissed.add((violation.kind, violation.signature))
             pending += [
                 other for other in reproducer.other_violations if self._record_if_new(other[0])
             ]
+        # Forget them only now, or two flaky violations could keep adding each other to the list.
+        self.seen_signatures -= dismissed
 
     def _generate_cases(self, count: int) -> Iterator[tuple[ChoiceSequence, FuzzCase]]:
         for _ in range(count):
