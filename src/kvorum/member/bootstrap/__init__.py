@@ -1,7 +1,7 @@
 """Starts a member: turns the flags and a data directory into the open files from which
 `server.wiring` creates a server.
 
-Start reading at ``startup_repair.py``, which takes one of these paths. Each of them returns a
+Start reading at ``startup.py``, which takes one of these paths. Each of them returns a
 `BootState`.
 
 - The directory has a log: ``restart.py``, and if a new cluster is forced, ``force_new_cluster.py``.

@@ -4,8 +4,8 @@ The packages, in reading order: `consensus` turns a request into a log entry and
 and `disk` writes the log. `apply` applies committed entries, and `kv` implements the requests on
 keys. `authn` identifies the user who makes a request. `maintenance` contains periodic tasks,
 `observability` has metrics and slow request logging, and `snapshots` transfers whole databases
-between members. `bootstrap` opens or creates a data directory, and `cluster` handles all requests
-between members other than Raft's messages.
+between members. `member.bootstrap` opens or creates a data directory, and `cluster` handles all
+requests between members other than Raft's messages.
 
 `server` starts and stops a member. `wiring` creates its components (listed in `components`), and
 `event_dispatcher` passes events between them.

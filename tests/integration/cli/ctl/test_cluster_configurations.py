@@ -19,8 +19,11 @@ from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import start_cluster
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import FAST_SERVER_FLAGS, CommandResult, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import (
+    FAST_SERVER_FLAGS,
+    CommandResult,
+    run_kvorumctl,
+)
 
 
 def run_etcdctl(binaries: EtcdBinaries, args: list[str]) -> CommandResult:

@@ -18,8 +18,7 @@ from tests.harness.free_ports import free_port
 from tests.harness.member_process import KVORUM_BINARY, MemberFactory
 from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import FAST_SERVER_FLAGS, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import FAST_SERVER_FLAGS, run_kvorumctl
 
 
 def run_ctl(endpoints: list[str], *args: str) -> tuple[list[str], int]:

@@ -13,8 +13,12 @@ import pytest
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import OUTPUT_FORMATS, CommandResult, EtcdPair, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import (
+    OUTPUT_FORMATS,
+    CommandResult,
+    EtcdPair,
+    run_kvorumctl,
+)
 
 CommandCase = str | tuple[str, str]
 """A command line, optionally with standard input. ``-w *`` expands to every output format."""

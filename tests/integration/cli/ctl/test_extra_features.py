@@ -20,8 +20,12 @@ from kvorum.cli.ctl.main import main
 from kvorum.cli.framework.errors import CommandError
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import FAST_SERVER_FLAGS, KVORUMCTL_COMMAND, CommandResult, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import (
+    FAST_SERVER_FLAGS,
+    KVORUMCTL_COMMAND,
+    CommandResult,
+    run_kvorumctl,
+)
 
 
 @pytest.fixture(scope="module")

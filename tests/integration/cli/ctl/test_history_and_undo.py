@@ -12,8 +12,12 @@ from kvorum.cli.ctl.history_undo import KeyEvent, diff_key_values, format_histor
 from kvorum.pb import insightpb, mvccpb
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import FAST_SERVER_FLAGS, KVORUMCTL_COMMAND, CommandResult, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import (
+    FAST_SERVER_FLAGS,
+    KVORUMCTL_COMMAND,
+    CommandResult,
+    run_kvorumctl,
+)
 
 
 def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"") -> CommandResult:

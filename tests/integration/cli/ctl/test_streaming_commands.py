@@ -13,8 +13,12 @@ import pytest
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries
-
-from .twins import FAST_SERVER_FLAGS, CommandResult, RunningCommand, run_kvorumctl
+from tests.integration.cli.ctl.etcdctl_comparison import (
+    FAST_SERVER_FLAGS,
+    CommandResult,
+    RunningCommand,
+    run_kvorumctl,
+)
 
 
 @pytest.fixture(scope="module")

@@ -70,7 +70,7 @@ def test_every_field_has_exactly_one_access_level() -> None:
 class _FailingBackupService:
     """A fake backup service that reports errors and has a secret archive URL."""
 
-    def build_report(self, status: object) -> pb.BackupReport:
+    def report(self, status: object) -> pb.BackupReport:
         return pb.BackupReport(
             member=1,
             name="m",
