@@ -1,6 +1,6 @@
 """Builds ``kvorum``, the client. The server is built in ``packages/kvorum-server/``.
 
-Everything that does not have to be computed is in pyproject.toml.
+This file only contains the settings that must be computed. The rest are in pyproject.toml.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ SERVER_DIR = ROOT / "packages/kvorum-server"
 def get_server_requirement() -> str:
     """Return the requirement for the server that matches this client.
 
-    In a clone, this is the server's directory, so that ``pip install '.[server]'`` works. A
-    release is built from its sdist, and requires the server with the same version.
+    In a git checkout, the requirement points to the server's directory, so that ``pip install
+    '.[server]'`` works. A release is built from an sdist instead, and requires the server version
+    that equals the client's.
     """
     if (SERVER_DIR / "pyproject.toml").exists() and "sdist" not in sys.argv:
         source = f" @ {SERVER_DIR.as_uri()}"
@@ -29,7 +30,7 @@ def get_server_requirement() -> str:
 
 
 setup(
-    cmdclass={"build_py": run_path(str(SERVER_DIR / "distributions.py"))["BuildOwnFiles"]},
+    cmdclass={"build_py": run_path(str(SERVER_DIR / "distributions.py"))["FilteredBuildPyCommand"]},
     extras_require={
         "server": [get_server_requirement()],
         "backup": [get_server_requirement(), "obstore>=0.8", "pyrage>=1.2", "zstandard>=0.22"],

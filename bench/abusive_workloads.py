@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from bench.loadgen import grpc_client as api
 from bench.loadgen import request_templates
 from bench.loadgen.grpc_client import GrpcClient, RpcCall, RpcError, prefix_range_end
-from bench.loadgen.http2_connection import UNKNOWN, ResponseBody, StreamFailure
+from bench.loadgen.http2_connection import UNKNOWN, BufferingResponseSink, StreamFailure
 from bench.loadgen.http2_frames import add_grpc_prefix, encode_data_frames, split_grpc_messages
 from bench.loadgen.request_templates import sequential_key_numbers
 from bench.loadgen.socket_loop import LoadError
@@ -46,7 +46,7 @@ SORTS_PER_TXN: Final = 8
 CONCURRENT_SNAPSHOTS: Final = 8
 SNAPSHOT_HOLD_SECONDS: Final = 1.0
 STOP_TIMEOUT_SECONDS: Final = 60.0
-"""How long the neighbor may take to finish its current round."""
+"""How long to wait for the noisy neighbor to finish its current round when it is told to stop."""
 
 NICENESS: Final = 10
 """The neighbor's nice value. A real client would run on another machine, so the neighbor should not
@@ -54,19 +54,21 @@ take CPU time away from the server."""
 
 
 @dataclass(frozen=True, slots=True)
-class AttackDataset:
+class NoisyNeighborDataset:
     """The data that the attacks operate on. ``keys`` is the number of keys under `MAIN_PREFIX`, and
     must be a multiple of `PUTS_PER_TXN`."""
 
     keys: int
 
     def scale_count(self, full_count: int, step: int = PUTS_PER_TXN) -> int:
-        """Scale a count meant for 200,000 keys to this dataset, in multiples of ``step``."""
+        """Scale a count that was chosen for 200,000 keys to the size of this dataset. The result is
+        a multiple of ``step``."""
         return max(step, self.keys * full_count // 200_000 // step * step)
 
     @property
     def sorted_key_count(self) -> int:
-        """The number of keys to sort, which is just below what Kvorum reads in a single step."""
+        """The number of keys to sort. It is just below the largest number that Kvorum reads without
+        yielding to other requests."""
         return min(9_900, self.keys)
 
     @property
@@ -123,11 +125,11 @@ def _make_numbered_keys(prefix: bytes, count: int) -> list[bytes]:
     return [prefix + slot for slot, _ in zip(sequential_key_numbers(), range(count), strict=False)]
 
 
-Attack = Callable[[GrpcClient, AttackDataset], None]
+Attack = Callable[[GrpcClient, NoisyNeighborDataset], None]
 """Runs one round of an attack. Raises RpcError if the server rejects a request."""
 
 
-class ByteCountingSink(ResponseBody):
+class ByteCountingSink(BufferingResponseSink):
     """Counts the bytes of a response and discards them."""
 
     __slots__ = ("size",)
@@ -164,12 +166,12 @@ def _make_sorted_range_request(keys: int) -> pb.RangeRequest:
     )
 
 
-def stay_idle(client: GrpcClient, dataset: AttackDataset) -> None:
+def stay_idle(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     """Do nothing, to measure the baseline without an attack."""
     time.sleep(0.05)
 
 
-def send_sorted_ranges(client: GrpcClient, dataset: AttackDataset) -> None:
+def send_sorted_ranges(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _send_and_wait(
         client,
         api.RANGE,
@@ -177,12 +179,12 @@ def send_sorted_ranges(client: GrpcClient, dataset: AttackDataset) -> None:
     )
 
 
-def send_sorted_txn(client: GrpcClient, dataset: AttackDataset) -> None:
+def send_sorted_txn(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     read = pb.RequestOp(request_range=_make_sorted_range_request(dataset.keys))
     _send_and_wait(client, api.TXN, pb.TxnRequest(success=[read] * SORTS_PER_TXN))
 
 
-def read_large_values(client: GrpcClient, dataset: AttackDataset) -> None:
+def read_large_values(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _send_and_wait(
         client,
         api.RANGE,
@@ -190,17 +192,17 @@ def read_large_values(client: GrpcClient, dataset: AttackDataset) -> None:
     )
 
 
-def list_leases(client: GrpcClient, dataset: AttackDataset) -> None:
+def list_leases(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _send_and_wait(client, api.LEASE_LIST, pb.LeaseLeasesRequest())
 
 
-def list_lease_keys(client: GrpcClient, dataset: AttackDataset) -> None:
+def list_lease_keys(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _send_and_wait(
         client, api.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=LEASE_ID, keys=True)
     )
 
 
-def count_at_old_revision(client: GrpcClient, dataset: AttackDataset) -> None:
+def count_at_old_revision(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     """Count the keys at the revision in which the last key was written."""
     last = pb.RangeRequest(key=MAIN_PREFIX + b"%012d" % (dataset.keys - 1))
     revision = client.call(api.RANGE, last, pb.RangeResponse).kvs[0].mod_revision
@@ -210,7 +212,7 @@ def count_at_old_revision(client: GrpcClient, dataset: AttackDataset) -> None:
     _send_and_wait(client, api.RANGE, count)
 
 
-def delete_and_rewrite_keys(client: GrpcClient, dataset: AttackDataset) -> None:
+def delete_and_rewrite_keys(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _send_and_wait(
         client,
         api.DELETE_RANGE,
@@ -219,7 +221,7 @@ def delete_and_rewrite_keys(client: GrpcClient, dataset: AttackDataset) -> None:
     client.put_keys(_make_numbered_keys(REWRITTEN_PREFIX, dataset.rewritten_key_count), b"x")
 
 
-class WatchResponseCounter(ResponseBody):
+class WatchResponseCounter(BufferingResponseSink):
     """Counts the created watches and the events on a watch stream."""
 
     __slots__ = ("_buffer", "cancel_reason", "created", "events")
@@ -273,7 +275,7 @@ def _encode_watch_creates(count: int) -> list[bytes]:
     ]
 
 
-def create_many_watches(client: GrpcClient, dataset: AttackDataset) -> None:
+def create_many_watches(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     _run_watches(
         client,
         _encode_watch_creates(dataset.watch_count),
@@ -281,15 +283,16 @@ def create_many_watches(client: GrpcClient, dataset: AttackDataset) -> None:
     )
 
 
-def watch_full_history(client: GrpcClient, dataset: AttackDataset) -> None:
+def watch_full_history(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     create = pb.WatchCreateRequest(
         key=MAIN_PREFIX, range_end=prefix_range_end(MAIN_PREFIX), start_revision=1
     )
     _run_watches(client, [_encode_watch_create(create)], lambda body: body.events == dataset.keys)
 
 
-def stall_snapshot_streams(client: GrpcClient, dataset: AttackDataset) -> None:
-    """Request snapshots on several connections, and read nothing until just before closing them."""
+def stall_snapshot_streams(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
+    """Request snapshots on several connections and leave the responses unread for a while. Then
+    read once from each connection and close it."""
     port = client.channel.sock.getpeername()[1]
     clients = [GrpcClient(port) for _ in range(CONCURRENT_SNAPSHOTS)]
     bodies = [ByteCountingSink() for _ in clients]
@@ -316,7 +319,7 @@ class NoisyNeighbor:
     ``last_error`` is the reason for the latest rejection.
     """
 
-    def __init__(self, port: int, attack: Attack, dataset: AttackDataset) -> None:
+    def __init__(self, port: int, attack: Attack, dataset: NoisyNeighborDataset) -> None:
         context = multiprocessing.get_context("spawn")
         self.completed = self.rejected = 0
         self.last_error = ""
@@ -357,8 +360,9 @@ class NoisyNeighbor:
         return get_process_cpu_seconds(self._process.pid)
 
     def stop(self) -> None:
-        """Stop after the current round, with a timeout. etcd 3.5.1 panics if a client disconnects
-        in the middle of a transaction."""
+        """Let the current round finish, up to a timeout, and then stop the process. Waiting is
+        necessary because etcd 3.5.1 panics if a client disconnects in the middle of a transaction.
+        """
         self._pipe.send(None)
         self._process.join(STOP_TIMEOUT_SECONDS)
 
@@ -368,7 +372,9 @@ class NoisyNeighbor:
         self._pipe.close()
 
 
-def _run_attack_loop(pipe: Connection, port: int, attack: Attack, dataset: AttackDataset) -> None:
+def _run_attack_loop(
+    pipe: Connection, port: int, attack: Attack, dataset: NoisyNeighborDataset
+) -> None:
     """Report readiness, wait for the start signal, and repeat the attack until told to stop. After
     each round, send the parent the error message, or an empty string on success."""
     os.nice(NICENESS)
@@ -382,7 +388,7 @@ def _run_attack_loop(pipe: Connection, port: int, attack: Attack, dataset: Attac
         pipe.send(error)
 
 
-def _try_attack(client: GrpcClient, attack: Attack, dataset: AttackDataset) -> str:
+def _try_attack(client: GrpcClient, attack: Attack, dataset: NoisyNeighborDataset) -> str:
     try:
         attack(client, dataset)
     except RpcError as error:

@@ -7,7 +7,7 @@ from typing import Final
 
 from bench.loadgen.grpc_client import AUTH_SERVICE, GrpcClient
 from bench.loadgen.tls_and_auth import PortWithCredentials
-from bench.server_process import MemberProcess, ReadinessProbe, ServerProgram, probe_with_get
+from bench.server_process import MemberProcess, ReadinessProbe, ServerExecutable, probe_with_get
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
 
@@ -30,10 +30,10 @@ _AUTH_SETUP_REQUESTS: Final = (
 
 
 class AuthEnabledMember(MemberProcess):
-    """A member that requires authentication. Its ``port`` carries a long-lived token for a user who
-    can access all keys."""
+    """A member that requires authentication. Its ``port`` is a `PortWithCredentials`, which
+    includes a long-lived token for a user who can access all keys."""
 
-    def __init__(self, program: ServerProgram, root: Path) -> None:
+    def __init__(self, program: ServerExecutable, root: Path) -> None:
         super().__init__(program, root, ("--auth-token-ttl=86400",))
 
     def start(self, probe: ReadinessProbe = probe_with_get) -> float:

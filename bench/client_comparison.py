@@ -14,12 +14,16 @@ from pathlib import Path
 from typing import Final
 
 from bench.loadgen.grpc_client import GrpcClient
-from bench.loadgen.load_generators import ClosedLoopGenerator, LoadSession, OpenLoopGenerator
+from bench.loadgen.load_generators import (
+    ClosedLoopGenerator,
+    LoadConnectionGroup,
+    OpenLoopGenerator,
+)
 from bench.loadgen.request_templates import make_put_source
 from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.round_metrics import RoundMetrics
 from bench.runner import EXPECTED_ERRORS, ProgressLogger, WorkloadResult
-from bench.server_process import MemberProcess, ServerProgram, get_machine_cpu_seconds
+from bench.server_process import MemberProcess, ServerExecutable, get_machine_cpu_seconds
 from bench.workloads import BenchmarkSettings
 from tests.harness.build_cache import ensure_virtualenv
 
@@ -44,7 +48,7 @@ GRACE_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class ClientWorkload:
+class ClientLibraryWorkload:
     """One operation to measure, and the client drivers that run it."""
 
     name: str
@@ -58,7 +62,7 @@ class ClientWorkload:
         return list(self.drivers)
 
 
-def list_client_workloads() -> list[ClientWorkload]:
+def list_client_workloads() -> list[ClientLibraryWorkload]:
     """Return the workloads for ``--clients``."""
     workloads = []
     for mode, concurrency, clients in (
@@ -66,26 +70,27 @@ def list_client_workloads() -> list[ClientWorkload]:
         ("blocking", "one at a time", BLOCKING_DRIVERS),
     ):
         workloads += [
-            ClientWorkload(f"{mode}-put", f"puts, {concurrency}", "put", clients),
-            ClientWorkload(f"{mode}-get", f"gets, {concurrency}", "get", clients),
-            ClientWorkload(
+            ClientLibraryWorkload(f"{mode}-put", f"puts, {concurrency}", "put", clients),
+            ClientLibraryWorkload(f"{mode}-get", f"gets, {concurrency}", "get", clients),
+            ClientLibraryWorkload(
                 f"{mode}-watch", f"events at {LIVE_EVENTS_PER_SECOND:,}/s", "watch", clients
             ),
-            ClientWorkload(f"{mode}-history", "past events", "history", clients),
+            ClientLibraryWorkload(f"{mode}-history", "past events", "history", clients),
         ]
     return workloads
 
 
 def install_other_clients() -> Path:
-    """Install the other clients and return their Python interpreter. They get a separate, cached
-    environment because they have their own dependencies. Raises LoadError on failure."""
+    """Install the third-party clients in a cached virtual environment, and return the path of its
+    Python interpreter. They need a separate environment because they have their own dependencies.
+    Raises LoadError on failure."""
     bin_dir, reason = ensure_virtualenv(REPO_ROOT / "tests/interop/requirements/clients.txt")
     if bin_dir is None:
         raise LoadError(reason)
     return Path(bin_dir, "python")
 
 
-class ClientBenchmark:
+class ClientLibraryBenchmark:
     """Runs the clients one at a time against the same server."""
 
     def __init__(
@@ -97,7 +102,7 @@ class ClientBenchmark:
         self._other_python = install_other_clients()
         self._prefix_count = 0
 
-    def run(self, workload: ClientWorkload) -> WorkloadResult:
+    def run(self, workload: ClientLibraryWorkload) -> WorkloadResult:
         """Run all rounds, starting each round with a different client."""
         result = WorkloadResult(workload.name, workload.title)
         labels = workload.labels
@@ -109,7 +114,9 @@ class ClientBenchmark:
         self._log(f"{workload.name} is done")
         return result
 
-    def _run_round(self, workload: ClientWorkload, label: str, result: WorkloadResult) -> None:
+    def _run_round(
+        self, workload: ClientLibraryWorkload, label: str, result: WorkloadResult
+    ) -> None:
         python = sys.executable if label == KVORUM_LABEL else str(self._other_python)
         command = [python, "-m", f"bench.drivers.{workload.drivers[label]}", str(self._member.port)]
         measure = {"watch": self._measure_live_watch, "history": self._measure_history_watch}.get(
@@ -170,7 +177,7 @@ class ClientBenchmark:
         """Send ``events`` puts at the given rate, or as fast as possible if the rate is 0."""
         loop = EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop, [self._member.port], 10, make_put_source(prefix.encode()), False
             )
             if rate:
@@ -211,17 +218,17 @@ class ClientBenchmark:
 
 
 def run_client_comparison(
-    program: ServerProgram,
+    program: ServerExecutable,
     root: Path,
     settings: BenchmarkSettings,
-    workloads: Sequence[ClientWorkload],
+    workloads: Sequence[ClientLibraryWorkload],
     log: ProgressLogger,
 ) -> list[WorkloadResult]:
     """Start one server and run all client workloads against it."""
     member = MemberProcess(program, root / "clients")
     try:
         member.start()
-        comparison = ClientBenchmark(member, settings, log)
+        comparison = ClientLibraryBenchmark(member, settings, log)
         return [comparison.run(workload) for workload in workloads]
     finally:
         member.stop_and_delete()

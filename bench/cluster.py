@@ -17,7 +17,7 @@ from bench.server_process import (
     START_TIMEOUT_SECONDS,
     MemberProcess,
     MemoryUsage,
-    ServerProgram,
+    ServerExecutable,
 )
 from kvorum.pb import etcdserverpb as pb
 
@@ -38,7 +38,7 @@ class Cluster:
     """A three-member cluster. ``port`` is the leader's client port as of the last
     `wait_until_stable`."""
 
-    def __init__(self, program: ServerProgram, root: Path, flags: Sequence[str] = ()) -> None:
+    def __init__(self, program: ServerExecutable, root: Path, flags: Sequence[str] = ()) -> None:
         self.program = program
         self._root = root
         self._flags = (*CLUSTER_FLAGS, *flags)
@@ -69,7 +69,8 @@ class Cluster:
         return [self.port, *(member.port for member in self.followers)]
 
     def start(self) -> float:
-        """Start all members. Return the seconds until each has served a linearizable get."""
+        """Start all members. Return the number of seconds it took until every member had served a
+        linearizable read."""
         started_at = time.perf_counter()
         for member in self.members:
             member.spawn()
@@ -128,7 +129,8 @@ class Cluster:
         return sum(member.cpu_seconds() for member in self.members)
 
     def read_memory_usage(self) -> MemoryUsage:
-        """Return the total memory of all members. Their peaks may have been at different times."""
+        """Return the total memory usage of all members. The peak is the sum of the individual
+        peaks, which may have occurred at different times."""
         usages = [member.read_memory_usage() for member in self.members]
         return MemoryUsage(
             sum(usage.resident for usage in usages),

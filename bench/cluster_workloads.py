@@ -15,7 +15,7 @@ from bench.cluster import Cluster, get_member_status
 from bench.loadgen import request_templates
 from bench.loadgen.grpc_client import PUT, GrpcClient, RpcCall
 from bench.loadgen.load_generators import (
-    LoadSession,
+    LoadConnectionGroup,
     OpenLoopGenerator,
     RequestTimings,
     gc_disabled,
@@ -23,7 +23,7 @@ from bench.loadgen.load_generators import (
 from bench.loadgen.request_templates import VALUE
 from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.round_metrics import RoundMetrics
-from bench.server_process import MemberProcess, ServerProgram, ServerUnderTest
+from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest
 from bench.stats import percentile
 from bench.workloads import (
     BenchmarkSettings,
@@ -53,7 +53,7 @@ DEFAULT_PUT_RATE: Final = 1_000
 
 BASELINE_SECONDS: Final = 5.0
 MIN_WINDOW_SECONDS: Final = 1.0
-"""The minimum length of the latency window, even if the member catches up sooner."""
+"""Latency is measured for at least this long, even if the member catches up sooner."""
 
 CATCH_UP_TIMEOUT_SECONDS: Final = 600.0
 POLL_INTERVAL_SECONDS: Final = 0.05
@@ -67,8 +67,9 @@ KEEP_LOG_FLAG: Final = "--snapshot-count=1000000"
 """Overrides the value in `COMMON_FLAGS`, because the last occurrence of a flag wins."""
 
 KEEP_MEMORY_LOG_FLAG: Final = "--snapshot-catchup-entries=1000000"
-"""Since 3.6, etcd compacts the in-memory log, which followers catch up from, more often than it
-takes snapshots. Earlier releases neither support nor need this flag."""
+"""Makes etcd keep enough log entries in memory for a follower to catch up without a snapshot. Since
+3.6, etcd also compacts its in-memory log between snapshots. Earlier releases neither support nor
+need this flag."""
 
 PORT_SELECTORS: Final = {
     "leader": select_leader_port,
@@ -114,8 +115,9 @@ def _measure_failover(cluster: Cluster) -> float:
 
 
 def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
-    """Return the time at which the first put succeeded. Puts that are forwarded to a dead leader
-    are lost, so send new ones every few milliseconds."""
+    """Send a new put every few milliseconds until one succeeds, and return the time at which it
+    did. A single put would not be enough, because it is lost if it is forwarded to the dead leader.
+    """
     by_channel = {client.channel: client for client in clients}
     calls: list[RpcCall] = []
     due = time.perf_counter()
@@ -158,7 +160,7 @@ def fast_thread_switching() -> Iterator[None]:
         sys.setswitchinterval(before)
 
 
-class LagScenario(Protocol):
+class MemberLagScenario(Protocol):
     """A way to make a member lag behind the leader."""
 
     def prepare(self, cluster: Cluster) -> None: ...
@@ -189,10 +191,11 @@ class NewLearnerScenario:
 
 
 class FollowerOutageScenario:
-    """A follower is down while the cluster handles ``puts`` puts.
+    """A follower is down while the cluster handles ``puts`` put requests.
 
-    Each round uses a fresh cluster, because a member replays its whole log at startup, and because
-    a leader that has sent a snapshot keeps its log for 30 seconds and would not send another one.
+    Each round uses a fresh cluster, for two reasons. First, a member replays its whole log at
+    startup. Second, a leader keeps its log for 30 seconds after sending a snapshot, so the next
+    round would not trigger another snapshot.
     """
 
     def __init__(self, puts: int) -> None:
@@ -217,7 +220,7 @@ class CatchUpWorkload:
 
     name: str
     title: str
-    scenario: LagScenario
+    scenario: MemberLagScenario
     put_rate: int = DEFAULT_PUT_RATE
     keep_log: bool = False
 
@@ -234,7 +237,7 @@ class CatchUpWorkload:
         prefix = b"%s/%d/" % (self.name.encode(), round_number)
         loop = EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop,
                 server.ports[:1],
                 10,
@@ -268,7 +271,9 @@ class _CatchUpMonitor:
         self._error: Exception | None = None
         self._stopped = threading.Event()
 
-    def run(self, load: LoadSession, rate: int, start: Callable[[], object]) -> RequestTimings:
+    def run(
+        self, load: LoadConnectionGroup, rate: int, start: Callable[[], object]
+    ) -> RequestTimings:
         """Generate load before, during and after the catch-up."""
         poller = threading.Thread(target=self._poll_members)
         load.strict = False
@@ -309,7 +314,8 @@ class _CatchUpMonitor:
                 self._peak_anonymous = max(
                     self._peak_anonymous, self._leader.read_memory_usage().anonymous
                 )
-                # Poll the leader until the member starts, so the overhead stays constant.
+                # Until the lagging member starts, poll the leader instead, so that the polling
+                # overhead is the same before and during the catch-up.
                 has_started = self._started_at > 0.0  # may change during the status request
                 revision = get_member_status(
                     self._lagging if has_started else self._leader
@@ -407,7 +413,7 @@ def list_cluster_workloads(megabytes: int, put_rate: int = DEFAULT_PUT_RATE) -> 
     ]
 
 
-def create_cluster(program: ServerProgram, root: Path, workload: Workload) -> ServerUnderTest:
+def create_cluster(program: ServerExecutable, root: Path, workload: Workload) -> ServerUnderTest:
     """Create a cluster with the flags that the workload needs."""
     if not getattr(workload, "keep_log", False):
         return Cluster(program, root)

@@ -1,7 +1,7 @@
 """``python cprofile_wrapper.py OUTPUT SCRIPT [ARGUMENT...]``: run a script under cProfile.
 
 Unlike ``python -m cProfile``, this also writes the profile if the script exits by sending itself a
-signal. The server does that so that its parent can see why it exited.
+signal. The server exits this way to let its parent process see which signal stopped it.
 """
 
 from __future__ import annotations

@@ -157,7 +157,7 @@ def make_put_factory(prefix: bytes) -> Callable[[], bytes]:
 
 
 def make_get_factory(key: bytes) -> Callable[[], bytes]:
-    """Return a function that produces linearizable gets of one key."""
+    """Return a function that produces a request for a linearizable read of ``key``."""
     request = encode_http_request("/v3/kv/range", {"key": encode_base64(key)})
     return lambda: request
 

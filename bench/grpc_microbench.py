@@ -21,7 +21,7 @@ import uvloop
 
 from kvorum.common.request_error_log import log_request_error
 from kvorum.http2.core import Limits, frames
-from kvorum.http2.core.call_deadlines import DeadlineQueue
+from kvorum.http2.core.call_deadlines import CallDeadlineQueue
 from kvorum.http2.server import GrpcMethod, GrpcServer, ServerCall
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.server_context import SharedServerContext
@@ -41,8 +41,9 @@ REQUEST_HEADERS = [
 
 
 def encode_requests(calls: int, per_read: int, *, timeouts: bool) -> list[bytes]:
-    """Encode a client's traffic as one chunk per read. With ``timeouts``, the headers vary from
-    request to request."""
+    """Encode a client's requests as a list of chunks, each of which simulates one socket read on
+    the server. If ``timeouts`` is set, add a grpc-timeout header whose value varies from request to
+    request."""
     encoder = hpack.Encoder()
     window = 2**31 - 1
     settings = frames.encode_settings({frames.SettingsParameter.INITIAL_WINDOW_SIZE: window})
@@ -67,7 +68,7 @@ def measure_cpu_per_call(reads: list[bytes], calls: int) -> float:
     """Return the CPU time per call, in microseconds."""
     method = GrpcMethod(lambda call, message: call.reply(RESPONSE))
     service = SharedServerContext(
-        {METHOD_PATH: method}, DeadlineQueue(lambda when: None), report=log_request_error
+        {METHOD_PATH: method}, CallDeadlineQueue(lambda when: None), report=log_request_error
     )
     conn = ServerConnection(service, Limits(), lambda: None, 0.0)
     conn.receive(reads[0], 0.0)

@@ -16,7 +16,7 @@ from bench.loadgen import request_templates
 from bench.loadgen.grpc_client import GrpcClient, RpcCall
 from bench.loadgen.load_generators import (
     ClosedLoopGenerator,
-    LoadSession,
+    LoadConnectionGroup,
     OpenLoopGenerator,
     RequestTimings,
     gc_disabled,
@@ -30,7 +30,7 @@ from bench.loadgen.request_templates import (
 from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.round_metrics import RoundMetrics
 from bench.runner import EXPECTED_ERRORS, ProgressLogger, WorkloadResult, get_server_order
-from bench.server_process import MemberProcess, ServerProgram
+from bench.server_process import MemberProcess, ServerExecutable
 from bench.stats import percentile
 from bench.workloads import BenchmarkSettings, count_overload_rejections
 from kvorum.pb import etcdserverpb as pb
@@ -40,23 +40,27 @@ REQUEST_RATE: Final = 1_000
 """Requests per second during a maintenance call, well below either server's capacity."""
 
 BASELINE_SECONDS: Final = 2.0
-"""The idle time before reading memory usage, and the duration of load before a maintenance call."""
+"""How long the server is left idle before its memory usage is read. This is also how long the load
+runs before a maintenance call starts."""
 
 MIN_WINDOW_SECONDS: Final = 1.0
-"""The minimum length of the latency window, even if the maintenance call finishes sooner."""
+"""Latency is measured for at least this long, even if the maintenance call finishes sooner."""
 
 MAINTENANCE_TIMEOUT_SECONDS: Final = 600.0
 START_TIMEOUT_SECONDS: Final = 900.0
-"""A server that reads all keys at startup takes minutes for tens of millions of keys."""
+"""The timeout is long because a server that reads all keys at startup needs several minutes if
+there are tens of millions of them."""
 FILL_CONNECTIONS: Final = 4
 FILL_DEPTH: Final = 4
 MAX_FILL_SECONDS: Final = 600.0
 """Filling stops after this time, and the remaining steps use the keys written so far."""
 MAX_KEYS_FOR_MAINTENANCE: Final = 2_000_000
-"""Larger stores skip overwriting, compaction and defragmentation, which would take hours."""
+"""If the store has more keys than this, the benchmark skips overwriting, compaction and
+defragmentation, because they would take hours."""
 PUTS_AFTER_FILL: Final = 20_000
-"""The number of single puts after the fill. Both servers keep several thousand recent log entries
-in memory, and these puts displace the fill's entries, which are 50 times larger."""
+"""The number of individual puts to send after the store has been filled. Both servers keep several
+thousand recent log entries in memory. These puts evict the entries of the bulk transactions, which
+are 50 times larger."""
 QUOTA_BYTES_PER_KEY: Final = 1024
 """The backend quota to allow for each key."""
 
@@ -135,7 +139,8 @@ class LargeStoreBenchmark:
             self._extra_keys += len(ClosedLoopGenerator(load, 10).send_requests(puts).latencies)
 
     def _check_key_count(self, uncertain: int = 0) -> None:
-        """Check that all written keys exist, allowing ``uncertain`` extra keys from failed puts."""
+        """Check that the store has the expected number of keys. Up to ``uncertain`` extra keys are
+        allowed, because a put that failed may still have been applied."""
         actual = self._count_keys()
         expected = self._keys + self._extra_keys
         if not expected <= actual <= expected + uncertain:
@@ -194,7 +199,8 @@ class LargeStoreBenchmark:
         Lost puts are reported as a metric rather than an error, because etcd 3.5.0 to 3.5.2 are
         known to lose entries when killed under load.
         """
-        # Use a unique prefix, because a reused store has keys from this step in earlier runs.
+        # Use a unique prefix, because a reused store still contains the keys that this step wrote
+        # in earlier runs.
         self._put_new_keys(b"crash/%d/" % self._extra_keys, 5_000)
         self._member.kill()
         sample = self._measure_startup()
@@ -301,17 +307,17 @@ def compute_p99_ms(values: Sequence[float]) -> float:
 @contextmanager
 def open_load_session(
     member: MemberProcess, source: RequestSource, connections: int, indexed: bool
-) -> Iterator[LoadSession]:
+) -> Iterator[LoadConnectionGroup]:
     """Yield a load session with its own loop, and close the loop afterward."""
     loop = EpollLoop()
     try:
-        yield LoadSession(loop, [member.port], connections, source, indexed)
+        yield LoadConnectionGroup(loop, [member.port], connections, source, indexed)
     finally:
         loop.close()
 
 
 def compare_large_stores(
-    programs: Sequence[ServerProgram],
+    programs: Sequence[ServerExecutable],
     root: Path,
     settings: BenchmarkSettings,
     keys: int,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from bench import abusive_workloads
-from bench.abusive_workloads import PUTS_PER_TXN, Attack, AttackDataset, NoisyNeighbor
+from bench.abusive_workloads import PUTS_PER_TXN, Attack, NoisyNeighbor, NoisyNeighborDataset
 from bench.loadgen.grpc_client import PUT, RANGE, GrpcClient, RpcCall
 from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.load_generators import gc_disabled
@@ -23,7 +23,7 @@ from bench.runner import ProgressLogger, ServerFactory, WorkloadResult
 from bench.server_process import (
     MemberProcess,
     ReadinessProbe,
-    ServerProgram,
+    ServerExecutable,
     ServerUnderTest,
     probe_with_get,
 )
@@ -33,8 +33,9 @@ from kvorum.pb import etcdserverpb as pb
 DEFAULT_KEY_COUNT: Final = 200_000
 CLIENT_COUNT: Final = 4
 THINK_TIME_SECONDS: Final = 0.005
-"""The delay between a response and the client's next request. Without it, thousands of fast
-requests would hide a stall, which each client sees only once."""
+"""The delay between a response and the client's next request. A server stall affects only one
+request per client, so without this delay, thousands of fast requests would hide the stall in the
+percentiles."""
 
 POLL_INTERVAL_SECONDS: Final = 0.01
 MAX_OVERTIME_SECONDS: Final = 6.0
@@ -160,7 +161,7 @@ class NoisyNeighborWorkload:
     name: str
     title: str
     attack: Attack
-    dataset: AttackDataset
+    dataset: NoisyNeighborDataset
     log: ProgressLogger
 
     def prepare(self, server: ServerUnderTest) -> None:
@@ -222,7 +223,8 @@ class NoisyNeighborWorkload:
 
 
 def _can_stop_measuring(neighbor: NoisyNeighbor, overtime: float) -> bool:
-    """Return whether time is up, allowing overtime for the neighbor's first round."""
+    """Return whether the measurement can end. It is extended by up to `MAX_OVERTIME_SECONDS` if the
+    neighbor has not finished its first round."""
     return overtime >= (0 if neighbor.poll_finished_rounds() else MAX_OVERTIME_SECONDS)
 
 
@@ -240,7 +242,7 @@ def _wait_until_idle(member: ServerUnderTest) -> None:
 
 def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
     """Return the workloads for ``--neighbor``, starting with the baseline without an attack."""
-    dataset = AttackDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
+    dataset = NoisyNeighborDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
     ranges = (
         f"{abusive_workloads.CONCURRENT_RANGES} ranges at once,"
         f" sorting {dataset.sorted_key_count:,} keys"
@@ -312,7 +314,7 @@ def reusable_member_factory() -> Iterator[ServerFactory]:
     members: dict[str, ReusableMember] = {}
 
     def get_or_create_member(
-        program: ServerProgram, root: Path, workload: Workload
+        program: ServerExecutable, root: Path, workload: Workload
     ) -> ServerUnderTest:
         if program.label not in members:
             members[program.label] = ReusableMember(program, root)
@@ -350,7 +352,8 @@ def _format_latency_cells(result: WorkloadResult, label: str) -> str:
 
 
 def check_latency_limits(result: WorkloadResult, label: str) -> str:
-    """Check the median p99 and the worst latency of all rounds against their limits."""
+    """Check two values against their limits: the median of the per-round p99 latencies, and the
+    highest latency in any round."""
     summary = result.summarize_metrics(label)
     if not summary or label in result.errors:
         return "FAILED"

@@ -12,7 +12,7 @@ from typing import Final
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS
 from bench.runner import create_single_member
-from bench.server_process import ServerProgram
+from bench.server_process import ServerExecutable
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, Workload
 
 WRAPPER_SCRIPT: Final = Path(__file__).with_name("cprofile_wrapper.py")
@@ -22,7 +22,7 @@ PROFILED_RATE: Final = 2_000
 
 
 def profile_workload(
-    program: ServerProgram,
+    program: ServerExecutable,
     workload: Workload,
     settings: BenchmarkSettings,
     root: Path,
@@ -37,7 +37,9 @@ def profile_workload(
         workload.rate = PROFILED_RATE
     script = shutil.which(program.command[0]) or program.command[0]
     command = (sys.executable, str(WRAPPER_SCRIPT), str(output), script)
-    member = create_single_member(ServerProgram(program.label, command), root / "profile", workload)
+    member = create_single_member(
+        ServerExecutable(program.label, command), root / "profile", workload
+    )
     output.unlink(missing_ok=True)
     try:
         member.start()

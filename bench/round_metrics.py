@@ -1,4 +1,5 @@
-"""The metrics of one round: throughput, latency, and server and load generator CPU time."""
+"""The metrics for one round: throughput, latency, and the CPU time used by the server and by the
+load generator."""
 
 from __future__ import annotations
 

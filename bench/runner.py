@@ -13,7 +13,7 @@ from bench.auth_member import AuthEnabledMember
 from bench.loadgen.grpc_client import RpcError
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS, RoundMetrics
-from bench.server_process import MemberProcess, ServerProgram, ServerUnderTest, TlsMember
+from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest, TlsMember
 from bench.stats import MetricSummary, ratio, summarize
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
 
@@ -44,7 +44,8 @@ class WorkloadResult:
         }
 
     def compute_ratios(self, labels: Sequence[str]) -> dict[str, float]:
-        """Return, for each metric, the last label's median divided by the best of the others."""
+        """For each metric, divide the median for the last entry in ``labels`` by the best median
+        among the other entries. Return the ratios by metric name."""
         *others, last = (self.summarize_metrics(label) for label in labels)
         ratios = {}
         for name in last:
@@ -60,10 +61,12 @@ def get_server_order(round_number: int) -> tuple[int, int]:
     return (0, 1) if round_number % 2 == 0 else (1, 0)
 
 
-ServerFactory = Callable[[ServerProgram, Path, Workload], ServerUnderTest]
+ServerFactory = Callable[[ServerExecutable, Path, Workload], ServerUnderTest]
 
 
-def create_single_member(program: ServerProgram, root: Path, workload: Workload) -> MemberProcess:
+def create_single_member(
+    program: ServerExecutable, root: Path, workload: Workload
+) -> MemberProcess:
     """Create a single member, with TLS or auth if the workload's name ends in -tls or -token."""
     classes = {"tls": TlsMember, "token": AuthEnabledMember}
     return classes.get(workload.name.rpartition("-")[2], MemberProcess)(program, root)
@@ -75,7 +78,7 @@ class WorkloadRunner:
 
     def __init__(
         self,
-        programs: Sequence[ServerProgram],
+        programs: Sequence[ServerExecutable],
         root: Path,
         settings: BenchmarkSettings,
         log: ProgressLogger,
@@ -161,7 +164,8 @@ class WorkloadRunner:
             self._max_put_rates[baseline] = result.summarize_metrics(baseline)["rate"].median
 
     def _get_baseline_rate(self) -> float:
-        """Return the first server's put-10x10 rate. Measure it now if that workload was skipped."""
+        """Return the first server's throughput in the put-10x10 workload. Measure it now if that
+        workload was skipped."""
         program = self.programs[0]
         if program.label not in self._max_put_rates:
             from bench.workloads import list_standard_workloads

@@ -37,7 +37,7 @@ COMMON_FLAGS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class ServerProgram:
+class ServerExecutable:
     """A server to benchmark: its label in the report, and its command without flags."""
 
     label: str
@@ -85,7 +85,7 @@ class ServerUnderTest(Protocol):
     """The target of a benchmark: a single member or a cluster."""
 
     @property
-    def program(self) -> ServerProgram: ...
+    def program(self) -> ServerExecutable: ...
 
     @property
     def port(self) -> int:
@@ -116,7 +116,11 @@ class MemberProcess:
     """
 
     def __init__(
-        self, program: ServerProgram, root: Path, flags: tuple[str, ...] = (), name: str = "bench"
+        self,
+        program: ServerExecutable,
+        root: Path,
+        flags: tuple[str, ...] = (),
+        name: str = "bench",
     ) -> None:
         self.program = program
         self.root = root
@@ -164,7 +168,8 @@ class MemberProcess:
         ]
 
     def start(self, probe: ReadinessProbe = probe_with_get) -> float:
-        """Start the process, and return the seconds until its first response."""
+        """Start the process, and return the number of seconds it took to send its first
+        response."""
         started_at = time.perf_counter()
         self.spawn()
         self.wait_until_ready(probe)
@@ -265,7 +270,7 @@ class MemberProcess:
 class TlsMember(MemberProcess):
     """A member that also serves TLS. ``ports`` contains only the TLS port."""
 
-    def __init__(self, program: ServerProgram, root: Path) -> None:
+    def __init__(self, program: ServerExecutable, root: Path) -> None:
         super().__init__(program, root)
         ca = CertificateAuthority(root / "tls")
         cert, key, _ = ca.issue("bench")

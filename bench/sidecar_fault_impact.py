@@ -24,7 +24,7 @@ from bench.__main__ import create_data_root, filter_workloads, print_progress
 from bench.loadgen.socket_loop import LoadError
 from bench.noisy_neighbor import list_neighbor_workloads
 from bench.round_metrics import RoundMetrics
-from bench.server_process import MemberProcess, ServerProgram
+from bench.server_process import MemberProcess, ServerExecutable
 from bench.stats import summarize
 from bench.workloads import BenchmarkSettings
 from kvorum.sidecar.__main__ import NICENESS
@@ -35,8 +35,8 @@ SIGNAL_BY_STATE: Final = {
     "looping": signal.SIGUSR1,
 }
 SIDECAR_STATES: Final = ("off", "on", *SIGNAL_BY_STATE, "other loop")
-"""With "off" and "other loop", there is no sidecar. The latter is the baseline for "looping": an
-unrelated process loops at the sidecar's priority."""
+"""In the states "off" and "other loop", the member has no sidecar. In "other loop", an unrelated
+process runs a busy loop at the sidecar's priority, which provides a baseline for "looping"."""
 NEIGHBOR_WORKLOADS: Final = ("neighbor-quiet", "neighbor-watches", "neighbor-delete")
 START_TIMEOUT_SECONDS: Final = 30.0
 
@@ -79,7 +79,7 @@ def wait_for_sidecar_pid(member: MemberProcess) -> int:
 def run_member_with_sidecar_state(root: Path, state: str) -> Iterator[MemberProcess]:
     """Run a member on the data in ``root``, with its sidecar in ``state``."""
     has_sidecar = state not in ("off", "other loop")
-    program = ServerProgram("kvorum", (str(Path(sys.executable).with_name("kvorum")),))
+    program = ServerExecutable("kvorum", (str(Path(sys.executable).with_name("kvorum")),))
     member = MemberProcess(program, root, () if has_sidecar else ("--ui=off",))
     busy_process = None
     try:

@@ -19,13 +19,13 @@ from typing import Final
 
 from bench.cluster import Cluster, get_member_status
 from bench.loadgen import request_templates
-from bench.loadgen.load_generators import LoadSession, OpenLoopGenerator
+from bench.loadgen.load_generators import LoadConnectionGroup, OpenLoopGenerator
 from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.round_metrics import CpuMeter, RoundMetrics, compute_round_metrics
 from bench.server_process import (
     POLL_INTERVAL_SECONDS,
     MemberProcess,
-    ServerProgram,
+    ServerExecutable,
     ServerUnderTest,
 )
 from bench.workloads import BenchmarkSettings, Workload, run_with_client, verify_puts
@@ -92,7 +92,7 @@ def build_slowfs() -> Path:
 class SlowDiskCluster(Cluster):
     """A cluster in which each member has its own `SlowDisk`."""
 
-    def __init__(self, program: ServerProgram, root: Path) -> None:
+    def __init__(self, program: ServerExecutable, root: Path) -> None:
         self._disks: dict[str, SlowDisk] = {}
         super().__init__(program, root)
 
@@ -101,7 +101,8 @@ class SlowDiskCluster(Cluster):
         return MemberProcess(self.program, disk.path / "member", self._flags, name)
 
     def select_disks(self, target: str) -> list[SlowDisk]:
-        """Return the disks of the members selected by one of the `SLOW_TARGETS`."""
+        """Return the disks of the members that ``target`` selects. ``target`` is one of
+        `SLOW_TARGETS`."""
         return [self._disks[member.name] for member in self.select_members(target)]
 
     def select_members(self, target: str) -> list[MemberProcess]:
@@ -168,7 +169,7 @@ class SlowDiskWorkload:
         prefix = b"%s/%d/" % (self.name.encode(), number)
         meter, loop = CpuMeter(cluster), EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop,
                 [cluster.port],
                 10,
@@ -206,7 +207,7 @@ def list_slow_disk_workloads() -> list[Workload]:
 
 
 def create_slow_disk_cluster(
-    program: ServerProgram, root: Path, workload: Workload
+    program: ServerExecutable, root: Path, workload: Workload
 ) -> ServerUnderTest:
     """Create the cluster for a slow-disk workload."""
     return SlowDiskCluster(program, root)

@@ -1,4 +1,5 @@
-"""``python -m bench.soak --minutes 10``: check that a member stays fast, correct and small."""
+"""``python -m bench.soak --minutes 10``: check that a member stays fast and correct under sustained
+load, and that its resource usage does not keep growing."""
 
 from __future__ import annotations
 
@@ -21,9 +22,9 @@ from bench.loadgen.socket_loop import LoadError
 from bench.server_process import MemberProcess
 from bench.soak_checks import (
     MIB,
-    CheckResult,
     ResourceSample,
-    SoakLimits,
+    SoakCheckResult,
+    SoakPassThresholds,
     SoakStats,
     format_check_results,
     run_soak_checks,
@@ -36,7 +37,7 @@ from bench.soak_workloads import (
     LeaseLifecycleTester,
     MaintenanceRunner,
     PrefixWatcher,
-    WatchEventTracker,
+    WriteToEventMatcher,
     check_watch_catch_up,
     get_group_prefix,
     wait_for_all_events,
@@ -69,7 +70,7 @@ class SoakTest:
     def __init__(
         self,
         member: MemberProcess,
-        limits: SoakLimits,
+        limits: SoakPassThresholds,
         *,
         seconds: float,
         rate: float,
@@ -102,7 +103,7 @@ class SoakTest:
 
     async def _run_workloads(self) -> None:
         stats = self.stats
-        trackers = [WatchEventTracker(stats) for _ in range(KEY_GROUPS)]
+        trackers = [WriteToEventMatcher(stats) for _ in range(KEY_GROUPS)]
         clients = [await self._connect() for _ in range(TRAFFIC_CONNECTIONS)]
         watch_client, lease_client, maintenance_client = [await self._connect() for _ in range(3)]
         seed = self._random.randrange(2**32)
@@ -131,7 +132,7 @@ class SoakTest:
 
     @staticmethod
     def _watch_key_group(
-        client: AsyncGrpcClient, group: int, tracker: WatchEventTracker
+        client: AsyncGrpcClient, group: int, tracker: WriteToEventMatcher
     ) -> PrefixWatcher:
         return PrefixWatcher(
             client,
@@ -140,7 +141,7 @@ class SoakTest:
         )
 
     def _create_periodic_tasks(
-        self, watch_client: AsyncGrpcClient, trackers: list[WatchEventTracker]
+        self, watch_client: AsyncGrpcClient, trackers: list[WriteToEventMatcher]
     ) -> list[Coroutine[None, None, None]]:
         """Return the periodic tasks that run alongside the main traffic."""
         base_interval = self._seconds / 120
@@ -204,7 +205,7 @@ class SoakTest:
         if not task.cancelled() and (error := task.exception()) is not None:
             self.stats.record_violation("failed request", f"lease: {str(error) or 'timed out'}")
 
-    async def _drain_leases_and_events(self, trackers: list[WatchEventTracker]) -> None:
+    async def _drain_leases_and_events(self, trackers: list[WriteToEventMatcher]) -> None:
         """Wait for the remaining leases to end and for the outstanding events to arrive."""
         if self._lease_tasks:
             await asyncio.wait(self._lease_tasks, timeout=60)
@@ -263,7 +264,7 @@ def build_parser() -> argparse.ArgumentParser:
         prog="python -m bench.soak", description="Run a soak test against one member."
     )
     add = parser.add_argument
-    defaults = SoakLimits()
+    defaults = SoakPassThresholds()
     add("--minutes", type=float, default=10.0)
     add("--rate", type=float, default=1000.0, help="requests/s (1000)")
     add("--keys", type=int, default=20_000, help="number of keys in the working set")
@@ -282,7 +283,7 @@ def build_parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the soak test. Return 0 if all checks pass."""
     options = build_parser().parse_args(arguments)
-    limits = SoakLimits(
+    limits = SoakPassThresholds(
         latency_p99=options.max_p99,
         latency_worst=options.max_worst,
         watch_p99=2 * options.max_p99,
@@ -309,8 +310,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 async def run_soak_test(
-    member: MemberProcess, limits: SoakLimits, options: argparse.Namespace
-) -> tuple[list[CheckResult], list[str]]:
+    member: MemberProcess, limits: SoakPassThresholds, options: argparse.Namespace
+) -> tuple[list[SoakCheckResult], list[str]]:
     """Start the member and run the test. Return the check results and example violations."""
     seconds = options.minutes * 60
     await asyncio.to_thread(member.start)
@@ -328,8 +329,8 @@ async def run_soak_test(
     return checks, soak.stats.examples
 
 
-def check_result_to_dict(check: CheckResult) -> dict[str, str | bool]:
-    return {name: getattr(check, name) for name in CheckResult.__slots__}
+def check_result_to_dict(check: SoakCheckResult) -> dict[str, str | bool]:
+    return {name: getattr(check, name) for name in SoakCheckResult.__slots__}
 
 
 if __name__ == "__main__":

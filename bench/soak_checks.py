@@ -14,8 +14,9 @@ MIB: Final = 2**20
 
 
 @dataclass(frozen=True, slots=True)
-class SoakLimits:
-    """The thresholds for passing. Times are in seconds, sizes in MiB, and shares are fractions."""
+class SoakPassThresholds:
+    """The thresholds that a soak test must meet to pass. Times are in seconds, sizes are in MiB,
+    and proportions are fractions of 1."""
 
     latency_p99: float = 0.1
     latency_worst: float = 3.0
@@ -33,7 +34,8 @@ class SoakLimits:
 
 @dataclass(frozen=True, slots=True)
 class ResourceSample:
-    """The server's resource usage ``at`` seconds after the start. Sizes are in MiB."""
+    """The server's resource usage at one point in time. ``at`` is the number of seconds since the
+    test started. Sizes are in MiB."""
 
     at: float
     resident: float
@@ -77,7 +79,7 @@ class SoakStats:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckResult:
+class SoakCheckResult:
     """The result of one check, shown as one line of the report."""
 
     name: str
@@ -98,7 +100,9 @@ VIOLATION_KINDS: Final = (
 )
 
 
-def run_soak_checks(stats: SoakStats, limits: SoakLimits, *, long_run: bool) -> list[CheckResult]:
+def run_soak_checks(
+    stats: SoakStats, limits: SoakPassThresholds, *, long_run: bool
+) -> list[SoakCheckResult]:
     """Run all checks. Maintenance and resource growth are only checked for a ``long_run``."""
     checks = [_check_zero(kind, stats.violations.get(kind, 0)) for kind in VIOLATION_KINDS]
     checks += [
@@ -113,22 +117,22 @@ def run_soak_checks(stats: SoakStats, limits: SoakLimits, *, long_run: bool) -> 
     return checks
 
 
-def _check_zero(kind: str, count: int) -> CheckResult:
-    return CheckResult(kind, str(count), "0", count == 0)
+def _check_zero(kind: str, count: int) -> SoakCheckResult:
+    return SoakCheckResult(kind, str(count), "0", count == 0)
 
 
 def _check_at_most(
     name: str, value: float, bound: float, unit: str, factor: float = 1.0
-) -> CheckResult:
+) -> SoakCheckResult:
     scaled, limit = value * factor, bound * factor
-    return CheckResult(name, f"{scaled:,.1f} {unit}", f"<= {limit:,.1f} {unit}", value <= bound)
+    return SoakCheckResult(name, f"{scaled:,.1f} {unit}", f"<= {limit:,.1f} {unit}", value <= bound)
 
 
-def _check_at_least(name: str, value: float, bound: float) -> CheckResult:
-    return CheckResult(name, f"{value:,.0f}", f">= {bound:,.0f}", value >= bound)
+def _check_at_least(name: str, value: float, bound: float) -> SoakCheckResult:
+    return SoakCheckResult(name, f"{value:,.0f}", f">= {bound:,.0f}", value >= bound)
 
 
-def _check_latencies(stats: SoakStats, limits: SoakLimits) -> list[CheckResult]:
+def _check_latencies(stats: SoakStats, limits: SoakPassThresholds) -> list[SoakCheckResult]:
     latency, watch, expiry = stats.latency, stats.watch_delay, stats.expiry_delay
     return [
         _check_at_most("request p99", latency.percentile(99), limits.latency_p99, "ms", 1e3),
@@ -139,7 +143,7 @@ def _check_latencies(stats: SoakStats, limits: SoakLimits) -> list[CheckResult]:
     ]
 
 
-def _check_minimum_activity(stats: SoakStats, limits: SoakLimits) -> list[CheckResult]:
+def _check_minimum_activity(stats: SoakStats, limits: SoakPassThresholds) -> list[SoakCheckResult]:
     return [
         _check_at_least("operations", stats.operations, stats.scheduled * limits.rate_share),
         _check_at_least("events", stats.events, 1),
@@ -148,7 +152,7 @@ def _check_minimum_activity(stats: SoakStats, limits: SoakLimits) -> list[CheckR
     ]
 
 
-def _check_maintenance_ran(stats: SoakStats) -> list[CheckResult]:
+def _check_maintenance_ran(stats: SoakStats) -> list[SoakCheckResult]:
     return [
         _check_at_least("leases kept alive", stats.kept_alive, 1),
         _check_at_least("leases revoked", stats.revoked, 1),
@@ -159,12 +163,12 @@ def _check_maintenance_ran(stats: SoakStats) -> list[CheckResult]:
 
 
 def check_resource_growth(
-    samples: Sequence[ResourceSample], limits: SoakLimits
-) -> list[CheckResult]:
+    samples: Sequence[ResourceSample], limits: SoakPassThresholds
+) -> list[SoakCheckResult]:
     """Check that memory, files and handles do not grow during the second half of the run."""
     second_half = samples[len(samples) // 2 :]
     if len(second_half) < 3:
-        return [CheckResult("samples", str(len(samples)), ">= 5", False)]
+        return [SoakCheckResult("samples", str(len(samples)), ">= 5", False)]
     sizes: list[tuple[str, Callable[[ResourceSample], float]]] = [
         ("resident memory", lambda sample: sample.resident),
         ("anonymous memory", lambda sample: sample.anonymous),
@@ -196,16 +200,18 @@ def _check_size_growth(
     name: str,
     samples: Sequence[ResourceSample],
     get_value: Callable[[ResourceSample], float],
-    limits: SoakLimits,
-) -> CheckResult:
+    limits: SoakPassThresholds,
+) -> SoakCheckResult:
     """Check that a size is stable. Growth of a few percent or a few MiB counts as noise."""
     highest = max(get_value(sample) for sample in samples)
     bound = max(limits.growth_mib, limits.growth_share * highest)
     check = _check_at_most(f"{name}, growth", estimate_growth(samples, get_value), bound, "MiB")
-    return CheckResult(check.name, f"{check.value} at {highest:,.1f}", check.bound, check.passed)
+    return SoakCheckResult(
+        check.name, f"{check.value} at {highest:,.1f}", check.bound, check.passed
+    )
 
 
-def format_check_results(checks: Sequence[CheckResult]) -> str:
+def format_check_results(checks: Sequence[SoakCheckResult]) -> str:
     """Format the check results as a table."""
     columns = ("name", "value")
     widths = [max(len(getattr(check, column)) for check in checks) for column in columns]

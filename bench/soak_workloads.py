@@ -13,7 +13,7 @@ from bench.loadgen import grpc_client as api
 from bench.loadgen.async_client import AsyncGrpcClient, BidiStream
 from bench.loadgen.grpc_client import RpcError, prefix_range_end
 from bench.loadgen.http2_connection import StreamFailure
-from bench.soak_checks import SoakLimits, SoakStats
+from bench.soak_checks import SoakPassThresholds, SoakStats
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 
@@ -40,7 +40,7 @@ def get_group_prefix(group: int) -> bytes:
     return b"soak/%02d/" % group
 
 
-class WatchEventTracker:
+class WriteToEventMatcher:
     """Matches the writes to one group of keys with their watch events.
 
     An event may arrive before or after the response to the write that caused it.
@@ -92,13 +92,14 @@ class WatchEventTracker:
 
 
 class KvTrafficGenerator:
-    """Sends puts, deletes and linearizable gets at a fixed rate, one request per key at a time."""
+    """Sends puts, deletes and linearizable gets at a fixed rate. Each key has at most one request
+    in flight."""
 
     def __init__(
         self,
         clients: list[AsyncGrpcClient],
         stats: SoakStats,
-        trackers: list[WatchEventTracker],
+        trackers: list[WriteToEventMatcher],
         *,
         keys: int,
         seed: int,
@@ -108,7 +109,8 @@ class KvTrafficGenerator:
         self._trackers = trackers
         self._random = random.Random(seed)
         self._keys = keys
-        # Each key's last put revision: 0 if the key is deleted, absent if its state is unknown.
+        # Maps each key to the revision at which it was last written, or to 0 if it is deleted. Keys
+        # whose state is unknown have no entry.
         self._mod_revisions: dict[int, int] = dict.fromkeys(range(keys), 0)
         self._busy_keys: set[int] = set()
         self._request_count = 0
@@ -306,7 +308,9 @@ class LeaseLifecycleTester:
 
     PREFIX: Final = b"lease/"
 
-    def __init__(self, client: AsyncGrpcClient, stats: SoakStats, limits: SoakLimits) -> None:
+    def __init__(
+        self, client: AsyncGrpcClient, stats: SoakStats, limits: SoakPassThresholds
+    ) -> None:
         self._client = client
         self._stats = stats
         self._limits = limits
@@ -340,7 +344,8 @@ class LeaseLifecycleTester:
                 requested_at = _clock()
                 remaining = await self._renew_lease(lease.ID)
                 if remaining <= 0:
-                    # This is valid if the client or the server stalled for longer than the TTL.
+                    # The lease has expired. That is legitimate only if the client or the server
+                    # stalled for longer than the TTL.
                     self._check_early_expiry(lease.ID, lease.TTL, sent_at, _clock())
                     break
                 sent_at, acked_at = requested_at, _clock()
@@ -415,7 +420,8 @@ class MaintenanceRunner:
         self._compacted = 0
 
     async def poll_compact_revision(self) -> int:
-        """Return the compacted revision, which is reported when a watch from revision 1 fails."""
+        """Return the compacted revision. To find it, start a watch at revision 1: the server
+        reports the compacted revision when it cancels that watch."""
         watcher = PrefixWatcher(self._client, b"soak/", lambda event, now: None, start=1)
         await wait_for_all_events([watcher.first_event])
         compacted = watcher.compact_revision

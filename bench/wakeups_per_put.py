@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from bench.cluster import Cluster
 from bench.loadgen.grpc_client import PUT, GrpcClient
-from bench.server_process import MemberProcess, ServerProgram
+from bench.server_process import MemberProcess, ServerExecutable
 from kvorum.pb import etcdserverpb as pb
 
 WARM_UP_PUTS: Final = 50
@@ -89,7 +89,7 @@ def main() -> None:
     parser.add_argument("--follower", action="store_true", help="put through a follower")
     parser.add_argument("--calls", action="store_true", help="also count system calls (strace)")
     options = parser.parse_args()
-    program = ServerProgram("the server", (shutil.which(options.program) or options.program,))
+    program = ServerExecutable("the server", (shutil.which(options.program) or options.program,))
     with tempfile.TemporaryDirectory(prefix="wakeups-") as root:
         cluster = Cluster(program, Path(root))
         try:

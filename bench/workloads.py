@@ -16,12 +16,17 @@ from bench.loadgen.grpc_client import GrpcClient, prefix_range_end
 from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.load_generators import (
     ClosedLoopGenerator,
-    LoadSession,
+    LoadConnectionGroup,
     OpenLoopGenerator,
     RequestTimings,
 )
 from bench.loadgen.request_templates import VALUE, RequestSource
-from bench.loadgen.socket_loop import Channel, EpollLoop, LoadError, format_failures
+from bench.loadgen.socket_loop import (
+    EpollLoop,
+    Http2SocketChannel,
+    LoadError,
+    format_failures,
+)
 from bench.loadgen.watch_keepalive_load import LeaseKeepAliveLoad, WatchFanOutLoad
 from bench.round_metrics import (
     CpuMeter,
@@ -73,7 +78,8 @@ class Workload(Protocol):
     def run_round(
         self, server: ServerUnderTest, round_number: int, settings: BenchmarkSettings
     ) -> RoundMetrics:
-        """Run one measurement. ``round_number`` is unique for this server."""
+        """Run one measurement. The same ``round_number`` is never used twice for the same
+        server."""
         ...
 
 
@@ -142,7 +148,7 @@ class UnaryWorkload:
         source = self.make_source(prefix)
         loop = EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop, self.select_ports(server), self.connections, source, settings.indexed
             )
             meter = CpuMeter(server)
@@ -165,7 +171,7 @@ class UnaryWorkload:
 
 
 def split_read_write_latencies(source: RequestSource, timings: RequestTimings) -> RoundMetrics:
-    """Return separate read and write latencies if the source is mixed."""
+    """Return separate read and write latencies if the source produces both kinds of requests."""
     if not isinstance(source, request_templates.MixedReadWriteSource):
         return {}
     reads: list[float] = []
@@ -196,7 +202,8 @@ def count_overload_rejections(failures: list[StreamFailure]) -> int:
 
 
 class FixedRatePutWorkload:
-    """Sends puts at a fixed fraction of the first server's closed-loop rate."""
+    """Sends puts at a constant rate, which is a fraction of the throughput that the first server
+    reached in the closed-loop benchmark."""
 
     def __init__(self, fraction: float) -> None:
         self.fraction = fraction
@@ -217,7 +224,7 @@ class FixedRatePutWorkload:
         prefix = b"%s/%d/" % (self.name.encode(), round_number)
         loop = EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop, [server.port], 10, request_templates.make_put_source(prefix), settings.indexed
             )
             load.strict = False
@@ -352,7 +359,8 @@ class LeaseGrantWorkload:
             verify=lambda client, prefix, count: ok_counts.append(count),
         )
         sample = unary.run_round(server, round_number, settings)
-        # Each connection's priming request grants an extra lease that is not counted as load.
+        # The first request on each connection only fills the HPACK table and is not counted, but it
+        # also grants a lease.
         expected = before + ok_counts[0] + unary.connections
         actual = count_leases(server)
         if actual != expected:
@@ -401,7 +409,7 @@ def send_requests(
     """Send a fixed number of requests as fast as the server handles them."""
     loop = EpollLoop()
     try:
-        load = LoadSession(loop, [server.port], connections, source, indexed=False)
+        load = LoadConnectionGroup(loop, [server.port], connections, source, indexed=False)
         ClosedLoopGenerator(load, depth).send_requests(requests)
     finally:
         loop.close()
@@ -438,7 +446,7 @@ class LoginWorkload:
         prefix = b"%s/%d/" % (self.name.encode(), round_number)
         loop = EpollLoop()
         try:
-            load = LoadSession(
+            load = LoadConnectionGroup(
                 loop, [server.port], 10, request_templates.make_put_source(prefix), settings.indexed
             )
             meter = CpuMeter(server)
@@ -468,7 +476,7 @@ class LoginLoadGenerator:
     def __init__(self, port: int, loop: EpollLoop) -> None:
         self.end_times: list[float] = []
         self._loop = loop
-        self._calls: dict[Channel, tuple[GrpcClient, api.RpcCall]] = {}
+        self._calls: dict[Http2SocketChannel, tuple[GrpcClient, api.RpcCall]] = {}
         for _ in range(CONCURRENT_LOGINS):
             client = GrpcClient(port)
             loop.add([client.channel])
@@ -481,7 +489,7 @@ class LoginLoadGenerator:
         )
         self._loop.flush_channel(client.channel)
 
-    def on_response(self, channel: Channel, done: list[int]) -> None:
+    def on_response(self, channel: Http2SocketChannel, done: list[int]) -> None:
         client, call = self._calls[channel]
         client.complete_calls(done)
         if call.ended_at is not None:

@@ -1,7 +1,8 @@
 """Assembles the file system of the container image: ``python build_rootfs.py DIRECTORY``.
 
-Run this as root on Debian, with the Python of the virtual environment in which Kvorum is installed.
-It copies that environment, Python, a shell, and the libraries that they need, under the same paths.
+Run this script as root on Debian, using the interpreter of the virtual environment in which Kvorum
+is installed. The script copies that environment, Python itself, a shell, and the libraries that
+they need. Every file keeps its original path in the image.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/sleep")
 """Programs used by the startup script in kubernetes.yaml and in the Helm chart."""
 SYSTEM_FILES: Final = (
     "/etc/ld.so.cache",  # tells the loader about libraries in /usr/local
-    "/etc/ssl/certs/ca-certificates.crt",  # for backups to a cloud
+    "/etc/ssl/certs/ca-certificates.crt",  # for backups to cloud storage
     "/usr/lib/ssl/cert.pem",  # where OpenSSL looks for these certificates
     "/etc/os-release",  # this file and the next are for vulnerability scanners
     "/etc/debian_version",
@@ -59,7 +60,8 @@ class RootfsBuilder:
         return destination
 
     def copy_file(self, path: Path) -> None:
-        """Copy a file, and all symbolic links that lead to it."""
+        """Copy a file, along with any symbolic links that are followed when its path is
+        resolved."""
         for part in (*reversed(path.parents), path):
             if part.is_symlink():
                 if not self.prepare_path(part).is_symlink():
@@ -79,8 +81,9 @@ def main(root: Path) -> None:
     image = RootfsBuilder(root)
     for path in _walk_files(Path(sysconfig.get_path("stdlib")).resolve(), UNUSED_IN_PYTHON):
         if path.suffix == ".py":
-            # The file system is read-only, so without bytecode, every start would compile these
-            # modules. With it, their sources are not needed.
+            # Python cannot cache bytecode on the image's read-only file system, so it would
+            # recompile these modules at every startup. Compile them now, and leave out the source
+            # files.
             py_compile.compile(str(path), f"{image.prepare_path(path)}c", doraise=True)
         else:
             image.copy_file(path)
@@ -121,7 +124,7 @@ def _find_elf_binaries(image: RootfsBuilder) -> list[Path]:
 
 
 def _strip_binaries(image: RootfsBuilder) -> None:
-    """Remove debug information, which is most of the size of some wheels."""
+    """Remove debug information, which accounts for most of the size of some wheels."""
     for path in _find_elf_binaries(image):
         if path.is_relative_to(sys.prefix) or path.is_relative_to(sys.base_prefix):
             # Kvorum's compiled modules keep their function names, for profilers.
@@ -136,7 +139,9 @@ def _strip_binaries(image: RootfsBuilder) -> None:
 def _find_shared_libraries(binaries: list[Path]) -> set[Path]:
     """Return the libraries that these files load. Exits if one is not installed."""
     output = _run_command("ldd", *binaries)
-    # Libraries bundled in a wheel only find each other through the module that loads them.
+    # When ldd examines a library that is bundled in a wheel, it cannot find the other bundled
+    # libraries, because only the module that loads them has the search path. Do not treat those
+    # libraries as missing.
     missing = set(re.findall(r"(\S+) => not found", output)) - {path.name for path in binaries}
     if missing:
         sys.exit(f"these libraries are not installed: {', '.join(sorted(missing))}")
@@ -147,7 +152,7 @@ def _add_dpkg_records(image: RootfsBuilder) -> None:
     """Record which Debian packages the files come from, with their licenses. Without these records,
     vulnerability scanners would overlook libraries such as OpenSSL."""
     names = {path.name for path in image.files}
-    packages = {"ca-certificates"}  # its bundle is generated, so no list contains it
+    packages = {"ca-certificates"}  # the CA bundle is generated, so dpkg does not list it
     for listing in Path("/var/lib/dpkg/info").glob("*.list"):
         owned = (path for path in map(Path, listing.read_text().splitlines()) if path.name in names)
         if any(path.parent.resolve() / path.name in image.files for path in owned):

@@ -3,8 +3,8 @@ prefix.
 
     python add_user.py shop config/shop/
 
-The first time, this also creates the root user and enables authentication. From then on, every
-client needs a user. Each password is printed only once, in the form that this client and etcdctl
+The first run also creates the root user and enables authentication. From then on, every
+client must log in. Each password is printed only once, in the form that this client and etcdctl
 read from the environment.
 """
 

@@ -4,4 +4,4 @@ from kvorum import Client
 
 with Client() as db, db.announce("service/web/1", "ready") as registration:
     while status := input():
-        registration.update(status)  # with put, the key would remain after the program has exited
+        registration.update(status)  # a plain put() would leave the key behind on exit

@@ -17,7 +17,8 @@ from kvorum import Client, Entry
 
 
 def write_if_changed(path: Path, settings: Mapping[str, Entry]) -> bool:
-    """Write the settings atomically if they differ from the file. Return whether they did."""
+    """Write the settings to the file atomically, unless it already contains them. Return whether
+    the file was written."""
     text = json.dumps({key: entry.text for key, entry in settings.items()}, indent=2)
     if path.exists() and path.read_text() == text:
         return False

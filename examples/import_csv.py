@@ -1,4 +1,4 @@
-"""CSV import: each row of a file becomes a key, with the row as JSON.
+"""CSV import: store each row of a file as JSON under its own key.
 
     python import_csv.py users.csv user/
 

@@ -11,7 +11,7 @@ with Client() as db:  # uses ETCDCTL_ENDPOINTS; or pass an address: Client("127.
 
     for entry in db.range(prefix="config/"):  # works for any number of keys
         print(entry.key, entry.text)
-    # the number of keys, and the number of deleted keys
+    # count() returns how many keys match, and delete() returns how many it deleted
     print(db.count(prefix="config/"), db.delete(prefix="session/"))
     db.put_many((f"user/{n}", "new") for n in range(10_000))
 

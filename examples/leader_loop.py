@@ -2,7 +2,7 @@
 
     python leader_loop.py cleaner 60 ./clean.sh
 
-The leader runs the command every 60 seconds. If it loses the leadership, it stops the command. If
+The leader runs the command every 60 seconds. If it loses leadership, it stops the command. If
 two hosts must never run the command at the same time, also use fencing: see nightly_job.py.
 """
 

@@ -11,7 +11,7 @@ with Client() as db:
     try:
         with db.lock("jobs/nightly", timeout=60) as lock:
             db.put("jobs/running", "host-7", lease=lock)  # deleted when the lock is released
-            run_job(fence=lock.token)  # grows each time the lock changes hands
+            run_job(fence=lock.token)  # the token increases each time the lock changes hands
             db.commit(Put("jobs/last", "done"), when=lock)
     except WaitTimeout:
         print("another host held the lock for the whole minute")

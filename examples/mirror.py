@@ -2,8 +2,8 @@
 
 from kvorum import Client
 
-# behaves like a dictionary, and needs no requests to read
+# the mirror behaves like a dictionary, and reading from it does not contact the server
 with Client() as db, db.namespace("flag/").mirror(on_change=print) as flags:
     revision = db.put("flag/dark", "on")
     flags.wait(revision)  # wait until the copy includes this write
-    print(flags["dark"].text, flags.age)  # seconds since it was last known to be up to date
+    print(flags["dark"].text, flags.age)  # age: seconds since the last confirmed sync

@@ -24,7 +24,7 @@ MAX_SEED: Final = 1_000_000
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the fuzzer. Return exit code 1 if there are any findings."""
     options = build_parser().parse_args(arguments)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # unwind, to stop the servers
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # let cleanup code stop the servers
     seed = random.SystemRandom().randrange(MAX_SEED) if options.seed is None else options.seed
     etcd_path = options.etcd or ensure_etcd37()[0]
     print(f"seed {seed}, compared with {etcd_path or 'nothing (etcd 3.7 not found)'}", flush=True)
@@ -45,8 +45,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def fuzz_targets(
     options: argparse.Namespace, seed: int, config: FixtureConfig, directory: Path
 ) -> int:
-    """Fuzz each target for an equal share of the time, sequentially so that they do not
-    interfere."""
+    """Fuzz each target for an equal share of the time. The targets run one after another, so that
+    they do not interfere with each other."""
     findings: list[Finding] = []
     names = options.target or list(TARGETS)
     for name in names:

@@ -1,6 +1,7 @@
 """Edge-case names, sizes, counts and burst sizes, shared by all fuzz targets.
 
-The first value in each tuple is the simplest, because findings shrink toward it.
+The first value in each tuple must be the simplest, because the shrinker moves toward the first
+value when it minimizes a failing case.
 """
 
 from __future__ import annotations

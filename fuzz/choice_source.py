@@ -23,8 +23,12 @@ MAX_FILLER_BYTES: Final = 3 << 20
 """Maximum total size of the long names and values in one request."""
 
 
-class ChoiceSource:
-    """Draws numbers from `rng`, or returns those in `replay` followed by zeros."""
+class ReplayableRandomSource:
+    """Provides the numbers that a case is generated from.
+
+    If `rng` is given, the numbers are random. Otherwise, they are taken from `replay` in order, and
+    once `replay` is exhausted, every further number is 0.
+    """
 
     def __init__(self, rng: random.Random | None = None, replay: Sequence[int] = ()) -> None:
         self._rng = rng

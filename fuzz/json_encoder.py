@@ -8,7 +8,7 @@ from typing import Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.message_generator import FieldTree, FieldValue
 
 UNUSUAL_VALUES: Final = (
@@ -21,9 +21,9 @@ MAX_BODY_BYTES: Final = 4 << 20
 TRAILING_GARBAGE: Final = (" ", "{}", "}", "]", ",", "\0", " nonsense", "\n\n{}", "//", "\ufeff")
 
 
-def encode_message(choices: ChoiceSource, message: FieldTree, depth: int = 0) -> str:
-    """Encode a message as JSON. A repeated field may appear under both of its names, which is
-    invalid."""
+def encode_message(choices: ReplayableRandomSource, message: FieldTree, depth: int = 0) -> str:
+    """Encode a message as JSON. The values of a repeated field are sometimes split between its
+    protobuf name and its JSON name, which makes the message invalid."""
     values_by_name: dict[str, list[str]] = {}
     for field, value in message:
         name = field.json_name if choices.percent_chance(20) else field.name
@@ -40,7 +40,7 @@ def encode_message(choices: ChoiceSource, message: FieldTree, depth: int = 0) ->
     return "{" + ",".join(parts) + "}"
 
 
-def encode_body(choices: ChoiceSource, message: FieldTree) -> bytes:
+def encode_body(choices: ReplayableRandomSource, message: FieldTree) -> bytes:
     """Encode a request body, occasionally replacing, extending, truncating or repeating the
     JSON."""
     text = encode_message(choices, message)
@@ -56,7 +56,7 @@ def encode_body(choices: ChoiceSource, message: FieldTree) -> bytes:
 
 
 def _encode_value(
-    choices: ChoiceSource, field: FieldDescriptor, value: FieldValue, depth: int
+    choices: ReplayableRandomSource, field: FieldDescriptor, value: FieldValue, depth: int
 ) -> str:
     if choices.percent_chance(2):
         return choices.pick(UNUSUAL_VALUES)

@@ -19,8 +19,8 @@ Targets that are not paths: Kvorum is stricter than Go about targets such as ``*
 
 Redirects: only the location is compared, not the HTML body that Go generates.
 
-Legacy paths: etcd decodes percent escapes before normalizing a path under ``/v3beta/``, but after
-normalizing any other path.
+Legacy paths: for a path under ``/v3beta/``, etcd decodes percent escapes first and then normalizes
+the path. For any other path, it does so in the opposite order.
 
 Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
 may keep reading.
@@ -31,39 +31,41 @@ for HashKV without a revision. Kvorum returns the current hash.
 Hash at a negative revision: etcd returns the empty hash. Kvorum returns the current hash, as it
 does for revision 0.
 
-Compaction hashes: a hash is only cached if the previous compaction had finished, which depends on
-timing. A server without it computes a new hash or reports that the revision is compacted.
+Compaction hashes: a server caches the hash from a compaction only if the previous compaction had
+finished, which depends on timing. A server that has not cached the hash computes a new one or
+reports that the revision is compacted.
 
-Large auth queries: etcd sends them through the Raft log, so its size limit applies. Kvorum serves
-them locally.
+Large auth queries: etcd sends them through the Raft log, so they are subject to the size limit for
+log entries. Kvorum serves them locally.
 
-Empty peer URLs: updating a member to have none crashes all etcd members. Kvorum rejects the request
-before it looks up the member.
+Empty peer URLs: an update that removes all of a member's peer URLs crashes every etcd member.
+Kvorum rejects the request before it looks up the member.
 
 Anonymous empty transactions: etcd accepts an unauthenticated transaction that touches no keys.
 Kvorum never proposes unauthenticated requests.
 
-Authorization before validation: Kvorum rejects a caller who may not use a method before it parses
-the message or hashes a password. etcd does both first.
+Authorization before validation: Kvorum checks that the caller is allowed to use a method before it
+parses the message or hashes a password. etcd checks this afterward.
 
-Validation before authorization: Kvorum immediately rejects Resign without a leader key, whereas
-etcd first grants a lease and so authenticates the caller. Kvorum also rejects names that etcd
-cannot store before it authenticates.
+Validation before authorization: Kvorum immediately rejects a Resign request that has no leader key,
+whereas etcd first grants a lease, which requires authentication. Kvorum also checks for names that
+etcd cannot store, and rejects them before it authenticates the caller.
 
-Many digits: etcd's error for a number with thousands of digits repeats all of them.
+Many digits: if a number has thousands of digits, etcd includes all of them in its error message.
 
-Oversized varints: Python's protobuf accepts varints over 64 bits, and etcd's does not. Two servers
-would diverge, so only the replication target sends them, to check that none reaches etcd.
+Oversized varints: Python's protobuf library accepts varints longer than 64 bits, but etcd's does
+not. Such varints would make two standalone servers diverge, so only the replication target sends
+them. It checks that Kvorum never passes one on to etcd.
 
-RangeStream order: results are always sorted by key. etcd also accepts another sort target without a
-sort order, and ignores it.
+RangeStream order: results are always sorted by key. If a request has a different sort target but no
+sort order, etcd accepts the request and ignores the sort target.
 
 Server-specific values: /metrics and /debug/vars describe the process, and snapshots contain the
 members. Generated lease IDs are arbitrary, including those in lock and election keys. The storage
 version is set after a delay, and a lease's remaining TTL keeps changing.
 
 Content-Length or chunked: both servers use chunked encoding above 2,048 bytes. Member and cluster
-IDs vary in length, so only one of the two responses may exceed that size.
+IDs vary in length, so one server's response can exceed that size while the other's does not.
 
 Timeouts: when a stream times out, the error comes from the client, unless the server's reset
 arrives first. For some large bodies, etcd takes longer than the fuzzer waits.
@@ -115,9 +117,10 @@ _SERVER_SPECIFIC_PATHS: Final = (
     *(b"/lease/timetolive", b"/election/campaign", b"/election/leader"),
 )
 _TOO_MANY_OPS_MIN_BYTES: Final = 5000
-"""A shorter request cannot contain more than 10,000 operations."""
+"""A request that is shorter than this cannot exceed the limit of 10,000 operations."""
 _NEARLY_CHUNKED_BYTES: Final = 1500
-"""Above this size, one of two equivalent responses may exceed the 2,048-byte chunking threshold."""
+"""The responses from etcd and Kvorum can differ slightly in length. Above this size, one server's
+response might cross the 2,048-byte threshold for chunked encoding while the other's does not."""
 
 
 def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
@@ -149,7 +152,8 @@ def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
 
 
 def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
-    """Return whether only one of the servers has cached a compaction's hash."""
+    """Return whether only one of the servers has cached the hash that is computed during a
+    compaction."""
     both = etcd + kvorum
     if "hash_revision" not in both:
         return False

@@ -1,5 +1,5 @@
-"""Generates messages from protobuf descriptors, as field trees for the protobuf and JSON
-encoders."""
+"""Generates messages from protobuf descriptors. Each message is a tree of fields that can be
+encoded as either protobuf or JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from fuzz.boundary_values import LIST_LENGTHS, NAMES, NUMBERS
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from kvorum.common.key_ranges import get_prefix_range_end
 
 FieldValue: TypeAlias = Union[int, bytes, "FieldTree"]
@@ -25,10 +25,11 @@ ESSENTIAL_FIELDS: Final = frozenset(
 )
 """Fields that most messages need in order to be meaningful."""
 LEASE_TTL_SECONDS: Final = 600
-"""Long enough that no lease expires during a run, which would make the two servers diverge."""
+"""Long enough that no lease expires during a run. An expiring lease would make the two servers
+diverge."""
 
 
-def generate_message(choices: ChoiceSource, message_type: type[Message]) -> FieldTree:
+def generate_message(choices: ReplayableRandomSource, message_type: type[Message]) -> FieldTree:
     """Generate a plausible message. Recursive types are occasionally nested up to 100 levels
     deep."""
     descriptor = cast(Descriptor, message_type.DESCRIPTOR)
@@ -46,7 +47,7 @@ class _MessageGenerator:
     turns it into a no-op.
     """
 
-    def __init__(self, choices: ChoiceSource) -> None:
+    def __init__(self, choices: ReplayableRandomSource) -> None:
         self._choices = choices
         self._submessage_percent = choices.pick((30, 90))
         self._scalar_percent = choices.pick((30, 3))

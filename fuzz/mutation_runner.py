@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from fuzz.fixtures.base import FixtureConfig, FixtureManager, FuzzFixture
-from fuzz.mutations import MUTATIONS, Mutation
+from fuzz.mutations import MUTATIONS, InjectableBug
 from fuzz.runner import Finding, FuzzRunner
 from fuzz.targets import TARGETS
 from kvorum.testing.process_control import ForkServerClient
@@ -21,14 +21,15 @@ MAX_REQUESTS: Final = 20_000
 REPO_ROOT: Final = Path(__file__).parents[1]
 
 
-class _MutationDetected(Exception):
+class _InjectedBugDetected(Exception):
     """Raised to stop fuzzing at the first confirmed finding."""
 
 
 def run_mutation_tests(
     names: Sequence[str], seed: int | None, config: FixtureConfig, directory: Path
 ) -> int:
-    """Fuzz each mutation with `seed`, or with its own seed if `seed` is None.
+    """Run the fuzzer against each mutation. If `seed` is None, use the seed that is registered for
+    the mutation.
 
     Return 1 if any mutation is not detected in time.
     """
@@ -50,17 +51,18 @@ def run_mutation_tests(
 
 
 def detect_mutation(
-    mutation: Mutation,
+    mutation: InjectableBug,
     seed: int,
     config: FixtureConfig,
     directory: Path,
     *,
     seconds: float = DETECTION_TIMEOUT_SECONDS,
 ) -> tuple[Finding | None, float]:
-    """Return the finding that exposes a mutation, and the seconds until it was first seen.
+    """Return the finding that exposes a mutation, and the number of seconds it took to find.
 
-    The time excludes confirmation on fresh members. The finding is None if time runs out or
-    `MAX_REQUESTS` is reached. Findings that also occur without the mutation are ignored.
+    The time spent on reproducing the finding on fresh members is not included. The finding is None
+    if time runs out or `MAX_REQUESTS` is reached. Findings that also occur without the mutation are
+    ignored.
     """
     target = TARGETS[mutation.target]
     clean = FixtureManager(target.create_fixture, directory / "clean", config)
@@ -78,10 +80,10 @@ def detect_mutation(
             _reproduces_finding(clean.create_fresh(), finding) for _ in range(2)
         ):
             findings.append(finding)
-            raise _MutationDetected
+            raise _InjectedBugDetected
 
     started_at = time.monotonic()
-    with suppress(_MutationDetected):
+    with suppress(_InjectedBugDetected):
         FuzzRunner(target, seed, mutated, on_finding, shrink_timeout=0).run(
             MAX_REQUESTS, started_at + seconds
         )
@@ -92,7 +94,7 @@ def detect_mutation(
     return (findings[0] if findings else None), elapsed
 
 
-def _start_mutated_forkserver(mutation: Mutation) -> ForkServerClient:
+def _start_mutated_forkserver(mutation: InjectableBug) -> ForkServerClient:
     """Start a fork server with the mutation. It runs from source, as compiled code cannot be
     patched."""
     saved_environ = dict(os.environ)

@@ -30,7 +30,8 @@ MAX_HEADER_BYTES: Final = 16_384
 
 
 class ParserTarget(NamedTuple):
-    """`parse` must accept any bytes and raise only `expected_errors`."""
+    """A parser to fuzz. Whatever bytes it is given, `parse` must either succeed or raise one of
+    `expected_errors`."""
 
     parse: Callable[[bytes], object]
     expected_errors: tuple[type[Exception], ...] = ()

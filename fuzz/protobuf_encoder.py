@@ -8,7 +8,7 @@ from typing import Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.message_generator import FieldTree, FieldValue
 
 VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
@@ -24,7 +24,7 @@ UNUSUAL_FIELDS: Final = (
     b"\x08\x05",  # a varint in field 1, which is usually the key
 )
 MALFORMED_FIELDS: Final = (
-    b"\x0a\x64abc",  # a length beyond the end
+    b"\x0a\x64abc",  # a length that exceeds the remaining data
     b"\x18" + b"\xff" * 12,  # an unterminated varint
     b"\x00\x01",  # field number 0
     b"\x0c",  # an unmatched end-group tag
@@ -38,7 +38,7 @@ OVERSIZED_VARINT: Final = b"\x78" + b"\xff" * 9 + b"\x7f"
 
 
 def encode_message(
-    choices: ChoiceSource,
+    choices: ReplayableRandomSource,
     message: FieldTree,
     anomaly_percent: int = ANOMALY_PERCENT,
     malformed: Sequence[bytes] = MALFORMED_FIELDS,
@@ -54,7 +54,9 @@ def encode_message(
     return b"".join(parts)
 
 
-def _encode_field(choices: ChoiceSource, field: FieldDescriptor, value: FieldValue) -> bytes:
+def _encode_field(
+    choices: ReplayableRandomSource, field: FieldDescriptor, value: FieldValue
+) -> bytes:
     number = field.number << 3
     if isinstance(value, list):
         value = encode_message(choices, value, anomaly_percent=1)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.base import FixtureManager, FuzzFixture
 from fuzz.fuzz_case import (
     CANARY_DELAYED,
@@ -26,8 +26,8 @@ UNLIMITED: Final = 10**9
 REQUESTS_PER_EPISODE: Final = 1000
 """Number of requests after which the servers are replaced with fresh ones."""
 FLAKY_KINDS: Final = (CANARY_DELAYED, CANARY_REJECTED, RESPONSES_DIFFER, MEMBER_UNRESPONSIVE)
-"""Violations that only count if reproduced, since a busy machine or an expired lease can cause
-them."""
+"""Kinds of violations that are reported only if they can be reproduced, because a busy machine or
+an expired lease can also cause them."""
 MAX_STEP_SHRINK_ATTEMPTS: Final = 12
 """Maximum attempts at finding which of the earlier requests are needed to trigger a violation."""
 
@@ -97,12 +97,14 @@ class FuzzRunner:
             pending += [
                 other for other in reproducer.other_violations if self._record_if_new(other[0])
             ]
-        # Forget them only now, or two flaky violations could keep adding each other to the list.
+        # Keep the dismissed violations marked as seen until the loop has ended. Otherwise,
+        # shrinking one flaky violation could rediscover another and vice versa, and the loop would
+        # never end.
         self.seen_signatures -= dismissed
 
     def _generate_cases(self, count: int) -> Iterator[tuple[ChoiceSequence, FuzzCase]]:
         for _ in range(count):
-            choices = ChoiceSource(
+            choices = ReplayableRandomSource(
                 random.Random(f"{self.seed} {self.target.name} {self.request_count}")
             )
             case = self.target.generate_case(choices)
@@ -137,7 +139,10 @@ class FuzzRunner:
                     self.shrink_timeout,
                 ),
             ]
-        cases = [self.target.generate_case(ChoiceSource(replay=sequence)) for sequence in sequences]
+        cases = [
+            self.target.generate_case(ReplayableRandomSource(replay=sequence))
+            for sequence in sequences
+        ]
         return Finding(
             self.target.name,
             self.seed,
@@ -162,8 +167,9 @@ class _ViolationReproducer:
     def can_reproduce(self, sequences: list[ChoiceSequence]) -> bool:
         """Return whether the requests trigger the violation on fresh servers.
 
-        To save time, a single request is first tried on the previous attempt's servers. A hit there
-        must still be confirmed, because earlier attempts may have left state behind.
+        If there is only one request, it is first tried on the servers from the previous attempt, to
+        save time. If the violation occurs there, it must still be confirmed on fresh servers,
+        because earlier attempts may have left state behind.
         """
         if (
             self._fixture is not None
@@ -176,7 +182,9 @@ class _ViolationReproducer:
 
     def _replay_once(self, fixture: FuzzFixture, sequences: list[ChoiceSequence]) -> bool:
         for sequence in sequences:
-            violation = fixture.run_case(self._target.generate_case(ChoiceSource(replay=sequence)))
+            violation = fixture.run_case(
+                self._target.generate_case(ReplayableRandomSource(replay=sequence))
+            )
             if violation is not None:
                 break
         if not fixture.is_usable():

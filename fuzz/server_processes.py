@@ -64,9 +64,11 @@ class Server(Protocol):
 
 
 def fetch_kv_hash(server: Server) -> int:
-    """Return a member's current KV hash, or 0 if it does not respond or requires authentication.
+    """Return a member's current KV hash, or 0 if the member does not respond or requires
+    authentication.
 
-    The revision is explicit: see "hash after compaction at 0" in `known_differences`.
+    The request specifies the revision explicitly. For the reason, see "Hash after compaction at 0"
+    in `known_differences`.
     """
     reply = server.client.call_raw(HASH, b"")
     revision = pb.HashKVResponse.FromString(reply.body).header.revision
@@ -134,7 +136,8 @@ class EtcdServer(_BaseServer):
 
 
 class KvorumServer(_BaseServer):
-    """The server under test, forked from a process that has everything imported."""
+    """The server under test. It is forked from a process that has already imported Kvorum's
+    modules."""
 
     def __init__(
         self, forkserver: ForkServerClient, directory: Path, peer_port: int = 0, **settings: object
@@ -180,12 +183,12 @@ class KvorumServer(_BaseServer):
         shutil.rmtree(self._directory, ignore_errors=True)
 
 
-class CanaryClient:
+class LatencyProbeClient:
     """A process that repeatedly reads one key and records the latency."""
 
     def __init__(self, port: int, pids: tuple[int, ...], stats_path: Path, path: str = "") -> None:
-        """Start the client. `pids` are the server processes. If set, `path` is fetched instead of a
-        key."""
+        """Start the client. `pids` are the process IDs of the servers. If `path` is set, the client
+        fetches that HTTP path instead of reading a key."""
         stats_path.write_bytes(bytes(canary_client.STATS_STRUCT.size))
         with stats_path.open("r+b") as file:
             self._stats = mmap.mmap(file.fileno(), canary_client.STATS_STRUCT.size)
@@ -194,8 +197,8 @@ class CanaryClient:
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
     def pop_max_latency(self) -> float:
-        """Return the maximum latency since the last call, in seconds, after any pending request
-        finishes."""
+        """Wait for any pending request to finish. Then return the highest latency, in seconds,
+        since this method was last called."""
         sent_at, _, responses = canary_client.STATS_STRUCT.unpack_from(self._stats)
         while self._is_request_pending(sent_at, responses):
             time.sleep(canary_client.REQUEST_INTERVAL_SECONDS / 10)

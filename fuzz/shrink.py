@@ -1,4 +1,5 @@
-"""Shrinks the choice sequence behind a request, as long as it still reproduces the violation."""
+"""Minimizes a failing request by simplifying the sequence of choices that generated it. A
+simplification is kept only if it still reproduces the violation."""
 
 from __future__ import annotations
 

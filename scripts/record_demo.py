@@ -281,7 +281,8 @@ def render_animated_svg(events: Iterable[AsciicastEvent]) -> str:
 
 
 def _format_css_keyframes(offsets: dict[float, int]) -> str:
-    """Format CSS keyframes. ``offsets`` maps percentages of the duration to offsets in lines."""
+    """Format CSS keyframes. ``offsets`` maps each point in the animation, as a percentage of its
+    duration, to a vertical offset measured in lines."""
     keyframes, last = ["0%{transform:none}"], 0
     for percent, offset in offsets.items():
         if offset != last:

@@ -1,7 +1,8 @@
 """Builds a release in dist/ and tests it. The release workflow runs the same steps.
 
-Without arguments, this runs all steps that work on one Linux machine, and lists the rest. A step
-can also run alone, and then uses the files that earlier steps left in dist/.
+Without arguments, this script runs every step that works on a single Linux machine, and lists the
+steps it skipped. You can also run an individual step, which then uses the files that earlier steps
+left in dist/.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
 FALLBACK_UPGRADE_COMMIT: Final = "3f93e748"
-"""The commit that the upgrade test starts from until a release has been tagged."""
+"""The commit that the upgrade test uses as the old version if no release has been tagged yet."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 MAX_CLIENT_BYTES: Final = 5_000_000
 """The maximum installed size of the client, including dependencies and bytecode."""
@@ -67,7 +68,7 @@ def check_version() -> None:
 
 
 def build_distributions() -> None:
-    """Build the sdists, and the pure Python wheels from them."""
+    """Build the sdists, then build the pure Python wheels from them."""
     build_sdists_and_pure_wheels(
         copy_sources(make_empty_dir(WORK_DIR / "sources")), make_empty_dir(DIST_DIR)
     )
@@ -115,7 +116,7 @@ def check_distributions() -> None:
 
 
 def check_installation() -> None:
-    """Check the client's size, that etcd3 needs no server, and that sdists need no type checker."""
+    """Check that the client is small, etcd3 needs no server, and the sdists need no mypy."""
     [site_packages] = install_in_new_venv("client", "kvorum").glob("lib/*/site-packages")
     dependencies = sorted(
         path.stem for path in site_packages.glob("*.dist-info") if "kvorum" not in path.name
@@ -132,7 +133,7 @@ def check_installation() -> None:
 
     venv = create_venv("from-source")
     constraints_file = venv / "constraints.txt"
-    # No version matches, so pip fails if anything requires mypy.
+    # No version satisfies this constraint, so pip fails if anything requires mypy.
     constraints_file.write_text("mypy<0\n")
     constraints = (f"--constraint={constraints_file}", f"--build-constraint={constraints_file}")
     sdists = DIST_DIR.glob("*.tar.gz")
@@ -152,7 +153,8 @@ def write_sboms() -> None:
             *options,
             install_in_new_venv("sbom", requirement),
         )
-        # The tool can only take the subject from a pyproject.toml with a static version.
+        # Set the SBOM's main component by hand. cyclonedx-py can only read it from a pyproject.toml
+        # that has a static version.
         sbom = json.loads(path.read_text())
         [subject] = (component for component in sbom["components"] if component["name"] == name)
         sbom["components"].remove(subject)
@@ -162,14 +164,14 @@ def write_sboms() -> None:
 
 
 def check_pure_build_reproducible() -> None:
-    """Build the sdists and pure wheels again in another directory, and compare them."""
+    """Rebuild the sdists and pure wheels elsewhere, and compare them with the originals."""
     with temporary_rebuild_dirs() as (sources, output):
         build_sdists_and_pure_wheels(copy_sources(sources), output)
         compare_with_dist(output.iterdir())
 
 
 def check_compiled_build_reproducible() -> None:
-    """Build the compiled wheel again in another directory, and compare it."""
+    """Rebuild the compiled wheel in another directory, and compare it with the original."""
     with temporary_rebuild_dirs() as (sources, output):
         compare_with_dist([build_compiled_wheel(sources, output)])
 
@@ -222,7 +224,7 @@ def run_test_suite() -> None:
 
 
 def run_cibuildwheel() -> None:
-    """Build the compiled wheels for this architecture in containers, and rebuild one."""
+    """Compile this architecture's wheels in containers, and check that one is reproducible."""
     command = (ensure_tool("cibuildwheel"), SERVER_SDIST)
     # The wheel's test needs the client, which is not on PyPI yet. /host is this machine's root.
     env = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT_WHEEL}", **get_reproducible_build_env()}
@@ -234,7 +236,7 @@ def run_cibuildwheel() -> None:
 
 
 def build_container_image() -> None:
-    """Build the container image, check that it runs compiled, and save it as dist/image.tar."""
+    """Build the container image (dist/image.tar), and check that it uses compiled modules."""
     run_command("docker", "build", "--file=deploy/Containerfile", "--tag=kvorum", ".")
     run_command("docker", "run", "--rm", "kvorum", "--version")
     script = "from kvorum.compiled_modules import is_compiled; assert is_compiled()"
@@ -292,7 +294,8 @@ def copy_sources(target: Path) -> Path:
 
 
 def get_reproducible_build_env() -> dict[str, str]:
-    """Return environment variables that make a build independent of the time and set ordering."""
+    """Return environment variables that keep the current time and the iteration order of sets from
+    affecting a build."""
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run_git("log", "-1", "--format=%ct").strip()
     return {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
 
@@ -357,7 +360,8 @@ def normalize_sdist(sdist: Path) -> None:
 
 @contextmanager
 def temporary_rebuild_dirs() -> Iterator[tuple[Path, Path]]:
-    """Yield directories for the sources and results of a second build, with another umask."""
+    """Yield the source and output directories for a second build, and use a different umask during
+    the block."""
     umask = os.umask(0o077)
     try:
         with tempfile.TemporaryDirectory() as directory:
@@ -442,7 +446,8 @@ def create_pytest_venv(name: str, *wheels: Path) -> Path:
 
 @contextmanager
 def run_etcd() -> Iterator[str]:
-    """Run etcd 3.7, and yield its endpoint. Go builds it, unless KVORUM_ETCD37 names a binary."""
+    """Run etcd 3.7 and yield its endpoint. etcd is built with Go, unless KVORUM_ETCD37 points to an
+    existing binary."""
     directory = make_empty_dir(WORK_DIR / "etcd")
     binary = os.environ.get("KVORUM_ETCD37") or directory / "etcd.exe"  # the suffix is for Windows
     if not Path(binary).exists():

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 MIN_MEMBERS: Final = 3
 """The cluster never shrinks below this size. In a two-member cluster, a member that removes itself
 may exit before the other learns that the removal was committed. The survivor can then never become
-leader. This affects any Raft that changes one member at a time."""
+leader. This affects every Raft implementation that adds or removes one member at a time."""
 MAX_MEMBERS: Final = 6
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 _NO_EFFECT_ERRORS: Final = (errors.Unhealthy.message, errors.MemberNotEnoughStarted.message)

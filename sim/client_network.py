@@ -1,4 +1,5 @@
-"""The network between clients and members. Connections can break, but never skip a message."""
+"""The network between clients and members. A connection can break, but it never loses a message
+while it is open."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.consensus.proposer import NullCaller
 from sim.client_network import ClientNetwork
-from sim.fake_stdlib import FakeSystem
+from sim.fake_stdlib import FakeStdlibModules
 from sim.invariants import InvariantChecker
 from sim.member import SimMember
 from sim.peer_network import PeerNetwork
@@ -26,7 +26,9 @@ class SimCluster:
     unknown outcome.
     """
 
-    def __init__(self, scheduler: EventScheduler, system: FakeSystem, scenario: Scenario) -> None:
+    def __init__(
+        self, scheduler: EventScheduler, system: FakeStdlibModules, scenario: Scenario
+    ) -> None:
         self.scheduler = scheduler
         self.scenario = scenario
         self.random: Random = scheduler.derive_random("cluster")
@@ -110,8 +112,8 @@ class SimCluster:
         return next((candidate for candidate in self.members if candidate.id == member_id), None)
 
     def member_peer_urls(self) -> set[str]:
-        """Return all peer URLs according to the member with the highest applied index. There may be
-        no leader to query until more members have started."""
+        """Return all peer URLs known to the member with the highest applied index. This does not
+        ask the leader, because the cluster might have no leader until more members have started."""
         servers = [m.server for m in self.members if m.alive and m.server is not None]
         newest = max(servers, key=lambda server: server.consensus.applier.index, default=None)
         members = newest.state.cluster.members.values() if newest is not None else ()

@@ -37,7 +37,8 @@ def set_up_cluster(cluster: SimCluster) -> None:
         cluster.bootstrap({"joined": 1, "forced": 3}.get(origin, scenario.members))
     if corruption is None:
         return
-    # Each lost proposal would cost a request timeout, and there is no bound on how many are lost.
+    # Disable message loss during setup. Each lost proposal would delay the setup by a full request
+    # timeout, and any number of proposals could be lost.
     conditions = cluster.network.conditions
     loss_rate, conditions.loss_rate = conditions.loss_rate, 0.0
     _wait_until_serving(cluster)
@@ -71,8 +72,8 @@ def _wait_until_serving(cluster: SimCluster) -> None:
 
 
 def _restore_from_backup(cluster: SimCluster, member: SimMember) -> None:
-    """Simulate ``snapshot restore`` from a snapshot or an archive. The backup contains a role that
-    no log entry creates."""
+    """Simulate ``snapshot restore`` from a snapshot or an archive. The backup contains an auth role
+    that exists only in the database, so replaying the log cannot recreate it."""
     config = member.build_config()
     initial = build_initial_cluster(
         config.initial_cluster, config.name, config.initial_cluster_token

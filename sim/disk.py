@@ -24,7 +24,7 @@ class PowerLossInterrupt(BaseException):
     """Terminates the simulated process immediately. ``except Exception`` must not catch it."""
 
 
-class FileNode:
+class SimFileInode:
     """A file's contents. Bytes between the end of ``data`` and ``size`` read as zeros."""
 
     def __init__(self, inode: int) -> None:
@@ -33,7 +33,8 @@ class FileNode:
         self.size = 0
         self.lock: object = None
         self.database: Any = None
-        """The fake LMDB's contents if this is a database file. They are always durable."""
+        """The contents of the fake LMDB database, if this is a database file. They always survive a
+        power loss."""
         self._stable = bytearray()
         self._stable_size = 0
         self._pending: list[tuple[int, bytes | None]] = []  # (offset, data), or (size, None)
@@ -98,7 +99,7 @@ def _write_at(data: bytearray, offset: int, new: bytes) -> None:
     data[offset : offset + len(new)] = new
 
 
-class DirectoryNode:
+class SimDirectoryInode:
     """A directory, which maps names to nodes."""
 
     def __init__(self, inode: int) -> None:
@@ -128,15 +129,15 @@ class DirectoryNode:
             node.simulate_power_loss(random)
 
 
-Node = FileNode | DirectoryNode
+Node = SimFileInode | SimDirectoryInode
 
 
 def _copy_node(node: Node) -> Node:
-    if isinstance(node, DirectoryNode):
-        directory = DirectoryNode(node.inode)
+    if isinstance(node, SimDirectoryInode):
+        directory = SimDirectoryInode(node.inode)
         directory.update_entries({name: _copy_node(child) for name, child in node.entries.items()})
         return directory
-    file = FileNode(node.inode)
+    file = SimFileInode(node.inode)
     file.write(0, bytes(node.data))
     file.resize(node.size)
     file.database = node.database and node.database.copy()
@@ -180,7 +181,7 @@ class SimDisk:
         """Whether an I/O error has been injected since this flag was last cleared."""
         self._ops_until_power_loss: int | None = None
         self._ops_until_error: int | None = None
-        self.root = DirectoryNode(0)
+        self.root = SimDirectoryInode(0)
 
     def allocate_inode(self) -> int:
         self._last_inode += 1
@@ -199,10 +200,10 @@ class SimDisk:
     def simulate_power_loss(self, random: Random) -> None:
         self.root.simulate_power_loss(random)
 
-    def copy_files(self) -> DirectoryNode:
+    def copy_files(self) -> SimDirectoryInode:
         """Return a copy of all files, like a VM snapshot."""
         root = _copy_node(self.root)
-        assert isinstance(root, DirectoryNode)
+        assert isinstance(root, SimDirectoryInode)
         return root
 
     def release_locks(self) -> None:
@@ -211,12 +212,12 @@ class SimDisk:
 
     def walk(self, node: Node) -> Iterator[Node]:
         yield node
-        if isinstance(node, DirectoryNode):
+        if isinstance(node, SimDirectoryInode):
             for child in node.entries.values():
                 yield from self.walk(child)
 
     def trigger_pending_faults(self) -> None:
-        """Count a modifying operation, and raise if an injected fault is due."""
+        """Count one operation that modifies the disk, and raise if an injected fault is due."""
         if self._ops_until_power_loss is not None:
             if self._ops_until_power_loss <= 0:
                 raise PowerLossInterrupt
@@ -244,7 +245,7 @@ class SimDisk:
         """Return the node at an absolute path, or None."""
         node: Node = self.root
         for name in PurePosixPath(path).parts[1:]:
-            if not isinstance(node, DirectoryNode) or name not in node.entries:
+            if not isinstance(node, SimDirectoryInode) or name not in node.entries:
                 return None
             node = node.entries[name]
         return node
@@ -255,11 +256,11 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return node
 
-    def resolve_parent(self, path: str) -> tuple[DirectoryNode, str]:
+    def resolve_parent(self, path: str) -> tuple[SimDirectoryInode, str]:
         """Return a path's parent directory and its final component."""
         pure_path = PurePosixPath(path)
         node = self.require_node(str(pure_path.parent))
-        if not isinstance(node, DirectoryNode):
+        if not isinstance(node, SimDirectoryInode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
         return node, pure_path.name
 
@@ -282,7 +283,7 @@ class SimDisk:
         self.trigger_pending_faults()
         old, old_name = self.resolve_parent(source)
         new, new_name = self.resolve_parent(target)
-        if isinstance(new.entries.get(new_name), DirectoryNode):
+        if isinstance(new.entries.get(new_name), SimDirectoryInode):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
         if old is new:
             old.update_entries({old_name: None, new_name: node})

@@ -1,8 +1,8 @@
 """Corrupts members' disks as described by a `CorruptionScenario`.
 
-Only corruption that docs/damage.md lists as detectable is simulated. At most one member loses part
-of its log. If its own files show no sign of the loss, a peer that remembers the lost entries stays
-running.
+This only simulates the types of corruption that docs/damage.md lists as detectable. At most one
+member loses part of its log. If that member cannot detect the loss from its own files, the
+simulation keeps a peer running that knows about the lost entries.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
 from kvorum.member.backend.row_checksums import checksum_matches
 from kvorum.member.membership import ClusterMember, conf_changes
 from kvorum.member.server.repair.peer_client import TIMEOUT_SECONDS
-from sim.disk import DirectoryNode, FileNode
+from sim.disk import SimDirectoryInode, SimFileInode
 from sim.fake_lmdb import FakeLmdbTable
 
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 LAG_SECONDS: Final = 0.7
 """How far files are rolled back, and how long a peer is partitioned."""
 MAX_REPAIR_WAIT_SECONDS: Final = 2 * TIMEOUT_SECONDS
-"""How long a member may wait for a record that a reachable member has. One request may time out
-first, if it was sent while that member was unreachable."""
+"""How long a member may wait for an intact copy of a record when a reachable peer has one. This
+allows for one request to time out because it was sent while the peer was still unreachable."""
 POLL_SECONDS: Final = 0.1
 _SMALL_TABLES: Final = (b"meta", b"lease", b"members", b"cluster", b"auth", b"checksums")
 
@@ -93,7 +93,8 @@ class CorruptionInjector:
         )
 
     def _make_follower_lag(self) -> None:
-        """Isolate a follower so that it misses the entries the victim is about to lose."""
+        """Isolate a follower so that it never receives the entries that the victim is about to
+        lose."""
         network, leader = self._cluster.network, self._cluster.find_leader()
         followers = [m.id for m in self._others if m is not leader and m.id is not None]
         if not followers or self._scenario.others in ("one down", "damaged, one down"):
@@ -111,7 +112,9 @@ class CorruptionInjector:
             LAG_SECONDS + 0.05, network.restore_links, network.cuts - existing_cuts
         )
 
-    def _corrupt_victim(self, kind: str, older: DirectoryNode, member_id: MemberID | None) -> None:
+    def _corrupt_victim(
+        self, kind: str, older: SimDirectoryInode, member_id: MemberID | None
+    ) -> None:
         cluster, victim = self._cluster, self.victim
         if self.stopped:
             return
@@ -151,7 +154,7 @@ class CorruptionInjector:
             if others == "frozen" and other.process is not None:
                 other.process.pause(self._random.uniform(0.3, 1.5))
         if "damaged" in others:
-            # With one member down, every running member is corrupt, so they must repair each other.
+            # If one member is down, corrupt all the others, so that they have to repair each other.
             for other in self._others if "down" in others else self._others[:1]:
                 self._corrupt_recent_records(other)
                 self._scheduler.call_soon(
@@ -182,7 +185,7 @@ class CorruptionInjector:
 
     # Types of corruption
 
-    def _corrupt_files(self, kind: str, older: DirectoryNode) -> None:
+    def _corrupt_files(self, kind: str, older: SimDirectoryInode) -> None:
         victim = self.victim
         action, _, name = kind.partition(" ")
         if kind == "record":
@@ -202,23 +205,24 @@ class CorruptionInjector:
                 )
 
     def _corrupt_file(
-        self, action: str, directory: DirectoryNode, name: str, older: FileNode | None
+        self, action: str, directory: SimDirectoryInode, name: str, older: SimFileInode | None
     ) -> None:
         file = directory.entries[name]
-        assert isinstance(file, FileNode)
+        assert isinstance(file, SimFileInode)
         used = len(bytes(file.data).rstrip(b"\0"))
         if action in ("missing", "older"):
             directory.update_entries({name: older if action == "older" else None})
         elif action == "empty":
-            directory.update_entries({name: FileNode(self.victim.disk.allocate_inode())})
+            directory.update_entries({name: SimFileInode(self.victim.disk.allocate_inode())})
         elif action == "flipped" and used:
             offset = self._random.randrange(used // 2, used)
             file.write(offset, bytes([file.data[offset] ^ 1 << self._random.randrange(8)]))
         elif action == "truncated":
             file.write(used // 2, bytes(used - used // 2))
 
-    def _corrupt_table(self, action: str, name: str, older: DirectoryNode) -> None:
-        """Corrupt a small table's row or name, or roll any table back to an older version."""
+    def _corrupt_table(self, action: str, name: str, older: SimDirectoryInode) -> None:
+        """Corrupt a row or the name of one of the small tables. If ``name`` is "page", roll a table
+        of any size back to an older version instead."""
         suffix = (
             self._random.choice([DB_FILE_NAME, INDEX_FILE_NAME]) if name == "page" else DB_FILE_NAME
         )
@@ -301,7 +305,8 @@ class CorruptionInjector:
                 self._cluster.crash_and_restart(member, power_cut=False, downtime=0.1)
 
     def _replace_victim(self) -> None:
-        """Run ``member remove`` and ``member add``, one step for each call."""
+        """Replace the victim using ``member remove`` and ``member add``. Each call to this method
+        performs the next step."""
         cluster, victim = self._cluster, self.victim
         leader = cluster.find_leader()
         if leader is None or leader.server is None:
@@ -349,7 +354,7 @@ class CorruptionInjector:
         return is_reachable and is_running and backend.get_revision_if_intact(revision) is not None
 
     def on_pending_member(self, member: SimMember) -> None:
-        """Handle a member that has just applied the first step of a replacement."""
+        """Possibly crash a member that has just applied the first step of a member replacement."""
         if self._scenario.interruption == "helper" and self._random.random() < 0.5:
             self._scheduler.call_soon(
                 lambda: self._cluster.crash_and_restart(member, power_cut=False, downtime=0.3)
@@ -364,25 +369,27 @@ def get_learner_flags(member: SimMember) -> dict[str, bool]:
     }
 
 
-def _find_files(root: DirectoryNode, suffix: str) -> list[tuple[DirectoryNode, str, FileNode]]:
+def _find_files(
+    root: SimDirectoryInode, suffix: str
+) -> list[tuple[SimDirectoryInode, str, SimFileInode]]:
     """Return the member's files whose names end with ``suffix``, sorted by name."""
     data: Any = root.entries["data"]
     directories = [data.entries["member"]]
     directories += [
-        entry for entry in directories[0].entries.values() if isinstance(entry, DirectoryNode)
+        entry for entry in directories[0].entries.values() if isinstance(entry, SimDirectoryInode)
     ]
     files = [
         (directory, name, child)
         for directory in directories
         for name, child in directory.entries.items()
-        if isinstance(child, FileNode)
+        if isinstance(child, SimFileInode)
         and name.endswith(suffix)
         and not name.startswith(("tmp", "rec"))
     ]
     return sorted(files, key=lambda entry: entry[1])
 
 
-def _get_lmdb_tables(root: DirectoryNode, name: str) -> dict[bytes, FakeLmdbTable]:
+def _get_lmdb_tables(root: SimDirectoryInode, name: str) -> dict[bytes, FakeLmdbTable]:
     """Return the tables of an LMDB file, which can be changed in place."""
     files = [file for _, _, file in _find_files(root, name) if file.database is not None]
     return files[0].database.tables if files else {}

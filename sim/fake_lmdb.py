@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import lmdb
 
-from sim.disk import FileNode
+from sim.disk import SimFileInode
 from sim.fake_lmdb_image import decode_image
-from sim.fake_stdlib import FakeSystem
+from sim.fake_stdlib import FakeStdlibModules
 
 PAGE_BYTES: Final = 4096
 _ENTRIES_PER_PAGE: Final = 16
@@ -23,7 +23,7 @@ TableItems = dict[bytes, bytes]
 
 
 class FakeLmdbTable:
-    """One version of a named database. Only the transaction that created it modifies it."""
+    """One version of a named database. It is only modified by the transaction that created it."""
 
     __slots__ = ("_sorted_keys", "items")
 
@@ -71,17 +71,17 @@ class FakeLmdbModule:
     PanicError = lmdb.PanicError
     VersionMismatchError = lmdb.VersionMismatchError
 
-    def __init__(self, system: FakeSystem) -> None:
+    def __init__(self, system: FakeStdlibModules) -> None:
         self._system = system
 
     def open(self, path: bytes, **options: Any) -> FakeLmdbEnvironment:
         """Open an environment. The caller must already have created and locked the file."""
         name = os.fsdecode(path)
         file = self._system.current_process.disk.require_node(name)
-        assert isinstance(file, FileNode)
+        assert isinstance(file, SimFileInode)
         if file.database is None and options.get("readonly"):
             # Read from a copy so that the image is not modified.
-            contents, file = _load_database_image(file), FileNode(0)
+            contents, file = _load_database_image(file), SimFileInode(0)
             file.database = contents
         elif file.database is None:
             if file.size:
@@ -96,7 +96,7 @@ class FakeLmdbModule:
 
 
 class FakeLmdbEnvironment:
-    def __init__(self, file: FileNode, system: FakeSystem) -> None:
+    def __init__(self, file: SimFileInode, system: FakeStdlibModules) -> None:
         self.file = file
         self._system = system
         self._map_size = 1 << 30
@@ -231,8 +231,8 @@ class FakeLmdbTransaction:
             self._environment.commit_tables(self._changed)
 
     def id(self) -> int:
-        """Return the ID that a writer will commit with, or of the last commit that a reader
-        sees."""
+        """Return the transaction ID. For a write transaction, this is the ID that its commit will
+        have. For a read transaction, it is the ID of the last visible commit."""
         return self._base_txn_id + self._write
 
     def abort(self) -> None:
@@ -317,14 +317,14 @@ def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
     return {"branch_pages": 0, "leaf_pages": leaves, "overflow_pages": 0, "entries": entries}
 
 
-def _update_file_size(file: FileNode) -> None:
+def _update_file_size(file: SimFileInode) -> None:
     """Resize a database file to match its number of entries, and sync the new size."""
     entries = sum(len(table.items) for table in file.database.tables.values())
     file.resize((entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES)
     file.sync()
 
 
-def _load_database_image(file: FileNode) -> LmdbFileContents:
+def _load_database_image(file: SimFileInode) -> LmdbFileContents:
     contents = LmdbFileContents()
     for name, items in decode_image(file.read(0, file.size)).items():
         contents.tables[name] = FakeLmdbTable(items)

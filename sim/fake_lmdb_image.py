@@ -1,4 +1,5 @@
-"""Fake raw copies of LMDB files. An image is the simulated database serialized with marshal."""
+"""Simulates raw copies of LMDB files. Such a copy, called an image, is the simulated database
+serialized with marshal."""
 
 from __future__ import annotations
 
@@ -16,9 +17,9 @@ if TYPE_CHECKING:
 IMAGE_MAGIC: Final = b"an image of a simulated database\n"
 
 
-class FakeLmdbImage:
-    """A fake `kvorum.member.backend.raw_file_copy.RawFileCopy` that reads a view of a simulated
-    database."""
+class FakeLmdbFileCopy:
+    """A fake `kvorum.member.backend.raw_file_copy.LmdbFileSnapshotReader` that reads a view of a
+    simulated database."""
 
     def __init__(self, path: Path, view: Any) -> None:
         self.view = view

@@ -17,7 +17,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from sim.disk import DirectoryNode, FileNode, Node, OpenFile, PowerLossInterrupt
+from sim.disk import Node, OpenFile, PowerLossInterrupt, SimDirectoryInode, SimFileInode
 from sim.process import SimProcess
 from sim.scheduler import EventScheduler
 
@@ -45,7 +45,7 @@ AnyPath = str | os.PathLike[str]
 FREE_SPACE_BYTES: Final = 1 << 40
 
 
-class FakeSystem:
+class FakeStdlibModules:
     """Holds the fake modules and allocates file descriptors for one simulation."""
 
     def __init__(self, scheduler: EventScheduler) -> None:
@@ -68,8 +68,8 @@ class FakeSystem:
 
     @property
     def current_process(self) -> SimProcess:
-        """The process whose code is running. Raises if there is none, so that a killed process's
-        cleanup code has no effect during garbage collection."""
+        """The process whose code is running. Raises if there is none. This stops a killed process's
+        cleanup code from having any effect when the garbage collector runs it."""
         process = self._scheduler.current_process
         if process is None:
             raise PowerLossInterrupt
@@ -84,9 +84,9 @@ class FakeSystem:
         except KeyError:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF)) from None
 
-    def get_file_node(self, fd: int) -> FileNode:
+    def get_file_node(self, fd: int) -> SimFileInode:
         node = self.get_node(fd)
-        if not isinstance(node, FileNode):
+        if not isinstance(node, SimFileInode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
         return node
 
@@ -98,13 +98,13 @@ class FakeSystem:
         if node is None:
             if not flags & os.O_CREAT:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            node = disk.create(name, FileNode(disk.allocate_inode()))
+            node = disk.create(name, SimFileInode(disk.allocate_inode()))
         elif flags & os.O_CREAT and flags & os.O_EXCL:
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), name)
-        elif flags & os.O_TRUNC and isinstance(node, FileNode):
+        elif flags & os.O_TRUNC and isinstance(node, SimFileInode):
             disk.trigger_pending_faults()
             node.resize(0)
-        if flags & os.O_DIRECTORY and not isinstance(node, DirectoryNode):
+        if flags & os.O_DIRECTORY and not isinstance(node, SimDirectoryInode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
         self._last_fd += 1
         process.files[self._last_fd] = OpenFile(node)
@@ -134,7 +134,7 @@ class FakeSystem:
 class FakeOs:
     """Replaces the ``os`` module."""
 
-    def __init__(self, system: FakeSystem) -> None:
+    def __init__(self, system: FakeStdlibModules) -> None:
         self._system = system
         pure = {name: getattr(os.path, name) for name in _PURE_PATH_FUNCTIONS}
         self.path = SimpleNamespace(exists=self._exists, ismount=lambda path: False, **pure)
@@ -230,7 +230,7 @@ class FakeOs:
 
     def listdir(self, path: AnyPath) -> list[str]:
         node = self._system.current_process.disk.require_node(os.fspath(path))
-        assert isinstance(node, DirectoryNode)
+        assert isinstance(node, SimDirectoryInode)
         return sorted(node.entries)
 
     def access(self, path: AnyPath, mode: int) -> bool:
@@ -245,7 +245,7 @@ class FakeOs:
 class SimFile:
     """A binary file object on the simulated disk, as returned by ``os.fdopen``."""
 
-    def __init__(self, system: FakeSystem, fd: int, closefd: bool) -> None:
+    def __init__(self, system: FakeStdlibModules, fd: int, closefd: bool) -> None:
         self._system = system
         self._fd = fd
         self._closefd = closefd
@@ -289,16 +289,16 @@ class SimPath(PurePosixPath):
     """Replaces ``pathlib.Path``."""
 
     __slots__ = ()
-    _system: FakeSystem
+    _system: FakeStdlibModules
 
     def exists(self) -> bool:
         return self._find_node() is not None
 
     def is_dir(self) -> bool:
-        return isinstance(self._find_node(), DirectoryNode)
+        return isinstance(self._find_node(), SimDirectoryInode)
 
     def is_file(self) -> bool:
-        return isinstance(self._find_node(), FileNode)
+        return isinstance(self._find_node(), SimFileInode)
 
     def iterdir(self) -> Iterator[SimPath]:
         for name in self._system.os.listdir(self):
@@ -312,7 +312,7 @@ class SimPath(PurePosixPath):
             return
         if parents and self.parent != self:
             self.parent.mkdir(mode, parents=True, exist_ok=True)
-        disk.create(str(self), DirectoryNode(disk.allocate_inode()))
+        disk.create(str(self), SimDirectoryInode(disk.allocate_inode()))
 
     def touch(self, mode: int = 0o666, exist_ok: bool = True) -> None:
         flags = os.O_CREAT | (0 if exist_ok else os.O_EXCL)
@@ -332,7 +332,7 @@ class SimPath(PurePosixPath):
 
     def read_bytes(self) -> bytes:
         node = self._system.current_process.disk.require_node(str(self))
-        assert isinstance(node, FileNode)
+        assert isinstance(node, SimFileInode)
         return node.read(0, node.size)
 
     def read_text(self) -> str:
@@ -358,11 +358,12 @@ class FakeFcntl:
     F_OFD_SETLK = 37
     LOCK_EX, LOCK_SH, LOCK_NB, LOCK_UN = 2, 1, 4, 8
 
-    def __init__(self, system: FakeSystem) -> None:
+    def __init__(self, system: FakeStdlibModules) -> None:
         self._system = system
 
     def flock(self, fd: int, operation: int) -> None:
-        """Lock a file exclusively. Shared locks never have two holders in a simulation."""
+        """Lock a file exclusively, even if a shared lock was requested. In a simulation, no lock
+        ever needs to be shared."""
         if not self._system.try_lock(fd):
             raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
@@ -374,7 +375,7 @@ class FakeFcntl:
 class FakeShutil:
     """Replaces the ``shutil`` module."""
 
-    def __init__(self, system: FakeSystem) -> None:
+    def __init__(self, system: FakeStdlibModules) -> None:
         self._system = system
 
     def rmtree(self, path: AnyPath, ignore_errors: bool = False) -> None:
@@ -395,7 +396,7 @@ class FakeShutil:
 class FakeTime:
     """Replaces the ``time`` module."""
 
-    def __init__(self, system: FakeSystem) -> None:
+    def __init__(self, system: FakeStdlibModules) -> None:
         self._system = system
 
     def time(self) -> float:
@@ -419,7 +420,7 @@ class FakeTime:
         return time.strftime(*arguments)
 
     def sleep(self, seconds: float) -> None:
-        """Do nothing: only threads sleep, and their jobs already have a simulated duration."""
+        """Do nothing. Only worker threads sleep, and their jobs already take simulated time."""
 
 
 class FakeThreading:
@@ -475,7 +476,7 @@ class FakeThreading:
 
 
 def _make_stat_result(node: Node) -> os.stat_result:
-    is_file = isinstance(node, FileNode)
+    is_file = isinstance(node, SimFileInode)
     mode = (stat.S_IFREG if is_file else stat.S_IFDIR) | 0o600
-    size = node.size if isinstance(node, FileNode) else 0
+    size = node.size if isinstance(node, SimFileInode) else 0
     return os.stat_result((mode, node.inode, 1, 1, 0, 0, size, 0, 0, 0))

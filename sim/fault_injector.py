@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 BlockedLinks = set[tuple[MemberID, MemberID]]
 
 NEW_LEADER_TIMEOUT_SECONDS: Final = 4.0
-"""How long to wait for the others to replace an isolated leader."""
+"""How long to wait for a new leader to be elected after the old one is isolated."""
 CRASH_TRIGGER_TYPES: Final = (
     MsgType.VOTE_RESP,
     MsgType.VOTE_RESP,
@@ -104,10 +104,11 @@ class FaultInjector:
             )
 
     def _crash_after_random_send(self) -> None:
-        """Crash the next member that sends a randomly chosen message type.
+        """Pick a random message type, and crash the next member that sends such a message.
 
-        Random crashes rarely hit the short window in which acknowledged state might not be durable.
-        For vote messages, also crash the leader to trigger an election.
+        A member might acknowledge state shortly before persisting it, and crashes at random times
+        would rarely hit that window. If a vote message is picked, also crash the leader to trigger
+        an election.
         """
         message_type, leader = self._random.choice(CRASH_TRIGGER_TYPES), self._cluster.find_leader()
         self._arm_crash_after_send(message_type)
@@ -148,8 +149,9 @@ class FaultInjector:
             )
 
     def _isolate_leader_until_replaced(self) -> None:
-        """Block the leader's outgoing messages until it is replaced, while clients can still reach
-        it. Then heal the partition, and possibly crash the old or new leader right afterward."""
+        """Block the leader's messages to its peers until they elect a new leader. Clients can still
+        reach the old leader during this time. Then heal the partition, and possibly crash the old
+        or new leader right afterward."""
         network, leader = self._cluster.network, self._cluster.find_leader()
         if leader is None or leader.id is None or len(self._cluster.members) < 3:
             return

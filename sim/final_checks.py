@@ -90,8 +90,8 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
         if revision != current:
             current, previous_kvs = revision, {}
         kv = history_codec.convert_key_value(mvccpb.KeyValue.FromString(records[key]))
-        # If a key changes twice in one revision, both events have the value from before that
-        # revision.
+        # If a key changes twice in one revision, both events report the same previous value: the
+        # one from before that revision.
         prev = previous_kvs.setdefault(kv.key, kvs.get(kv.key))
         if len(key) > 17:
             kvs.pop(kv.key, None)
@@ -106,8 +106,9 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
 def check_watch_guarantees(
     watches: list[Watch], writes: EventsByRevision, members: list[SimMember]
 ) -> list[str]:
-    """Check the watch guarantees, tolerating ``prev_kv`` mismatches after a compaction. Compaction
-    is detected from the members' state, because the client may not have received a response."""
+    """Check the watch guarantees, but tolerate ``prev_kv`` mismatches if there was a compaction.
+    The members' state shows whether there was one. The client might not know, because the response
+    to its compaction request can be lost."""
     compacted = any(m.server is not None and m.server.state.store.compact_rev > 0 for m in members)
     violations = check_watches(watches, writes)
     reported = [
@@ -124,8 +125,9 @@ def check_watch_guarantees(
 def check_linearizability(
     history: list[Operation], watches: list[Watch], writes: EventsByRevision
 ) -> list[str]:
-    """Check that the history is linearizable. Watch events and applied writes resolve the requests
-    with unknown outcomes, which could otherwise make the search too large."""
+    """Check that the history is linearizable. The checker uses the watch events and applied writes
+    to work out what happened to requests whose outcome is unknown. Otherwise, the search space
+    could become too large."""
     events = [event for watch in watches for event in watch.events()]
     try:
         result = check(history, events=events, applied=writes)

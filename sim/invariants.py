@@ -1,8 +1,8 @@
 """Safety invariants that are checked after every event.
 
-One history for the entire run records the votes, leaders and committed entries, and the effect of
-each entry. It is a violation for a member to contradict this history, or to lose acknowledged state
-in a restart. The properties are named as in figure 3 of the Raft paper.
+The checker keeps a single history for the entire run. This history records the votes, the leaders,
+the committed entries and the effect of each entry. A member must never contradict it, or lose
+acknowledged state in a restart. The names of the properties come from figure 3 of the Raft paper.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class AcknowledgedRaftState:
 
 
 @dataclass(slots=True)
-class ClusterHistory:
+class ObservedRaftHistory:
     """Cluster-wide facts that no member may contradict."""
 
     leaders: dict[int, MemberID] = field(default_factory=dict)
@@ -82,7 +82,7 @@ class InvariantChecker:
     """Checks members against the cluster's history, and collects failures in ``violations``."""
 
     def __init__(self, cluster: SimCluster) -> None:
-        self.history = ClusterHistory()
+        self.history = ObservedRaftHistory()
         self.violations: list[str] = []
         self.applied_entries = 0
         self.on_pending_member: Callable[[SimMember], None] = lambda member: None
@@ -134,7 +134,8 @@ class InvariantChecker:
     def is_expected_failure(self, member: SimMember, error: BaseException) -> bool:
         """Return whether a fatal error is legitimate: the member was removed, its disk failed, or
         it could not join yet."""
-        # Members never diverge in a correct run, so disk faults do not excuse this error.
+        # Members never diverge in a correct run, so DivergedDatabaseError is unexpected even if the
+        # disk was corrupted.
         is_corruption = isinstance(error, BackendError | StartError | WALError)
         is_corruption = is_corruption and not isinstance(error, DivergedDatabaseError)
         has_disk_fault = member.disk.failed or (member.may_be_corrupt and is_corruption)
@@ -260,8 +261,8 @@ class InvariantChecker:
                 return
 
     def _check_commit_advance(self, observed: ObservedMemberState, commit: int) -> None:
-        """Check state machine safety at commit time: all members commit the same term at each
-        index."""
+        """Check state machine safety at commit time: the entry committed at each index has the same
+        term on all members."""
         if commit < observed.commit:
             self.report_violation(
                 f"{observed.member} went from commit {observed.commit} to {commit}"
@@ -282,7 +283,8 @@ class InvariantChecker:
                 )
         observed.commit = commit
         if has_new_commits:
-            # The leader sees a new commit first. Others learn of it in a later event or term.
+            # The leader is the first to see a new commit, so this is the term in which it happened.
+            # Other members learn of the commit later, possibly in a later term.
             last_commits, current_term = self.history.last_commit_by_term, observed.raft.term
             last_commits[current_term] = max(commit, last_commits.get(current_term, 0))
             self._check_leaders_have_entry(commit)
@@ -290,9 +292,12 @@ class InvariantChecker:
                 self._check_commit_quorum(observed, commit)
 
     def _check_commit_quorum(self, observed: ObservedMemberState, index: int) -> None:
-        """Check that a leader only commits entries from its own term (section 5.4.2) that a
-        majority has persisted. The configuration from before or after this event may apply. Members
-        that are down are assumed to have the entry."""
+        """Check that a leader only commits an entry if it is from the leader's own term (section
+        5.4.2 of the Raft paper) and a majority has persisted it.
+
+        The current event may have changed the membership, so a majority of either the old or the
+        new configuration is accepted. Members that are down are assumed to have the entry.
+        """
         raft = observed.raft
         term = raft.log.term(index)  # type: ignore[arg-type]
         if term != raft.term:
@@ -441,8 +446,8 @@ class InvariantChecker:
 def _has_entry_on_disk(raft: Raft, index: int, term: int | None) -> bool:
     """Return whether a member has persisted an entry, or a snapshot that covers it.
 
-    Query the storage, which mirrors the disk. Raft itself ignores write completions from older
-    terms, and keeps treating those entries as unstable.
+    This queries the log storage, which mirrors the disk. Raft's own view is not accurate enough: if
+    the term changes before a write completes, Raft keeps treating the written entries as unstable.
     """
     if index < raft.log.first_index():
         return True

@@ -171,7 +171,8 @@ class KVWorkloadClient:
 
 
 class CompactionClient:
-    """Compacts at random intervals, slightly behind the latest revision that clients have seen."""
+    """Requests compactions at random intervals. Each one targets a revision slightly older than the
+    latest that clients have seen."""
 
     def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False

@@ -67,7 +67,8 @@ class LeaseClient:
             self._abandon_lease(lease, sent_at)
 
     def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
-        """Move on from a lease that may or may not have been granted. It has no keys."""
+        """Give up on a lease whose grant request has an unknown outcome. No keys have been attached
+        to the lease yet."""
         self._record_possible_expiry(lease, sent_at)
         self.start()
 

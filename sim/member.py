@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig, make_config, parse_urls
 from kvorum.http2.server import GrpcMethod
@@ -18,7 +18,7 @@ from kvorum.member.server.errors import LOG_LOSS_ERRORS, LogLossError, UnusableD
 from kvorum.member.server.repair.startup_repair import repair_and_open
 from kvorum.member.server.server import Server
 from sim.disk import SimDisk
-from sim.fake_stdlib import FakeSystem
+from sim.fake_stdlib import FakeStdlibModules
 from sim.peer_http import SimHttpClient, SimPeerServer
 from sim.peer_network import PeerNetwork, SimTransport
 from sim.process import SimProcess, SkewedClock
@@ -26,7 +26,7 @@ from sim.scheduler import EventScheduler, enter_process_context, exit_process_co
 from sim.sidecar import SimSidecarLauncher
 
 if TYPE_CHECKING:
-    from kvorum.member.peer.transport_interface import Transport, TransportHost
+    from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
 
 MemberCallback = Callable[["SimMember"], None]
 
@@ -39,13 +39,14 @@ def make_peer_url(number: int) -> str:
 
 
 class SimMember:
-    """A member across restarts. ``number`` starts at 1 and is never reused. ``server`` belongs to
-    the current process. ``methods`` is empty until the member serves clients."""
+    """A cluster member, which outlives its individual processes. ``number`` starts at 1 and is
+    never reused. ``server`` belongs to the current process. ``methods`` is empty until the member
+    starts serving clients."""
 
     def __init__(
         self,
         scheduler: EventScheduler,
-        system: FakeSystem,
+        system: FakeStdlibModules,
         network: PeerNetwork,
         number: int,
         clock: SkewedClock,
@@ -112,7 +113,7 @@ class SimMember:
         process.kill(power_cut=False)
 
     def act_as_etcd(self) -> None:
-        """Respond with 404 on Kvorum's own paths from now on."""
+        """From now on, respond with 404 on Kvorum-specific HTTP paths, as an etcd member would."""
         self.is_etcd = True
         self._register_peer_routes()
 
@@ -183,7 +184,7 @@ class SimMember:
         assert http is not None
         boot_state = await bootstrap(config, process.loop, http)
         self.id = boot_state.cluster.local
-        telemetry = MemberMetrics()
+        telemetry = MemberMetricGroups()
         server = Server(
             config,
             telemetry,
@@ -198,7 +199,9 @@ class SimMember:
         self.transport.listen()
         self.server = server
 
-    def _make_transport(self, telemetry: MemberMetrics, host: TransportHost) -> Transport:
+    def _make_transport(
+        self, telemetry: MemberMetricGroups, host: TransportMemberCallbacks
+    ) -> Transport:
         assert self.process is not None
         assert self.id is not None
         self.transport = SimTransport(

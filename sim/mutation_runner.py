@@ -14,7 +14,7 @@ from sim.scenario import generate_scenario
 
 
 @dataclass(frozen=True, slots=True)
-class BugSearchResult:
+class InjectedBugSearchResult:
     """``seeds`` is the number of seeds needed to find the bug, or 0 if it was missed. ``reason``
     describes the failure."""
 
@@ -23,9 +23,10 @@ class BugSearchResult:
     reason: str
 
 
-def search_for_bug(name: str) -> BugSearchResult:
-    """Run seeds with a bug injected until one fails or the seed limit is reached. A failure does
-    not count if the seed also fails without the bug, or if the bug's patch is outdated."""
+def search_for_bug(name: str) -> InjectedBugSearchResult:
+    """Inject a bug, and run seeds until one of them fails or the seed limit is reached. A failure
+    does not count if the seed also fails without the bug, or if the patch that injects the bug no
+    longer matches the code."""
     bug = BUGS[name]
     eligible_seeds = (
         seed
@@ -39,11 +40,11 @@ def search_for_bug(name: str) -> BugSearchResult:
             continue
         reason = f"seed {seed}, {_summarize_violation(report.violations[0])}"
         if any(error in report.violations[0] for error in ("AttributeError", "TypeError")):
-            return BugSearchResult(name, 0, f"the patch is outdated: {reason}")
+            return InjectedBugSearchResult(name, 0, f"the patch is outdated: {reason}")
         if not run_seed(seed).ok:
-            return BugSearchResult(name, 0, f"fails without the bug, too: {reason}")
-        return BugSearchResult(name, number, reason)
-    return BugSearchResult(name, 0, "")
+            return InjectedBugSearchResult(name, 0, f"fails without the bug, too: {reason}")
+        return InjectedBugSearchResult(name, number, reason)
+    return InjectedBugSearchResult(name, 0, "")
 
 
 def run_mutation_tests(names: Sequence[str], *, processes: int) -> int:

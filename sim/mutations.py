@@ -28,7 +28,7 @@ from kvorum.member.mvcc.store import WriteTxn
 from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.mvcc.watch.types import WatcherState
+from kvorum.member.mvcc.watch.types import WatcherSyncState
 from kvorum.member.peer.peer_status import PeerStatus
 from kvorum.member.raft import (
     confchange,
@@ -46,13 +46,13 @@ from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
 from kvorum.member.server.apply import meta_bucket
 from kvorum.member.server.apply.state_machine import StateMachine
-from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.message_filter import MessageFilter
+from kvorum.member.server.consensus.message_filter import RaftMessageValidator
 from kvorum.member.server.disk import wal_writer
 from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.kv import txn as txns
 from kvorum.member.server.kv.txn_flatten import flatten_txn
 from kvorum.member.server.repair import replace_db
@@ -62,7 +62,7 @@ from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.rejoin import MemberReplacer
 from kvorum.member.server.snapshots import sender
 from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.reader import RecordCollector, read_log
+from kvorum.member.wal.reader import ReadResultBuilder, read_log
 from kvorum.pb import etcdserverpb as pb
 from sim.fake_stdlib import FakeOs
 from sim.peer_network import SimTransport
@@ -249,13 +249,13 @@ def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
     """Overwrite conflicting entries during WAL replay without truncating the entries after them.
     Also disable the check that would drop those entries because of their lower terms."""
 
-    def add_entry(self: RecordCollector, entry: Any) -> None:
+    def add_entry(self: ReadResultBuilder, entry: Any) -> None:
         position = entry.index - self._start_snapshot.index - 1
         if position >= 0:
             self._entries[position : position + 1] = [entry]
         self.last_index = entry.index
 
-    patcher.set_attribute(RecordCollector, "_add_entry", add_entry)
+    patcher.set_attribute(ReadResultBuilder, "_add_entry", add_entry)
     patcher.set_attribute(restart, "drop_stale_entries", lambda entries, snapshot: entries)
 
 
@@ -399,7 +399,9 @@ def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
 @register_bug("removed-member-in-quorum", max_seeds=100)
 def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
     """Remove a member from the member list but keep it in Raft's voter set."""
-    patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
+    patcher.set_attribute(
+        confchange._MembershipConfigBuilder, "_remove_member", lambda self, member: None
+    )
 
 
 # Reads
@@ -483,7 +485,8 @@ def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
 
 @register_bug("index-ahead-of-database", max_seeds=50)
 def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
-    """Flush the key index before its records are on disk, and trust it at startup."""
+    """Flush the key index before the records that it refers to are on disk, and do not validate the
+    index at startup."""
 
     def make_wrapper(write: Any) -> Any:
         async def mutant(self: Any) -> None:
@@ -550,7 +553,7 @@ def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
 
         return mutant
 
-    patcher.wrap_attribute(EventDispatcher, "restore_from_snapshot", make_wrapper)
+    patcher.wrap_attribute(ServerEventDispatcher, "restore_from_snapshot", make_wrapper)
 
 
 @register_bug("proposal-sent-twice", max_seeds=20)
@@ -648,7 +651,7 @@ def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
                 position for position in pending if batch.revision_at(position) >= watcher.next_rev
             ]
             catch_up(self, watcher, batch)
-            if positions and watcher.state is WatcherState.SYNCED:
+            if positions and watcher.state is WatcherSyncState.SYNCED:
                 self._send_responses(watcher, batch.get_responses(watcher.flags, positions[-1:]))
 
         return mutant
@@ -720,8 +723,10 @@ def _inject_txn_read_at_later_revision(patcher: MonkeyPatcher) -> None:
 @register_bug("forged-message-accepted", max_seeds=50)
 def _inject_unvalidated_peer_messages(patcher: MonkeyPatcher) -> None:
     """Accept peer messages without validating them."""
-    patcher.set_attribute(MessageFilter, "accept", lambda self, m: True)
-    patcher.set_attribute(MessageFilter, "filter_proposed_entries", lambda self, m: list(m.entries))
+    patcher.set_attribute(RaftMessageValidator, "accept", lambda self, m: True)
+    patcher.set_attribute(
+        RaftMessageValidator, "filter_proposed_entries", lambda self, m: list(m.entries)
+    )
 
 
 @register_bug("etcd-entry-unhandled", max_seeds=50)
@@ -745,11 +750,11 @@ def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
         for waiters in self._revoke_waiters.values():
             waiters.clear()
 
-    def expire_leases(self: ClusterCoordinator) -> None:
+    def expire_leases(self: ClusterComponentCoordinator) -> None:
         self.expiry.revoke_expired(self.clock())
 
     patcher.set_attribute(Lessor, "demote", demote)
-    patcher.set_attribute(ClusterCoordinator, "expire_leases", expire_leases)
+    patcher.set_attribute(ClusterComponentCoordinator, "expire_leases", expire_leases)
 
 
 # Disk corruption
@@ -763,7 +768,8 @@ def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
 
 @register_bug("rolled-back-leader-votes", max_seeds=50, fault="corruption")
 def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
-    """Let a leader whose disk was rolled back vote for a member that lacks the entries it sent."""
+    """After a leader's disk is rolled back, let it vote for a candidate that is missing entries
+    that the leader had already replicated."""
     patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, report: None)
 
 
@@ -801,7 +807,8 @@ def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
 
 @register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
 def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
-    """Reject peers' repair requests while waiting for a record, as if the loop were blocked."""
+    """Reject repair requests from peers while this member is waiting for a record of its own to be
+    repaired, as if the wait blocked the event loop."""
 
     def make_wrapper(handle: Any) -> Any:
         return lambda self, request: (
@@ -823,7 +830,7 @@ def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
 
 @register_bug("learner-rejoins-as-voter", max_seeds=50, fault="corruption")
 def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
-    """Re-add a learner that lost its log as a voter."""
+    """When a learner loses its log, add it back as a voter instead of a learner."""
 
     def make_wrapper(plan: Any) -> Any:
         return lambda self, old_id, urls: plan(self, old_id, urls)._replace(is_learner=False)

@@ -39,7 +39,7 @@ from kvorum.member.wal.log import WAL
 from sim import fake_lmdb_image as sim_image
 from sim import peer_http as sim_http
 from sim.fake_lmdb import FakeLmdbModule
-from sim.fake_stdlib import FakeSystem
+from sim.fake_stdlib import FakeStdlibModules
 from sim.process import SimProcess, SimWorkerThread
 from sim.scheduler import EventScheduler
 
@@ -47,12 +47,14 @@ WAL_SEGMENT_BYTES: Final = 16 * 1024
 """Small enough that every run rotates and purges WAL segments."""
 
 MAX_UNCOMMITTED_BYTES: Final = 30_000
-"""Applying pauses at this many uncommitted bytes. The limit is low to exercise backpressure."""
+"""A member stops applying entries once this many bytes are waiting for a backend commit. The limit
+is low in order to exercise backpressure."""
 KEYS_PER_STEP: Final = 2
-"""Keys per step, so that runs include long reads and prepared deletes."""
+"""The number of keys that a read or delete handles in one step. It is low so that even small
+requests take the code paths for large reads and deletes."""
 INDEX_FLUSH_CHANGES: Final = 40
-"""The key index is flushed after this many changes, so that members restart with a lagging
-index."""
+"""The key index is flushed after this many changes. A member that restarts between flushes finds an
+index that lags behind its database."""
 _UNPATCHED_MODULES: Final = (
     "kvorum.testing",
     "kvorum.http2",
@@ -64,10 +66,12 @@ _UNPATCHED_MODULES: Final = (
 
 
 @contextmanager
-def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> Iterator[FakeSystem]:
+def install_fakes(
+    scheduler: EventScheduler, *, checks_index: bool = False
+) -> Iterator[FakeStdlibModules]:
     """Run Kvorum on the simulated machine for the duration of the block. This is not reentrant.
     ``checks_index`` enables the key index check at startup."""
-    system = FakeSystem(scheduler)
+    system = FakeStdlibModules(scheduler)
     fakes = _build_fakes(scheduler, system)
     undo: list[tuple[dict[str, Any], str, Any]] = []
     namespaces: list[dict[str, Any]] = []
@@ -98,7 +102,8 @@ def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> I
             (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
             (index_flush, "can_spawn_python", lambda: False),
             (scrubber, "can_spawn_python", lambda: False),
-            # Otherwise, this check would hide bugs that leave a wrong index behind.
+            # Skip the startup check unless it was requested, because it would hide bugs that leave
+            # an incorrect index on disk.
             (
                 startup_check,
                 "SMALL_FILE_ROWS",
@@ -112,7 +117,7 @@ def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> I
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value
         modules: dict[str, Any] = sys.modules
-        # These are imported inside of functions.
+        # Kvorum imports these modules inside functions, so replace them in sys.modules.
         undo += [(modules, "shutil", shutil), (modules, "fcntl", fcntl)]
         modules["shutil"], modules["fcntl"] = system.shutil, system.fcntl
         with patch.object(
@@ -131,26 +136,29 @@ def install_fakes(scheduler: EventScheduler, *, checks_index: bool = False) -> I
 
 
 def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[..., None]:
-    """Check that the index is never written before its records. A crash between the two is too rare
-    to rely on."""
+    """Wrap ``save`` to assert that the index is never written before the records that it refers to.
+    Random crashes fall between the two writes too rarely to expose such a bug."""
 
     def check_and_save(
         self: file_manager.IndexFileManager,
         memtable: Any,
-        checkpoint: disk_index.IndexCheckpoint,
+        checkpoint: disk_index.IndexCoverageCheckpoint,
         *,
         paced: bool,
     ) -> None:
         backend, last = self._backend, checkpoint.last_rev
         if backend._key_buffer.overlay.get(last) or backend._key_buffer.frozen.get(last):
-            # The record may be a repaired copy of a committed one.
+            # A buffered record is acceptable if it is a repaired copy of a record that has already
+            # been committed.
             assert backend.list_committed_revisions(last, 1), "the index is ahead of the database"
         save(self, memtable, checkpoint, paced=paced)
 
     return check_and_save
 
 
-def _build_fakes(scheduler: EventScheduler, system: FakeSystem) -> dict[int, tuple[object, object]]:
+def _build_fakes(
+    scheduler: EventScheduler, system: FakeStdlibModules
+) -> dict[int, tuple[object, object]]:
     """Return (real object, fake) pairs, keyed by the ``id`` of the real object."""
     pairs: list[tuple[object, object]] = [
         (os, system.os),
@@ -170,7 +178,7 @@ def _build_fakes(scheduler: EventScheduler, system: FakeSystem) -> dict[int, tup
         (disk_thread.DiskThread, _make_disk_thread_class(scheduler)),
         (aio_fsync.AioFileSyncer, _make_kernel_sync_class(scheduler, system)),
         (commit_thread.CommitThread, _make_worker_class(scheduler)),
-        (raw_file_copy.RawFileCopy, sim_image.FakeLmdbImage),
+        (raw_file_copy.LmdbFileSnapshotReader, sim_image.FakeLmdbFileCopy),
         (raw_file_copy.is_lmdb_file, sim_image.is_database_image),
         (integrity_check._check_pages, lambda path: None),
         (lmdb_pages.count_rows, lambda path: 0),
@@ -250,7 +258,7 @@ def _make_disk_thread_class(scheduler: EventScheduler) -> type:
     return FakeDiskThread
 
 
-def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> type:
+def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeStdlibModules) -> type:
     class FakeKernelSync:
         """A fake `kvorum.member.server.disk.aio_fsync.AioFileSyncer`."""
 
@@ -263,7 +271,8 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeSystem) -> ty
 
         @classmethod
         def open_if_supported(cls, loop: object) -> FakeKernelSync | None:
-            """Return an instance, or sometimes None to simulate a kernel without support."""
+            """Return an instance, or sometimes None to simulate a kernel that does not support
+            asynchronous fsync."""
             return cls() if _get_current_process(scheduler).random.random() < 0.7 else None
 
         def start(self, fd: int, on_done: Callable[[OSError | None], None]) -> None:

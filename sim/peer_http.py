@@ -19,7 +19,7 @@ from kvorum.http2.server.http_messages import (
 )
 from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.server.repair.replace_db import DatabaseUnavailableError
@@ -50,13 +50,13 @@ class SimHttpClient(HttpClient):
         body: bytes | AsyncIterable[bytes] = b"",
         timeout: float | None,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         assert isinstance(body, bytes), "streamed requests are not simulated"
         bare_path, query = split_request_target(path)
         header_list = [(name.lower(), value) for name, value in headers.items()]
         header_list.append(("host", url.partition("://")[2]))
         request = HttpRequest(method, bare_path, query, header_list, body, "1.1")
-        future: asyncio.Future[ClientResponse] = self._process.loop.create_future()
+        future: asyncio.Future[HttpClientResponse] = self._process.loop.create_future()
         scheduler, network = self._network.scheduler, self._network
         scheduler.call_later(
             network.sample_http_latency(), self._deliver_request, url, request, future
@@ -68,7 +68,7 @@ class SimHttpClient(HttpClient):
         self,
         url: str,
         request: HttpRequest,
-        future: asyncio.Future[ClientResponse],
+        future: asyncio.Future[HttpClientResponse],
         *,
         late: bool = False,
     ) -> None:
@@ -101,7 +101,10 @@ class SimHttpClient(HttpClient):
         )
 
     async def _serve_request(
-        self, server: SimPeerServer, request: HttpRequest, future: asyncio.Future[ClientResponse]
+        self,
+        server: SimPeerServer,
+        request: HttpRequest,
+        future: asyncio.Future[HttpClientResponse],
     ) -> None:
         response: Any = server.handle(request)
         if inspect.isawaitable(response):
@@ -115,7 +118,7 @@ class SimHttpClient(HttpClient):
             await writer.ended.wait()
             body = bytes(writer.body)
         headers = {name.lower(): value for name, value in response.headers}
-        reply = ClientResponse(response.status, headers, body)
+        reply = HttpClientResponse(response.status, headers, body)
         if self._is_reachable(server):
             self._send_to_client(lambda: None if future.done() else future.set_result(reply))
 
@@ -176,6 +179,6 @@ class SimPeerServer:
         return handler(request)
 
 
-def _fail_future(future: asyncio.Future[ClientResponse], error: OSError) -> None:
+def _fail_future(future: asyncio.Future[HttpClientResponse], error: OSError) -> None:
     if not future.done():
         future.set_exception(error)

@@ -20,7 +20,7 @@ from kvorum.member.peer.peer_status import PeerStatus
 from kvorum.member.peer.transport_interface import (
     OutgoingSnapshot,
     RemovedMemberError,
-    TransportHost,
+    TransportMemberCallbacks,
     WrongRecipientError,
 )
 from kvorum.member.raft.codec import decode_message, encode_message
@@ -30,7 +30,7 @@ from sim.firewall import Firewall
 from sim.scheduler import EventScheduler
 
 if TYPE_CHECKING:
-    from sim.fake_stdlib import FakeSystem
+    from sim.fake_stdlib import FakeStdlibModules
     from sim.peer_http import SimPeerServer
     from sim.process import SimProcess
 
@@ -217,10 +217,10 @@ class SimTransport:
         self,
         network: PeerNetwork,
         process: SimProcess,
-        system: FakeSystem,
+        system: FakeStdlibModules,
         member: MemberID,
         *,
-        host: TransportHost,
+        host: TransportMemberCallbacks,
         metrics: PeerMetrics,
     ) -> None:
         self.process = process
@@ -357,8 +357,8 @@ class SimTransport:
             # As in rafthttp, allow responses to any sender, even one not in the member list.
             self._remotes.add(source)
         except RemovedMemberError:
-            # The error refers to the original sender. A peer that only forwarded the message to a
-            # new leader may still be a member.
+            # The error means that the message's original sender was removed. If this peer only
+            # forwarded the message to a new leader, it may still be a member, so do not notify it.
             sender = self._network.transports.get(source) if message.from_ == source else None
             if sender is not None and sender.process.alive:
                 sender.process.run_event(sender._host.on_removed)
@@ -389,7 +389,8 @@ class SimTransport:
         return status.active_since if status is not None and status.has_working_stream() else None
 
     def on_peer_connected(self, member: MemberID) -> None:
-        """Mark a peer as active on its first message, or its first after a timeout."""
+        """Mark a peer as active when its first message arrives, or when messages resume after a
+        timeout."""
         if member in self._peers:
             self._peers[member].stop()
             self._peers[member].activate()

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from sim.disk import OpenFile, PowerLossInterrupt, SimDisk
 from sim.scheduler import (
     START_UNIX_TIME,
-    EventHandle,
     EventScheduler,
+    ScheduledEventHandle,
     enter_process_context,
     exit_process_context,
 )
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_OPS_BEFORE_CRASH: Final = 12
-"""Upper bound on the file operations that an interrupted blocking call still completes."""
+"""The maximum number of file operations that a blocking call can still complete when its process is
+killed."""
 MEAN_SYNC_SECONDS: Final = 0.002
 WRITE_SECONDS: Final = 0.0001
 WRITE_STALL_SECONDS: Final = 0.005
@@ -134,7 +135,7 @@ class SimProcess:
         self.clock = clock
         self.alive = True
         self.paused_until = 0.0
-        self.deferred_events: list[EventHandle] = []
+        self.deferred_events: list[ScheduledEventHandle] = []
         """Events that are waiting for the current pause to end, in order."""
         self.random = scheduler.derive_random(name)
         self.stall_probability = self.random.choice([0.0, 0.01, 0.2])
@@ -173,7 +174,7 @@ class SimProcess:
     def run_event(self, work: Callable[[], object]) -> None:
         """Dispatch a callback immediately as a separate event of this process."""
         if self.alive:
-            self.scheduler.dispatch(EventHandle(work, (), self, self.scheduler.now))
+            self.scheduler.dispatch(ScheduledEventHandle(work, (), self, self.scheduler.now))
 
     def pause(self, seconds: float) -> None:
         """Freeze the process. Its events are deferred and run in order when it resumes."""
@@ -211,7 +212,8 @@ class SimProcess:
 
 
 class DeterministicFuture(asyncio.Future[Any]):
-    """A future with a deterministic hash, because set order can determine wake-up order."""
+    """A future with a deterministic hash. Futures are stored in sets, whose iteration order can
+    determine the order in which tasks wake up."""
 
     def __init__(self, loop: SimEventLoop) -> None:
         super().__init__(loop=loop)
@@ -255,12 +257,12 @@ class SimEventLoop(asyncio.AbstractEventLoop):
 
     def call_soon(  # type: ignore[override] # returns a compatible handle
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         return self._scheduler.call_soon(callback, *args, process=self._process, context=context)
 
     def call_soon_threadsafe(  # type: ignore[override] # returns a compatible handle
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         return self._scheduler.call_soon(callback, *args, process=self._process, context=context)
 
     def call_later(  # type: ignore[override] # returns a compatible handle
@@ -269,7 +271,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         callback: Callable[..., object],
         *args: Any,
         context: Context | None = None,
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         duration = self._process.clock.to_simulated_duration(delay)
         return self._scheduler.call_later(
             duration, callback, *args, process=self._process, context=context
@@ -281,7 +283,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         callback: Callable[..., object],
         *args: Any,
         context: Context | None = None,
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def create_future(self) -> asyncio.Future[Any]:

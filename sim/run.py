@@ -227,7 +227,8 @@ class Simulation:
                 member.server.maintenance.snapshots,
                 process=member.process,
             )
-        # Stop together with the faults. Each purge syncs, so a slow disk would never catch up.
+        # Stop purging when fault injection stops. Each purge syncs the disk, so a member with a
+        # slow disk would otherwise never catch up.
         if not self.fault_injector.stopped:
             self.scheduler.call_later(0.5, self._purge_logs)
 
@@ -390,7 +391,8 @@ class Simulation:
         scheduler.run_until(scheduler.now + timeout, should_stop)
 
     def _is_healed(self) -> bool:
-        """Return whether there is a leader, and exactly the configured members are serving."""
+        """Return whether there is a leader, all configured members are serving, and no others
+        are."""
         cluster = self.cluster
         self._decommission_removed_members()
         self._start_unconfirmed_members()
@@ -528,7 +530,8 @@ class Simulation:
 
 @contextmanager
 def _disable_gc() -> Iterator[None]:
-    """Disable the cycle collector, which takes a sixth of the run time to free a few megabytes."""
+    """Disable the cyclic garbage collector, which would take a sixth of the run time and free only
+    a few megabytes."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -1,7 +1,8 @@
 """Derives a run's cluster size, network conditions, workload and faults from its seed.
 
-Each run gets a different mix: one has five members on a bad network, and the next has three with
-only slow disks. If every run enabled all faults, they would mask each other.
+Each run gets a different mix. For example, one run has five members on an unreliable network, while
+another has three members and no faults except slow disks. If every run enabled all faults, the
+faults would mask each other.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ DATABASE_CORRUPTION = (
 )
 LOG_CORRUPTION = ("flipped log", "missing log")
 SILENT_CORRUPTION = ("truncated log", "older directory", "older directory")
-"""Data loss that only a peer that remembers the lost entries can detect."""
+"""Types of data loss that a member cannot detect on its own. It needs a peer that knows about the
+lost entries."""
 
 
 @dataclass(slots=True)
@@ -142,7 +144,7 @@ def generate_scenario(seed: int) -> Scenario:
         # An unhealthy cluster rejects membership changes, so disable process faults in some runs.
         scenario.faults.kill = scenario.faults.power_loss = scenario.faults.blackout = 0.0
         scenario.faults.pause = scenario.faults.crash_after_send = 0.0
-    # Use a separate generator so that the other draws are unaffected.
+    # Use a separate random generator, so that the scenario's other random choices are unaffected.
     forgery_rng = Random(f"strangers {seed}")
     if forgery_rng.random() < 0.2:
         scenario.faults.forgery = forgery_rng.choice([0.3, 1.0])
@@ -164,7 +166,8 @@ def generate_scenario(seed: int) -> Scenario:
             # With fewer keys, records are overwritten before they reach the database.
             scenario.keys = 60
         scenario.members = 1 if scenario.corruption.role == "single" else max(scenario.members, 3)
-        # Other faults could prevent peers from reporting the log loss.
+        # If the corruption is silent, disable partitions too, because they could prevent peers from
+        # reporting the lost log entries.
         is_silent = not set(SILENT_CORRUPTION).isdisjoint(scenario.corruption.kinds)
         partition = 0.0 if is_silent else corruption_rng.choice([0.0, 0.0, 1.0])
         scenario.faults = FaultIntervals(
@@ -205,8 +208,8 @@ def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
         kinds = random.choice(groups[:-1])
     elif kinds is SILENT_CORRUPTION:
         role = random.choice([role, "leader", "leader"])  # a leader has the most to lose
-        # Only a member that missed the lost entries may be down, so that a running peer can detect
-        # the loss.
+        # The peers that received the lost entries must keep running so that they can detect the
+        # loss. Only the lagging member is allowed to be down.
         others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
         interruption = random.choice(["none", "victim"])
     elif others == "damaged, one down":

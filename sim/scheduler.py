@@ -23,7 +23,7 @@ START_UNIX_TIME: Final = 1_700_000_000.0
 _Args = TypeVarTuple("_Args")
 
 
-class EventHandle:
+class ScheduledEventHandle:
     """A scheduled event. ``process`` is None for the simulator's own events."""
 
     __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when", "process")
@@ -73,13 +73,13 @@ class EventScheduler:
         self.failures: list[str] = []
         self.processes: list[SimProcess] = []
         self.after_event: Callable[[SimProcess], None] = lambda process: None
-        self._timers: list[tuple[float, int, EventHandle]] = []
-        self._ready: deque[EventHandle] = deque()
+        self._timers: list[tuple[float, int, ScheduledEventHandle]] = []
+        self._ready: deque[ScheduledEventHandle] = deque()
         self._sequence = 0
 
     def derive_random(self, name: str) -> random.Random:
-        """Return a separate generator for a component, so that its draws do not affect the
-        others."""
+        """Return a separate random generator for a component, so that its random choices do not
+        affect other components."""
         return random.Random(f"{self.random.random()} {name}")
 
     # Scheduling
@@ -90,9 +90,9 @@ class EventScheduler:
         *args: Any,
         process: SimProcess | None = None,
         context: Context | None = None,
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         """Schedule a callback at the current time, after the events that are already ready."""
-        handle = EventHandle(callback, args, process, self.now, context)
+        handle = ScheduledEventHandle(callback, args, process, self.now, context)
         self._ready.append(handle)
         return handle
 
@@ -103,15 +103,15 @@ class EventScheduler:
         *args: *_Args,
         process: SimProcess | None = None,
         context: Context | None = None,
-    ) -> EventHandle:
+    ) -> ScheduledEventHandle:
         """Schedule a callback ``delay`` seconds from now."""
         when = self.now + max(0.0, delay)
-        handle = EventHandle(callback, args, process, when, context)
+        handle = ScheduledEventHandle(callback, args, process, when, context)
         self._sequence += 1
         heappush(self._timers, (when, self._sequence, handle))
         return handle
 
-    def prepend_events(self, handles: Sequence[EventHandle]) -> None:
+    def prepend_events(self, handles: Sequence[ScheduledEventHandle]) -> None:
         """Schedule events at the current time, ahead of all others."""
         self._ready.extendleft(reversed(handles))
 
@@ -130,7 +130,7 @@ class EventScheduler:
                 self.now = max(self.now, when)
                 return
 
-    def dispatch(self, handle: EventHandle) -> None:
+    def dispatch(self, handle: ScheduledEventHandle) -> None:
         """Run an event, unless it is canceled or its process is dead. Defer it if the process is
         paused."""
         process = handle.process

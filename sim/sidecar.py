@@ -1,7 +1,8 @@
-"""A simulated sidecar that checks the member's files and reports against the server's state.
+"""A simulated sidecar. It checks that the member's files and activity reports are consistent with
+the server's state.
 
-Its connection has latency, and it is randomly paused or killed. None of this may affect or block
-the server.
+Messages to and from the sidecar are delayed, and the sidecar is paused or killed at random. These
+faults must never affect or block the server.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.member.ipc.sidecar_messages import ActivityReport, decode_activity_report
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
 from kvorum.member.server.server import Server
 from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 
@@ -102,7 +103,7 @@ class SimSidecarProcess:
         self._random = random
         self._transports = transports
         self._ended = asyncio.Event()
-        self._last_report: ActivityReport | None = None
+        self._last_report: ServerActivityReport | None = None
         self.files: MemberDatabaseReader
         handlers: dict[str, Any] = {
             "start": lambda *_: None,
@@ -159,7 +160,7 @@ class SimSidecarProcess:
             try:
                 self._compare_with_server(await self.files.refresh())
             except EtcdError as error:
-                # The server may be stopping.
+                # Only report internal errors. Others are expected while the server is stopping.
                 if error.code == Code.INTERNAL:
                     self._report_failure(error.message)
 

@@ -1,7 +1,8 @@
-"""Fails runs that never finish.
+"""Aborts a simulation run that never finishes.
 
-The limit is on CPU time, because the machine may be busy or suspend the process. A signal enforces
-it, because a stuck run may not advance simulated time.
+The limit applies to CPU time rather than wall-clock time, because the machine may be busy or the
+process may be suspended. It is enforced with a signal, because simulated time might stop advancing
+in a stuck run.
 """
 
 from __future__ import annotations

@@ -31,8 +31,9 @@ NO_EFFECT_ERRORS: Final = frozenset(
 
 
 class RequestGenerator:
-    """Generates one client's requests, on a small set of keys so that clients conflict.
-    ``next_value`` must return unique values, so that each read identifies a write."""
+    """Generates one client's requests. The set of keys is small, so that clients conflict with each
+    other. ``next_value`` must return unique values, so that every value that is read can be traced
+    to a single write."""
 
     def __init__(
         self, random: Random, keys: int, next_value: Callable[[], bytes], *, read_only: bool = False
@@ -44,7 +45,8 @@ class RequestGenerator:
         self._mod_revisions: dict[bytes, int] = {}
 
     def record_mod_revisions(self, operation: Operation) -> None:
-        """Learn the mod revisions from a response, so that transactions can succeed."""
+        """Remember the mod revisions in a response, so that the comparisons in later transactions
+        have a chance of succeeding."""
         result = operation.result
         if result is None:
             return
@@ -92,7 +94,8 @@ class RequestGenerator:
         if other != key:
             extra_ops: list[Request] = [Put(other, self._next_value()), Delete(other), Get(other)]
             success.append(random.choice(extra_ops))
-        # Large enough to trigger a deferred read in the simulator.
+        # Sometimes read all keys. In the simulator, that is enough data to make the server defer
+        # the read.
         read_all = self._random.random() < 0.3
         success.append(Get(b"k", b"l") if read_all else Get(key))
         failure: list[Request] = [Get(key)]

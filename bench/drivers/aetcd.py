@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 
 import aetcd
 
-from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncClientDriver, KeyValue, run_async_benchmark
 
 
-class AetcdDriver(AsyncDriver):
+class AetcdDriver(AsyncClientDriver):
     def __init__(self, port: int) -> None:
         self._client = aetcd.Client("127.0.0.1", port)
 

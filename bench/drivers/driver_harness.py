@@ -27,7 +27,7 @@ VALUE: Final = b"v" * 256
 KeyValue: TypeAlias = tuple[str | bytes, bytes]
 
 
-class BlockingDriver(ABC):
+class BlockingClientDriver(ABC):
     """An adapter for a blocking client."""
 
     @abstractmethod
@@ -41,7 +41,7 @@ class BlockingDriver(ABC):
         """Yield the keys and values written after a revision, including future writes."""
 
 
-class AsyncDriver(ABC):
+class AsyncClientDriver(ABC):
     """An adapter for an asyncio client."""
 
     @abstractmethod
@@ -54,7 +54,7 @@ class AsyncDriver(ABC):
     def watch_prefix(self, prefix: str, after: int) -> AsyncIterator[KeyValue]: ...
 
 
-class CostMeter:
+class WallAndCpuTimer:
     """Measures wall-clock and CPU time from its creation until `report_and_exit`."""
 
     def __init__(self) -> None:
@@ -72,23 +72,23 @@ class CostMeter:
         os._exit(0)
 
 
-def run_blocking_benchmark(make_driver: Callable[[int], BlockingDriver]) -> None:
-    """Run the operation from the command line, one call at a time. Print "ready" on the first line
-    and the results on the second."""
+def run_blocking_benchmark(make_driver: Callable[[int], BlockingClientDriver]) -> None:
+    """Run the operation specified on the command line, one call at a time. Print "ready" on the
+    first line of output and the results on the second."""
     client = make_driver(int(sys.argv[1]))
     print("ready", flush=True)
     if sys.argv[2] == "watch":
         prefix, after, events = sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
-        meter = CostMeter()
+        meter = WallAndCpuTimer()
         for number, _ in enumerate(client.watch_prefix(prefix, after), 1):
             if number == events // WARM_UP_DIVISOR:
-                meter = CostMeter()
+                meter = WallAndCpuTimer()
             if number == events:
                 meter.report_and_exit(events - events // WARM_UP_DIVISOR)
         raise SystemExit("the watch ended early")
     operation = _make_blocking_operation(client, sys.argv[2])
     _repeat_for(operation, WARM_UP_SECONDS)
-    meter = CostMeter()
+    meter = WallAndCpuTimer()
     meter.report_and_exit(_repeat_for(operation, float(sys.argv[3])))
 
 
@@ -101,7 +101,7 @@ def _repeat_for(operation: Callable[[], None], seconds: float) -> int:
     return completed
 
 
-def _make_blocking_operation(client: BlockingDriver, name: str) -> Callable[[], None]:
+def _make_blocking_operation(client: BlockingClientDriver, name: str) -> Callable[[], None]:
     numbers = count()
 
     def put() -> None:
@@ -115,12 +115,12 @@ def _make_blocking_operation(client: BlockingDriver, name: str) -> Callable[[], 
     return {"put": put, "get": get}[name]
 
 
-def run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> None:
-    """Run the operation from the command line, with `CALLS_IN_FLIGHT` concurrent calls."""
+def run_async_benchmark(make_driver: Callable[[int], AsyncClientDriver]) -> None:
+    """Run the operation specified on the command line, with `CALLS_IN_FLIGHT` concurrent calls."""
     asyncio.run(_run_async_benchmark(make_driver))
 
 
-async def _run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> None:
+async def _run_async_benchmark(make_driver: Callable[[int], AsyncClientDriver]) -> None:
     client = make_driver(int(sys.argv[1]))
     print("ready", flush=True)
     if sys.argv[2] == "watch":
@@ -138,26 +138,28 @@ async def _run_async_benchmark(make_driver: Callable[[int], AsyncDriver]) -> Non
         nonlocal completed
         await asyncio.sleep(WARM_UP_SECONDS)
         completed = 0
-        meter = CostMeter()
+        meter = WallAndCpuTimer()
         await asyncio.sleep(float(sys.argv[3]))
         meter.report_and_exit(completed)
 
     await asyncio.gather(measure_and_exit(), *(repeat_operation() for _ in range(CALLS_IN_FLIGHT)))
 
 
-async def _measure_watch(client: AsyncDriver, prefix: str, after: int, events: int) -> None:
-    meter = CostMeter()
+async def _measure_watch(client: AsyncClientDriver, prefix: str, after: int, events: int) -> None:
+    meter = WallAndCpuTimer()
     seen = 0
     async for _ in client.watch_prefix(prefix, after):
         seen += 1
         if seen == events // WARM_UP_DIVISOR:
-            meter = CostMeter()
+            meter = WallAndCpuTimer()
         if seen == events:
             meter.report_and_exit(events - events // WARM_UP_DIVISOR)
     raise SystemExit("the watch ended early")
 
 
-async def _make_async_operation(client: AsyncDriver, name: str) -> Callable[[], Awaitable[None]]:
+async def _make_async_operation(
+    client: AsyncClientDriver, name: str
+) -> Callable[[], Awaitable[None]]:
     numbers = count()
 
     async def put() -> None:

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 import etcd3aio
 from etcd3aio.kv import prefix_range_end
 
-from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncClientDriver, KeyValue, run_async_benchmark
 
 
-class Etcd3aioDriver(AsyncDriver):
+class Etcd3aioDriver(AsyncClientDriver):
     def __init__(self, port: int) -> None:
         self._client = etcd3aio.Etcd3Client([f"127.0.0.1:{port}"])
         self._connected = False

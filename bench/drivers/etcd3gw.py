@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import etcd3gw
 
-from bench.drivers.driver_harness import BlockingDriver, KeyValue, run_blocking_benchmark
+from bench.drivers.driver_harness import BlockingClientDriver, KeyValue, run_blocking_benchmark
 
 
-class Etcd3gwDriver(BlockingDriver):
+class Etcd3gwDriver(BlockingClientDriver):
     def __init__(self, port: int) -> None:
         self._client = etcd3gw.client("127.0.0.1", port)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from bench.drivers.driver_harness import AsyncDriver, KeyValue, run_async_benchmark
+from bench.drivers.driver_harness import AsyncClientDriver, KeyValue, run_async_benchmark
 from kvorum import AsyncClient
 
 
-class KvorumAsyncDriver(AsyncDriver):
+class KvorumAsyncDriver(AsyncClientDriver):
     def __init__(self, port: int) -> None:
         self._client = AsyncClient(f"127.0.0.1:{port}")
 

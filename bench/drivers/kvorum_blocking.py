@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bench.drivers.driver_harness import BlockingDriver, KeyValue, run_blocking_benchmark
+from bench.drivers.driver_harness import BlockingClientDriver, KeyValue, run_blocking_benchmark
 from kvorum import Client
 
 
-class KvorumBlockingDriver(BlockingDriver):
+class KvorumBlockingDriver(BlockingClientDriver):
     def __init__(self, port: int) -> None:
         self._client = Client(f"127.0.0.1:{port}")
 

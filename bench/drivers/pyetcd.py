@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pyetcd
 
-from bench.drivers.driver_harness import BlockingDriver, KeyValue, run_blocking_benchmark
+from bench.drivers.driver_harness import BlockingClientDriver, KeyValue, run_blocking_benchmark
 
 
-class PyetcdDriver(BlockingDriver):
+class PyetcdDriver(BlockingClientDriver):
     def __init__(self, port: int) -> None:
         self._client = pyetcd.client("127.0.0.1", port)
 

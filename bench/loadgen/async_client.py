@@ -9,7 +9,12 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from bench.loadgen.grpc_client import RpcError
-from bench.loadgen.http2_connection import UNAVAILABLE, Http2Connection, ResponseBody, StreamFailure
+from bench.loadgen.http2_connection import (
+    UNAVAILABLE,
+    BufferingResponseSink,
+    Http2Connection,
+    StreamFailure,
+)
 from bench.loadgen.http2_frames import (
     build_request_headers,
     encode_stateless_headers,
@@ -54,8 +59,8 @@ class BidiStream:
 
 
 class AsyncGrpcClient(asyncio.Protocol):
-    """A client on one connection. ``error`` is empty until the connection or a bidirectional stream
-    ends, and then holds the reason."""
+    """A client that uses a single connection. ``error`` is initially empty. When the connection or
+    a bidirectional stream ends, it is set to the reason."""
 
     def __init__(self, port: int) -> None:
         self.connection = Http2Connection()
@@ -63,7 +68,7 @@ class AsyncGrpcClient(asyncio.Protocol):
         self.error = ""
         self._authority = f"127.0.0.1:{port}"
         self._blocks: dict[str, bytes] = {}
-        self._pending: dict[int, tuple[ResponseBody, CompletionCallback]] = {}
+        self._pending: dict[int, tuple[BufferingResponseSink, CompletionCallback]] = {}
         self._transport: asyncio.Transport | None = None
         self._flush_scheduled = False
         self._loop = asyncio.get_running_loop()
@@ -96,7 +101,7 @@ class AsyncGrpcClient(asyncio.Protocol):
         if self.error:
             on_done(b"", StreamFailure(0, UNAVAILABLE, self.error))
             return
-        body = ResponseBody()
+        body = BufferingResponseSink()
         stream = self.connection.send_unary_request(self.get_header_block(path), message, body)
         self._pending[stream] = (body, on_done)
         self.flush_soon()

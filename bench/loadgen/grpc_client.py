@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
-from bench.loadgen.http2_connection import ResponseBody, StreamFailure
+from bench.loadgen.http2_connection import BufferingResponseSink, StreamFailure
 from bench.loadgen.http2_frames import build_request_headers, encode_stateless_headers
-from bench.loadgen.socket_loop import Channel, EpollLoop, LoadError
+from bench.loadgen.socket_loop import EpollLoop, Http2SocketChannel, LoadError
 from bench.loadgen.tls_and_auth import get_auth_token
 from kvorum.pb import etcdserverpb as pb
 
@@ -50,7 +50,7 @@ class RpcCall:
 
     __slots__ = ("body", "ended_at", "failure", "started_at", "stream")
 
-    def __init__(self, stream: int, body: ResponseBody) -> None:
+    def __init__(self, stream: int, body: BufferingResponseSink) -> None:
         self.stream = stream
         self.body = body
         self.failure: StreamFailure | None = None
@@ -69,10 +69,11 @@ class RpcCall:
 
 
 class GrpcClient:
-    """A client with its own connection. Use `call` to block, or `start_call` with a `EpollLoop`."""
+    """A client with its own connection. Use `call` for a blocking call, or `start_call` together
+    with an `EpollLoop` for a non-blocking one."""
 
     def __init__(self, port: int) -> None:
-        self.channel = Channel(port)
+        self.channel = Http2SocketChannel(port)
         self._authority = f"127.0.0.1:{port}"
         self._token = get_auth_token(port)
         self._calls: dict[int, RpcCall] = {}
@@ -83,13 +84,15 @@ class GrpcClient:
             self._loop.close()
         self.channel.close()
 
-    def start_call(self, path: str, request: Message, body: ResponseBody | None = None) -> RpcCall:
+    def start_call(
+        self, path: str, request: Message, body: BufferingResponseSink | None = None
+    ) -> RpcCall:
         """Queue a call. The caller must flush and poll the channel, and call `complete_calls`."""
-        call = self.open_stream(path, ResponseBody() if body is None else body)
+        call = self.open_stream(path, BufferingResponseSink() if body is None else body)
         self.channel.connection.send_message(call.stream, request.SerializeToString(), end=True)
         return call
 
-    def open_stream(self, path: str, body: ResponseBody) -> RpcCall:
+    def open_stream(self, path: str, body: BufferingResponseSink) -> RpcCall:
         """Queue the headers of a call. The caller writes the messages."""
         block = encode_stateless_headers(build_request_headers(path, self._authority, self._token))
         stream = self.channel.connection.open_stream(block, body)

@@ -1,9 +1,10 @@
-"""The client side of an HTTP/2 connection, without I/O: bytes in, finished streams out.
+"""The client side of an HTTP/2 connection. It does no I/O: the caller passes in the received bytes
+and gets back the streams that have finished.
 
-This favors speed over generality: a response costs one struct read and one dictionary lookup per
-frame. Every header block is still validated. Results are cached by the block's bytes, and only new
-blocks go through the HPACK decoder. The cache is cleared whenever the decoder's dynamic table
-changes, because the same bytes may then mean something else.
+The code favors speed over generality: a response costs one struct read and one dictionary lookup
+per frame. Every header block is still validated, but the result is cached with the block's bytes as
+the key, so only new blocks go through the HPACK decoder. The cache is cleared whenever the
+decoder's dynamic table changes, because the same bytes may then mean something else.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from bench.loadgen import http2_frames
 from bench.loadgen.http2_frames import DATA, END_HEADERS, END_STREAM, HEADERS, MAX_WINDOW
 
 RECEIVE_WINDOW_BYTES: Final = 16 * 2**20
-"""The flow-control window per stream. Smaller unary responses need no window update."""
+"""The flow-control window for each stream. A unary response that is smaller than this needs no
+window update."""
 
 INITIAL_HEADERS: Final = -1
 """Marks the initial headers of a valid response: status 200, gRPC content, no grpc-status yet."""
@@ -55,7 +57,7 @@ class DataSink(Protocol):
     def on_data(self, payload: bytes) -> None: ...
 
 
-class ResponseBody:
+class BufferingResponseSink:
     """A sink that buffers the messages of a response."""
 
     __slots__ = ("_chunks",)

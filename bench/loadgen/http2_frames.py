@@ -128,12 +128,14 @@ def encode_stateless_headers(headers: Sequence[tuple[str, str]]) -> bytes:
     return b"".join(out)
 
 
-class EncodedHeaders:
-    """The header blocks for the first and for subsequent requests to each path.
+class RequestHeaderBlocks:
+    """The encoded headers for each path: one block for the first request, and one for all later
+    requests.
 
-    With ``indexed``, the first request adds its fields to the peer's dynamic table, and later ones
-    only send indexes, as real clients do. Otherwise, all blocks are stateless. Connections can
-    share the blocks if they prime the same paths in the same order.
+    If ``indexed`` is set, the first request adds its fields to the peer's HPACK dynamic table, and
+    later requests send only indexes, as real clients do. Otherwise, the dynamic table is not used.
+    Connections can share the blocks if they send their first requests to the same paths in the same
+    order.
     """
 
     __slots__ = ("first", "subsequent")
@@ -154,9 +156,11 @@ class EncodedHeaders:
 
 
 def build_request_template(block: bytes, size: int) -> tuple[bytes, bytes, bytes]:
-    """Return the bytes before, between and after a unary request's two stream IDs.
+    """Return the three constant parts of an encoded unary request.
 
-    The caller appends the message, which has ``size`` bytes and must fit in one DATA frame.
+    The stream ID occurs in both the HEADERS frame and the DATA frame, so the caller inserts it
+    after the first part and again after the second. The caller then appends the message, which is
+    ``size`` bytes long and must fit in one DATA frame.
     """
     if size + 5 > MAX_FRAME_BYTES:
         raise ValueError(

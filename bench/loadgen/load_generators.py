@@ -11,12 +11,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from bench.loadgen.http2_connection import ResponseBody, StreamFailure
-from bench.loadgen.http2_frames import FRAME_HEADER, EncodedHeaders
+from bench.loadgen.http2_connection import BufferingResponseSink, StreamFailure
+from bench.loadgen.http2_frames import FRAME_HEADER, RequestHeaderBlocks
 from bench.loadgen.request_templates import RequestEncoder, RequestSource
 from bench.loadgen.socket_loop import (
-    Channel,
     EpollLoop,
+    Http2SocketChannel,
     LoadError,
     ResponseWatchdog,
     format_failures,
@@ -49,22 +49,22 @@ class RequestTimings:
         self.streams.clear()
 
 
-class RequestSender:
+class ChannelRequestSender:
     """A channel and the function that encodes its requests."""
 
     __slots__ = ("channel", "make_request", "next_sample_id", "sampled_streams")
 
-    def __init__(self, channel: Channel, make_request: RequestEncoder) -> None:
+    def __init__(self, channel: Http2SocketChannel, make_request: RequestEncoder) -> None:
         self.channel = channel
         self.make_request = make_request
         self.next_sample_id = channel.connection.next_stream_id
         self.sampled_streams: set[int] = set()
 
     def queue_requests(self, requests: int, started_at: float, size: int) -> int:
-        """Queue up to ``requests`` requests as flow control allows, and return their number.
+        """Queue up to ``requests`` requests, as flow control allows. Return how many were queued.
 
-        Each request is a HEADERS frame and a DATA frame of at most ``size`` bytes. The caller must
-        flush the channel.
+        Each request consists of a HEADERS frame and a DATA frame of at most ``size`` bytes. The
+        caller must flush the channel.
         """
         connection = self.channel.connection
         if connection.window < requests * size:
@@ -78,7 +78,7 @@ class RequestSender:
         stream = connection.next_stream_id
         if stream >= self.next_sample_id:
             self.next_sample_id = stream + 2 * VALIDATE_EVERY_NTH
-            connection.sinks[stream] = ResponseBody()
+            connection.sinks[stream] = BufferingResponseSink()
             self.sampled_streams.add(stream)
         data_bytes = 0
         for _ in range(requests):
@@ -86,14 +86,15 @@ class RequestSender:
             append(request)
             start_times[stream] = started_at
             stream += 2
-            # Only DATA payload counts. The first three bytes hold the header block's length.
+            # Only the DATA payload counts toward flow control. The first three bytes of the request
+            # hold the length of its header block.
             data_bytes += len(request) - FRAME_HEADERS_BYTES - from_bytes(request[:3], "big")
         connection.next_stream_id = stream
         connection.window -= data_bytes
         return requests
 
 
-class LoadSession:
+class LoadConnectionGroup:
     """A set of connections that send requests from one source, and the results so far.
 
     ``ok_count`` counts the OK responses, and ``failures`` holds the others. While ``strict`` is
@@ -118,7 +119,7 @@ class LoadSession:
         self._min_response_size = source.min_response_size
         priming_requests = source.get_priming_requests()
         authority = f"127.0.0.1:{ports[0]}"
-        blocks = EncodedHeaders(
+        blocks = RequestHeaderBlocks(
             [path for path, _ in priming_requests],
             authority,
             indexed=indexed,
@@ -126,11 +127,11 @@ class LoadSession:
         )
         self.senders = {}
         for index in range(connections):
-            channel = Channel(ports[index % len(ports)])
+            channel = Http2SocketChannel(ports[index % len(ports)])
             loop.add([channel])
             make_request = source.create_encoder(index, blocks, 1 + 2 * len(priming_requests))
             self._prime_connection(channel, blocks, priming_requests)
-            self.senders[channel.fd] = RequestSender(channel, make_request)
+            self.senders[channel.fd] = ChannelRequestSender(channel, make_request)
             self._received_offset -= channel.connection.received_bytes
 
     def close(self) -> None:
@@ -141,14 +142,14 @@ class LoadSession:
 
     def _prime_connection(
         self,
-        channel: Channel,
-        blocks: EncodedHeaders,
+        channel: Http2SocketChannel,
+        blocks: RequestHeaderBlocks,
         priming_requests: Sequence[tuple[str, bytes]],
     ) -> None:
         """Complete one request per method, which also fills the peer's HPACK table."""
         connection = channel.connection
         for path, message in priming_requests:
-            body = ResponseBody()
+            body = BufferingResponseSink()
             stream = connection.send_unary_request(blocks.first[path], message, body)
             channel.start_times[stream] = _clock()
             self._wait_for_response(channel, stream)
@@ -156,7 +157,7 @@ class LoadSession:
                 raise LoadError(f"{path} did not return exactly one message")
             connection.discard_stream(stream)
 
-    def _wait_for_response(self, channel: Channel, stream: int) -> None:
+    def _wait_for_response(self, channel: Http2SocketChannel, stream: int) -> None:
         watchdog = ResponseWatchdog()
         self.loop.flush_channel(channel)
         while channel.start_times:
@@ -173,8 +174,8 @@ class LoadSession:
         """The number of requests in flight."""
         return sum(len(sender.channel.start_times) for sender in self.senders.values())
 
-    def record_completions(self, sender: RequestSender, done: list[int], now: float) -> int:
-        """Record the completed and failed requests, and return their number."""
+    def record_completions(self, sender: ChannelRequestSender, done: list[int], now: float) -> int:
+        """Record the requests that have completed or failed, and return how many there were."""
         channel = sender.channel
         pop = channel.start_times.pop
         timings = self.timings
@@ -190,7 +191,7 @@ class LoadSession:
             finished += self._record_failures(channel)
         return finished
 
-    def _record_failures(self, channel: Channel) -> int:
+    def _record_failures(self, channel: Http2SocketChannel) -> int:
         failures = channel.connection.failures
         self.failures += failures
         for failure in failures:
@@ -202,11 +203,11 @@ class LoadSession:
             raise LoadError(format_failures(self.failures))
         return count
 
-    def _check_sampled_responses(self, sender: RequestSender, done: list[int]) -> None:
+    def _check_sampled_responses(self, sender: ChannelRequestSender, done: list[int]) -> None:
         for stream in sender.sampled_streams.intersection(done):
             sender.sampled_streams.remove(stream)
             sink = sender.channel.connection.sinks.pop(stream)
-            assert isinstance(sink, ResponseBody)
+            assert isinstance(sink, BufferingResponseSink)
             messages = sink.parse_messages()
             if len(messages) != 1:
                 raise LoadError(f"received {len(messages)} messages for a unary call")
@@ -236,7 +237,7 @@ def gc_disabled() -> Iterator[None]:
 class ClosedLoopGenerator:
     """Keeps ``depth`` requests in flight on every connection."""
 
-    def __init__(self, load: LoadSession, depth: int) -> None:
+    def __init__(self, load: LoadConnectionGroup, depth: int) -> None:
         self._load = load
         self._free_slots = dict.fromkeys(load.senders, depth)
         self._budget = 0
@@ -299,8 +300,9 @@ class ClosedLoopGenerator:
             self._queue_requests(sender, _clock())
             self._load.loop.flush_channel(sender.channel)
 
-    def _queue_requests(self, sender: RequestSender, now: float) -> None:
-        """Queue as many requests as the free slots, the budget and flow control allow."""
+    def _queue_requests(self, sender: ChannelRequestSender, now: float) -> None:
+        """Queue as many requests as possible without exceeding the connection's concurrency limit,
+        the number of requests left to send, or the flow-control window."""
         fd = sender.channel.fd
         count = min(self._free_slots[fd], self._budget)
         sent = sender.queue_requests(count, now, self._load.source.max_request_size)
@@ -335,7 +337,7 @@ class OpenLoopGenerator:
     during it. ``send_delays`` records how late each request was actually sent.
     """
 
-    def __init__(self, load: LoadSession, rate: float) -> None:
+    def __init__(self, load: LoadConnectionGroup, rate: float) -> None:
         if rate <= 0:
             raise ValueError("the rate must be positive")
         self._load = load
@@ -347,7 +349,7 @@ class OpenLoopGenerator:
         self._due_count = 0
         self._started_at = 0.0
         self.send_delays: list[float] = []
-        self.on_other_channel: Callable[[Channel, list[int]], None] | None = None
+        self.on_other_channel: Callable[[Http2SocketChannel, list[int]], None] | None = None
 
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None

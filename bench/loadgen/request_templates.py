@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, Protocol
 
 from bench.loadgen import grpc_client
-from bench.loadgen.http2_frames import EncodedHeaders, build_request_template
+from bench.loadgen.http2_frames import RequestHeaderBlocks, build_request_template
 from bench.loadgen.socket_loop import LoadError
 from kvorum.pb import etcdserverpb as pb
 
@@ -31,21 +31,22 @@ VALUE: Final = bytes(Random(1).choices(range(32, 127), k=256))
 
 
 class RequestSource(Protocol):
-    """Produces the requests of one workload.
+    """Produces the requests for one workload.
 
-    ``max_request_size`` and ``min_response_size`` count DATA bytes. The latter applies to
-    successful responses.
+    ``max_request_size`` and ``min_response_size`` are measured in bytes of DATA payload.
+    ``min_response_size`` applies only to successful responses.
     """
 
     max_request_size: int
     min_response_size: int
 
     def get_priming_requests(self) -> Sequence[tuple[str, bytes]]:
-        """Return a harmless (path, message) per method, to send first on every connection."""
+        """Return one harmless request for each method, as a (path, message) pair. These requests
+        are sent first on every connection, to fill the server's HPACK table."""
         ...
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         """Return the request encoder for a connection whose next stream ID is ``first_stream``."""
         ...
@@ -82,7 +83,7 @@ class TemplateRequestSource:
         return [(self.path, self._priming_message)]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         lead, middle, body = build_request_template(
             blocks.subsequent[self.path], self.max_request_size - 5
@@ -122,7 +123,7 @@ class ConstantRequestSource:
         return [(self.path, self._message)]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         lead, middle, body = build_request_template(
             blocks.subsequent[self.path], self.max_request_size - 5
@@ -157,7 +158,7 @@ class MixedReadWriteSource:
         return [*self._reads.get_priming_requests(), *self._writes.get_priming_requests()]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         read = self._reads.create_encoder(channel_index, blocks, first_stream)
         write = self._writes.create_encoder(channel_index, blocks, first_stream)
@@ -180,7 +181,7 @@ class MixedReadWriteSource:
 
 
 class BulkPutSource:
-    """Produces transactions that put ``puts`` new keys each. A transaction must fit in one
+    """Produces transactions that each write ``puts`` new keys. A transaction must fit in one
     frame."""
 
     def __init__(
@@ -199,7 +200,7 @@ class BulkPutSource:
         return [(grpc_client.TXN, b"")]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         lead, middle, body = build_request_template(
             blocks.subsequent[grpc_client.TXN], self.max_request_size - 5
@@ -247,7 +248,7 @@ class CompareAndSwapSource:
         return [(grpc_client.TXN, before + _encode_varint(2**40) + after)]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         block = blocks.subsequent[grpc_client.TXN]
         keys = self._keys
@@ -285,9 +286,10 @@ def _encode_varint(value: int) -> bytes:
 
 
 def _build_cas_template(compare: bytes, success: bytes, version_size: int) -> tuple[bytes, bytes]:
-    """Return the bytes of a TxnRequest before and after a version of ``version_size`` bytes.
+    """Return the two parts of an encoded TxnRequest that surround the expected key version. The
+    caller inserts the version, which is ``version_size`` bytes long.
 
-    Compare.version (field 4) is the last field of the compare.
+    Compare.version (field 4) is the last field of the Compare message.
     """
     size = len(compare) + 1 + version_size
     return b"\x0a" + _encode_varint(size) + compare + b"\x20", success
@@ -308,7 +310,8 @@ def shuffled_key_numbers(keys: int) -> Iterator[bytes]:
 def make_put_source(
     prefix: bytes, value: bytes = VALUE, key_numbers: Iterator[bytes] | None = None
 ) -> TemplateRequestSource:
-    """Return a source of puts to distinct keys, each made of ``prefix`` and 12 digits."""
+    """Return a request source that writes distinct keys. Each key consists of ``prefix`` and 12
+    digits."""
     message = pb.PutRequest(key=prefix + PLACEHOLDER, value=value).SerializeToString()
     priming_message = pb.PutRequest(key=b"prime", value=value).SerializeToString()
     key_numbers = key_numbers or sequential_key_numbers()
@@ -322,7 +325,8 @@ def make_put_source(
 
 
 def make_random_get_source(prefix: bytes, keys: int, size: int) -> TemplateRequestSource:
-    """Return a source of linearizable gets of ``keys`` numbered keys with ``size``-byte values."""
+    """Return a request source that makes linearizable reads of numbered keys in random order.
+    ``keys`` is the number of keys, and ``size`` is the expected size of each value in bytes."""
     message = pb.RangeRequest(key=prefix + PLACEHOLDER).SerializeToString()
     priming_message = pb.RangeRequest(key=prefix + b"%012d" % 0).SerializeToString()
     return TemplateRequestSource(
@@ -338,7 +342,7 @@ def make_random_get_source(prefix: bytes, keys: int, size: int) -> TemplateReque
 def make_single_key_get_source(
     key: bytes, size: int, *, serializable: bool
 ) -> ConstantRequestSource:
-    """Return a source of gets of one key, whose value has ``size`` bytes."""
+    """Return a request source that repeatedly reads one key, whose value is ``size`` bytes long."""
     message = pb.RangeRequest(key=key, serializable=serializable).SerializeToString()
     return ConstantRequestSource(
         grpc_client.RANGE, message, check=make_range_checker(1, size), min_response_size=size
@@ -346,7 +350,8 @@ def make_single_key_get_source(
 
 
 def make_range_source(prefix: bytes, keys: int, size: int) -> ConstantRequestSource:
-    """Return a source of range requests for all ``keys`` keys under a prefix."""
+    """Return a request source that reads all keys under a prefix. ``keys`` is the expected number
+    of keys."""
     request = pb.RangeRequest(key=prefix, range_end=grpc_client.prefix_range_end(prefix))
     check = make_range_checker(keys, size)
     return ConstantRequestSource(
@@ -366,7 +371,8 @@ def check_put_response(message: bytes) -> None:
 
 
 def make_range_checker(keys: int, size: int) -> Callable[[bytes], None]:
-    """Return a function that checks a response for ``keys`` values of ``size`` bytes each."""
+    """Return a function that checks whether a response contains ``keys`` values, each ``size``
+    bytes long."""
 
     def check_range_response(message: bytes) -> None:
         response = pb.RangeResponse.FromString(message)

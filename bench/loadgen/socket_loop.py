@@ -20,7 +20,7 @@ class LoadError(Exception):
     """Raised when failed, missing or incorrect responses invalidate a run."""
 
 
-class Channel:
+class Http2SocketChannel:
     """A socket, its HTTP/2 connection state, and the start times of the requests in flight.
 
     ``start_times`` maps stream IDs to ``time.perf_counter()`` values.
@@ -84,14 +84,14 @@ class EpollLoop:
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
-        self.channels: dict[int, Channel] = {}
+        self.channels: dict[int, Http2SocketChannel] = {}
 
-    def add(self, channels: Iterable[Channel]) -> None:
+    def add(self, channels: Iterable[Http2SocketChannel]) -> None:
         for channel in channels:
             self.channels[channel.fd] = channel
             self._epoll.register(channel.fd, select.EPOLLIN)
 
-    def remove(self, channel: Channel) -> None:
+    def remove(self, channel: Http2SocketChannel) -> None:
         """Unregister a channel without closing it."""
         if self.channels.pop(channel.fd, None) is not None:
             self._epoll.unregister(channel.fd)
@@ -107,7 +107,7 @@ class EpollLoop:
         """Wait until a channel is ready or time is up. Uses select for sub-millisecond timeouts."""
         return bool(select.select([self._epoll], [], [], max(0.0, seconds))[0])
 
-    def poll(self, timeout: float) -> list[tuple[Channel, list[int]]]:
+    def poll(self, timeout: float) -> list[tuple[Http2SocketChannel, list[int]]]:
         """Wait up to ``timeout`` seconds, and read from the channels that are ready.
 
         Return those channels with their finished streams. The caller must flush them.
@@ -123,7 +123,7 @@ class EpollLoop:
                 self.update_write_interest(channel)
         return ready
 
-    def update_write_interest(self, channel: Channel) -> None:
+    def update_write_interest(self, channel: Http2SocketChannel) -> None:
         """Poll a channel for writability only while it has a backlog. Call this after a flush."""
         has_backlog = bool(channel.backlog)
         if has_backlog != channel.awaiting_writable:
@@ -131,7 +131,7 @@ class EpollLoop:
             mask = select.EPOLLIN | (select.EPOLLOUT if has_backlog else 0)
             self._epoll.modify(channel.fd, mask)
 
-    def flush_channel(self, channel: Channel) -> None:
+    def flush_channel(self, channel: Http2SocketChannel) -> None:
         """Flush a channel, and arrange to send any backlog when the socket becomes writable."""
         channel.flush()
         if channel.backlog or channel.awaiting_writable:

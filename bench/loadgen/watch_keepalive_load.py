@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from bench.loadgen import grpc_client
-from bench.loadgen.http2_connection import ResponseBody
+from bench.loadgen.http2_connection import BufferingResponseSink
 from bench.loadgen.http2_frames import (
-    EncodedHeaders,
+    RequestHeaderBlocks,
     add_grpc_prefix,
     build_request_headers,
     build_request_template,
@@ -18,7 +18,7 @@ from bench.loadgen.http2_frames import (
     encode_stateless_headers,
     split_grpc_messages,
 )
-from bench.loadgen.load_generators import LoadSession, RequestTimings, gc_disabled
+from bench.loadgen.load_generators import LoadConnectionGroup, RequestTimings, gc_disabled
 from bench.loadgen.request_templates import (
     KEY_DIGITS,
     PLACEHOLDER,
@@ -27,8 +27,8 @@ from bench.loadgen.request_templates import (
     check_put_response,
 )
 from bench.loadgen.socket_loop import (
-    Channel,
     EpollLoop,
+    Http2SocketChannel,
     LoadError,
     ResponseWatchdog,
     format_failures,
@@ -42,9 +42,9 @@ _CARRY_BYTES: Final = len(EVENT_MARKER) + KEY_DIGITS - 1
 _clock = time.perf_counter
 
 
-class TaggedPutSource:
-    """Produces puts whose values contain a marker and a sequence number, to identify their
-    events."""
+class SequenceNumberedPutSource:
+    """Produces put requests whose values contain a marker and a sequence number, so that each watch
+    event can be matched to the put that caused it."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._keys = keys
@@ -63,7 +63,7 @@ class TaggedPutSource:
         return [(grpc_client.PUT, self._encode_put(b"prime", b""))]
 
     def create_encoder(
-        self, channel_index: int, blocks: EncodedHeaders, first_stream: int
+        self, channel_index: int, blocks: RequestHeaderBlocks, first_stream: int
     ) -> RequestEncoder:
         lead, middle, body = build_request_template(
             blocks.subsequent[grpc_client.PUT], self.max_request_size - 5
@@ -97,7 +97,8 @@ class _WatchEventScanner:
         self._carry = b""
 
     def on_data(self, payload: bytes) -> None:
-        # The carried bytes are shorter than a full match, so no event is counted twice.
+        # The bytes carried over from the previous payload are too short to contain a full match, so
+        # no event is counted twice.
         chunk = self._carry + payload
         self._carry = chunk[-_CARRY_BYTES:]
         numbers = _EVENT_PATTERN.findall(chunk)
@@ -108,8 +109,8 @@ class _WatchEventScanner:
 class WatchFanOutLoad:
     """Writes to ``keys``, each of which has ``watchers`` watchers.
 
-    At most ``window`` puts may have undelivered events. Latency is recorded for every event, from
-    sending the put to receiving the event.
+    ``window`` limits the number of puts whose events have not all been delivered yet. Latency is
+    recorded for every event, from sending the put to receiving the event.
     """
 
     def __init__(
@@ -122,9 +123,9 @@ class WatchFanOutLoad:
         self._event_count = 0
         self._send_times: dict[bytes, float] = {}
         self._latencies: list[float] = []
-        self._watch_channels: dict[int, Channel] = {}
-        self._source = TaggedPutSource(keys)
-        self._load = LoadSession(self.loop, [port], 10, self._source, indexed)
+        self._watch_channels: dict[int, Http2SocketChannel] = {}
+        self._source = SequenceNumberedPutSource(keys)
+        self._load = LoadConnectionGroup(self.loop, [port], 10, self._source, indexed)
         self._senders = list(self._load.senders.values())
         self._next_sender = 0
         self._create_watches([key for key in keys for _ in range(watchers)])
@@ -137,7 +138,7 @@ class WatchFanOutLoad:
     ) -> None:
         """Create the watches, spread over several connections with ``streams`` streams each."""
         for number in range(connections):
-            channel = Channel(self._port)
+            channel = Http2SocketChannel(self._port)
             self.loop.add([channel])
             self._watch_channels[channel.fd] = channel
             for stream in range(streams):
@@ -145,12 +146,12 @@ class WatchFanOutLoad:
                 if stream_keys:
                     self._open_watch_stream(channel, stream_keys)
 
-    def _open_watch_stream(self, channel: Channel, keys: Sequence[bytes]) -> None:
+    def _open_watch_stream(self, channel: Http2SocketChannel, keys: Sequence[bytes]) -> None:
         block = encode_stateless_headers(
             build_request_headers(grpc_client.WATCH, f"127.0.0.1:{self._port}")
         )
         connection = channel.connection
-        body = ResponseBody()
+        body = BufferingResponseSink()
         stream = connection.open_stream(block, body)
         for key in keys:
             create = pb.WatchCreateRequest(key=key)
@@ -253,7 +254,7 @@ class LeaseKeepAliveLoad:
             build_request_headers(grpc_client.LEASE_KEEPALIVE, f"127.0.0.1:{port}")
         )
         for ids in leases:
-            channel = Channel(port)
+            channel = Http2SocketChannel(port)
             self.loop.add([channel])
             self._streams[channel.fd] = _KeepAliveStream(channel, block, ids)
 
@@ -303,7 +304,7 @@ class LeaseKeepAliveLoad:
 class _KeepAliveStream:
     """One keepalive stream. ``channel.start_times`` is keyed by lease ID instead of stream ID."""
 
-    def __init__(self, channel: Channel, block: bytes, leases: Sequence[int]) -> None:
+    def __init__(self, channel: Http2SocketChannel, block: bytes, leases: Sequence[int]) -> None:
         self.channel = channel
         self._buffer = b""
         self._received: list[bytes] = []

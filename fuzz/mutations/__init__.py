@@ -1,6 +1,6 @@
 """Injected bugs that the fuzzer must detect. Only unusual requests trigger them."""
 
 from fuzz.mutations import regressions, synthetic_bugs
-from fuzz.mutations.registry import MUTATIONS, Mutation
+from fuzz.mutations.registry import MUTATIONS, InjectableBug
 
-__all__ = ["MUTATIONS", "Mutation", "regressions", "synthetic_bugs"]
+__all__ = ["MUTATIONS", "InjectableBug", "regressions", "synthetic_bugs"]

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 Injector = Callable[[], None]
 
 
-class Mutation(NamedTuple):
-    """An injectable bug. `inject` patches the calling process, and `seed` detects the bug
-    quickly."""
+class InjectableBug(NamedTuple):
+    """A bug that can be injected. `inject` patches the calling process. `seed` is a random seed
+    with which the fuzzer finds the bug quickly."""
 
     name: str
     target: str
@@ -20,14 +20,14 @@ class Mutation(NamedTuple):
     inject: Injector
 
 
-MUTATIONS: Final[dict[str, Mutation]] = {}
+MUTATIONS: Final[dict[str, InjectableBug]] = {}
 
 
 def register_mutation(name: str, target: str, seed: int = 1) -> Callable[[Injector], Injector]:
     """Register the decorated function as a mutation, with its docstring as the description."""
 
     def register(inject: Injector) -> Injector:
-        MUTATIONS[name] = Mutation(
+        MUTATIONS[name] = InjectableBug(
             name, target, seed, " ".join((inject.__doc__ or "").split()), inject
         )
         return inject

@@ -20,7 +20,7 @@ from kvorum.http2.server import ServerCall, memory_budget
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
 from kvorum.member.api.rpc import unary
-from kvorum.member.mvcc.index.file_identity import DatabaseIdentity
+from kvorum.member.mvcc.index.file_identity import DatabaseIndexPairing
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.consensus import raftnode
@@ -34,9 +34,9 @@ from kvorum.sidecar.insight import field_visibility
 
 @register_mutation("any-index", target="files", seed=48)
 def _accept_any_index() -> None:
-    """The index of another database is accepted if the last record is the same."""
+    """An index built for a different database is accepted if both end with the same record."""
     patch_attribute(
-        DatabaseIdentity, "matches_index", lambda _: lambda self, index_id, write_count: True
+        DatabaseIndexPairing, "matches_index", lambda _: lambda self, index_id, write_count: True
     )
     # The full check of small databases at startup would hide the bug.
     patch_attribute(startup_check, "SMALL_FILE_ROWS", lambda _: -1)
@@ -128,7 +128,7 @@ def _leak_command_line() -> None:
 
 @register_mutation("join-token-reusable", target="secrets", seed=9)
 def _keep_used_join_tokens_valid() -> None:
-    """A join token can still log in after a machine has joined with it."""
+    """A join token remains valid after a machine has used it to join the cluster."""
     patch_everywhere(join_approval, "revoke_join_token", lambda client, user: None)
 
 
@@ -155,7 +155,7 @@ def _remove_global_memory_limit() -> None:
 
 @register_mutation("canceled-calls-leaked", target="floods", seed=19232)
 def _leak_canceled_calls() -> None:
-    """A canceled task keeps its request in a reference cycle, and nothing counts or collects it."""
+    """Canceled requests leak through a reference cycle and are not counted as used memory."""
 
     def spawn_handler(self: TaskManager, caller: Any, work: Any) -> Any:
         async def run_and_report_errors() -> None:
@@ -182,14 +182,14 @@ def _allow_unlimited_downloads() -> None:
 
 @register_mutation("no-batch-work-limit", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
-    """Work is limited per write, but not per batch."""
+    """The cost of each write is limited, but the total cost of a batch of writes is not."""
     patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)
     patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
 
 
 @register_mutation("watches-close-at-once", target="floods", seed=7934)
 def _close_watches_at_once() -> None:
-    """All watches of a closed stream are removed in one step."""
+    """When a stream closes, all of its watches are removed at once, blocking the event loop."""
 
     def discard_all(hub: WatchHub, stream: WatchStream) -> None:
         while stream.watchers:
@@ -206,7 +206,7 @@ def _remove_field_count_limit() -> None:
 
 @register_mutation("proxy-rewrites-at-once", target="proxy", seed=582)
 def _remove_proxy_rewrite_limits() -> None:
-    """The proxy adds its namespace to any number of operations without yielding."""
+    """The proxy blocks its event loop while it adds the namespace to a very large request."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
     patch_attribute(message_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
     patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
@@ -214,7 +214,7 @@ def _remove_proxy_rewrite_limits() -> None:
 
 @register_mutation("proxy-shares-logins", target="proxy", seed=747)
 def _remove_proxy_login_limit() -> None:
-    """The proxy forwards all logins at once, so they share one client's queue on the member."""
+    """The proxy forwards unlimited logins, which the member queues as if one client sent them."""
     patch_attribute(proxy, "MAX_PASSWORD_CALLS", lambda _: sys.maxsize)
 
 

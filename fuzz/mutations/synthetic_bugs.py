@@ -1,4 +1,5 @@
-"""Bugs that Kvorum never had, modeled on those that clients have exploited."""
+"""Artificial bugs that Kvorum never had. They are modeled on real bugs that clients have
+exploited."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.authn.password_hashing import PasswordHasher
 from kvorum.member.server.consensus import proposer
-from kvorum.member.server.consensus.message_filter import MessageFilter
+from kvorum.member.server.consensus.message_filter import RaftMessageValidator
 from kvorum.member.server.kv.txn_compares import CompareEvaluator
 
 
@@ -50,7 +51,7 @@ def _crash_on_non_ascii_key() -> None:
 
 @register_mutation("apply-crash", target="grpc")
 def _crash_on_inverted_range_delete() -> None:
-    """Deleting an inverted range crashes every member."""
+    """Deleting a range that ends before it starts crashes every member."""
 
     def wrap_original(delete_range: Any) -> Any:
         def buggy_delete_range(self: StateMachine, request: Any) -> Any:
@@ -110,7 +111,7 @@ def _hash_passwords_on_event_loop() -> None:
 
 @register_mutation("wrong-compare-result", target="grpc")
 def _match_any_version_of_missing_key() -> None:
-    """A missing key satisfies any comparison with a nonzero version."""
+    """Comparing the version of a missing key with any nonzero number always succeeds."""
 
     def wrap_original(holds: Any) -> Any:
         def buggy_compare(self: Any, compare: Any) -> Any:
@@ -138,7 +139,7 @@ def _corrupt_empty_values() -> None:
 @register_mutation("forged-message", target="peers", seed=233)
 def _accept_forged_raft_messages() -> None:
     """Raft messages are accepted without validation, whoever sends them."""
-    patch_attribute(MessageFilter, "accept", lambda _: lambda self, message: True)
+    patch_attribute(RaftMessageValidator, "accept", lambda _: lambda self, message: True)
 
 
 @register_mutation("websocket-fragment-crash", target="websocket")

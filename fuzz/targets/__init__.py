@@ -10,9 +10,9 @@ from fuzz.targets.grpc import AuthenticatedGrpcTarget, GrpcTarget
 from fuzz.targets.http1 import Http1Target
 from fuzz.targets.http2_frames import Http2Target
 from fuzz.targets.json_gateway import JsonGatewayTarget
-from fuzz.targets.mixed_cluster_replication import ReplicationTarget
+from fuzz.targets.mixed_cluster_replication import MixedClusterReplicationTarget
 from fuzz.targets.peer_port import PeerPortTarget
-from fuzz.targets.request_bursts import BurstTarget
+from fuzz.targets.request_bursts import RequestBurstTarget
 from fuzz.targets.request_floods import ClientFloodTarget, PeerFloodTarget, ProxyFloodTarget
 from fuzz.targets.secret_leaks import SecretLeakTarget
 from fuzz.targets.terminal_escapes import TerminalEscapeTarget
@@ -26,9 +26,9 @@ _ALL_TARGETS: Final[tuple[FuzzTarget, ...]] = (
     WebSocketTarget(),
     Http1Target(),
     PeerPortTarget(),
-    ReplicationTarget(),
+    MixedClusterReplicationTarget(),
     CorruptFilesTarget(),
-    BurstTarget(),
+    RequestBurstTarget(),
     ClientFloodTarget(),
     ProxyFloodTarget(),
     PeerFloodTarget(),

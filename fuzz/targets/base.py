@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Protocol
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.base import FixtureConfig, FuzzFixture
 from fuzz.fuzz_case import FuzzCase
 
@@ -17,4 +17,4 @@ class FuzzTarget(Protocol):
 
     def create_fixture(self, directory: Path, config: FixtureConfig) -> FuzzFixture: ...
 
-    def generate_case(self, choices: ChoiceSource) -> FuzzCase: ...
+    def generate_case(self, choices: ReplayableRandomSource) -> FuzzCase: ...

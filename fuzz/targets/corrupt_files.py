@@ -1,4 +1,4 @@
-"""Runs member startup and kvorumutl on corrupt, swapped or forged files."""
+"""Starts members and runs kvorumutl commands on corrupt, swapped or forged files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.data_dir import (
     FULL_BACKUP_GLOB,
     DataDirFixture,
@@ -59,8 +59,8 @@ UNRELATED_CONTENTS: Final = (
 )
 CORRUPTION_MODES: Final = ("cut off", "flipped", "zeros", "foreign")
 SWAPPED: Final = "swapped with another member's"
-"""Not used for the WAL or the database, because the member would wait for the other one's
-cluster."""
+"""The WAL and the database are never swapped, because the member would then wait for the cluster
+that the other member belongs to."""
 DAY_OFFSETS: Final = (0, -1, 1, -400, 27_000)
 """Backup dates relative to today. Clocks can be wrong, and file names can be forged."""
 BOMB_BYTES: Final = 1 << 30
@@ -107,13 +107,15 @@ class CorruptFileCase:
         file.write_bytes(self.corrupt_data(file.read_bytes(), other.read_bytes()))
         result = server.run_command(*self.command)
         if not self.command and result.code is not None and result.code < 0:
-            # Some corrupt pages crash LMDB; the next start reports why.
+            # Some corrupt pages crash LMDB. Start the member again, so that it can report the cause
+            # of the crash.
             result = server.run_command()
         actual = server.get_resulting_data(self.command, result)
         return result, self._must_preserve_data() and actual not in (None, expected)
 
     def _must_preserve_data(self) -> bool:
-        """Return whether the data must match the original. LMDB files have no checksums."""
+        """Return whether the resulting data must match the original. Corruption inside an LMDB file
+        is exempt, because LMDB has no checksums to detect it."""
         return (
             self.file == INDEX_FILE
             if self.mode == SWAPPED
@@ -132,8 +134,8 @@ class CorruptFileCase:
 
 @dataclass(frozen=True, slots=True)
 class ForgedBackupCase:
-    """An attacker with append-only access adds a full backup to the archive, which is then
-    restored."""
+    """An attacker with append-only access adds a forged full backup to the archive. The operator
+    then restores from that archive."""
 
     content: str
     day_offset: int
@@ -144,8 +146,8 @@ class ForgedBackupCase:
     signed: bool
     """Whether the forged backup carries a signature copied from a real one."""
     allow_unsigned: bool
-    """Whether the operator also restores unsigned backups. If so, the attacker may control the
-    restored data, but must not be able to exhaust memory."""
+    """Whether the operator allows unsigned backups to be restored. If so, it is acceptable for the
+    attacker to control the restored data, but not to exhaust memory."""
 
     @property
     def description(self) -> str:
@@ -214,7 +216,7 @@ class CorruptFilesTarget:
     name = "files"
     create_fixture = DataDirFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FuzzCase:
         if choices.percent_chance(30):
             content = choices.pick(("another database", "a bomb", "nothing"))
             day_offset, revisions_ahead = choices.pick(DAY_OFFSETS), choices.int_below(10)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
 
@@ -18,7 +18,8 @@ RANGE_BODY: Final = b'{"key":"YQ=="}'
 
 @dataclass(frozen=True, slots=True)
 class CrossOriginCase:
-    """A request from a page at `origin` that addresses the member as `host`."""
+    """A request from a web page that was loaded from `origin`. `host` is the host name that the
+    page uses to reach the member."""
 
     origin: str
     host: str
@@ -53,7 +54,7 @@ class CrossOriginCase:
         return self._build_http_case(2379).format_reproducer()
 
 
-def generate_cross_origin_case(choices: ChoiceSource) -> CrossOriginCase:
+def generate_cross_origin_case(choices: ReplayableRandomSource) -> CrossOriginCase:
     origin = choices.pick(LOCAL_HOSTS if choices.percent_chance(30) else UNTRUSTED_HOSTS)
     return CrossOriginCase(
         origin, origin if origin and choices.percent_chance(70) else choices.pick(LOCAL_HOSTS)

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError
 
 from fuzz import message_generator, protobuf_encoder
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.auth_server_pair import AuthServerPairFixture
-from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.auth_server_pair import AuthKvorumEtcdFixture
+from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
 from fuzz.known_differences import Outcome, grpc_outcomes_match
 from fuzz.server_processes import Server
 from fuzz.targets.rpc_selection import pick_rpc
@@ -76,7 +76,7 @@ def _normalize_reply(path: str, reply: RpcResult) -> Outcome:
 
 class GrpcTarget:
     name = "grpc"
-    create_fixture = ServerPairFixture
+    create_fixture = KvorumEtcdPairFixture
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class GrpcTarget:
         self._anomaly_percent = anomaly_percent
         self._malformed = malformed
 
-    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> GrpcCase:
         rpc = pick_rpc(choices)
         message = protobuf_encoder.encode_message(
             choices,
@@ -98,11 +98,12 @@ class GrpcTarget:
 
 
 class AuthenticatedGrpcTarget(GrpcTarget):
-    """Fuzzes gRPC with authentication enabled, as users with various permissions."""
+    """Fuzzes gRPC with authentication enabled. Requests are sent on behalf of users with various
+    permissions."""
 
     name = "users"
-    create_fixture = AuthServerPairFixture
+    create_fixture = AuthKvorumEtcdFixture
 
-    def generate_case(self, choices: ChoiceSource) -> GrpcCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> GrpcCase:
         user = choices.pick(("", *USERS))
         return replace(super().generate_case(choices), user=user)

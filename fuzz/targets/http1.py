@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
 from fuzz.fuzz_case import FuzzCase
 from fuzz.targets.cross_origin import generate_cross_origin_case
 from fuzz.targets.http1_case import ClientCloseMode, Http1Case
@@ -25,7 +25,8 @@ VERBS: Final = ("GET", "POST", "HEAD", "OPTIONS", "PUT", "DELETE", "PRI", "CONNE
 MAX_TYPED_PATH_LENGTH: Final = 1_000
 """Only paths short enough to be typed by hand are sent with bare line feeds."""
 COMPARED_VERB_COUNT: Final = 6
-"""How many of the first `VERBS` are compared with etcd. Servers may treat the rest differently."""
+"""Responses are compared with etcd's only for this many methods at the start of `VERBS`. The
+servers are allowed to handle the remaining methods differently."""
 EXTRA_HEADERS: Final = (
     *("Content-Length: 0", "Content-Length: -1", "Content-Length: 5", "Transfer-Encoding: x"),
     *("Transfer-Encoding: chunked", "Expect: 100-continue", "Connection: close", "Host: b"),
@@ -36,9 +37,9 @@ EXTRA_HEADERS: Final = (
 
 class Http1Target:
     name = "http"
-    create_fixture = ServerPairFixture
+    create_fixture = KvorumEtcdPairFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FuzzCase:
         if choices.percent_chance(5):
             return generate_cross_origin_case(choices)
         path = choices.pick(GATEWAY_PATHS if choices.percent_chance(30) else PATHS)

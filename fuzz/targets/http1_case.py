@@ -1,4 +1,4 @@
-"""A case that sends raw bytes on one connection, shared by the HTTP/1.1 targets."""
+"""A case that sends raw bytes on one connection. All HTTP/1.1 targets use this kind of case."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Http1Case:
         ):
             return ""
         if not isinstance(expected, str) and is_malformed(expected):
-            return f"malformed / accepted\n{expected}\n{actual}"  # same signature for any result
+            return f"malformed / accepted\n{expected}\n{actual}"  # report all of these as one bug
         return (
             f"{_summarize_response(expected)} / {_summarize_response(actual)}\n{expected}\n{actual}"
         )

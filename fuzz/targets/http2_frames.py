@@ -32,8 +32,8 @@ from bench.loadgen.http2_frames import (
 )
 from fuzz import message_generator, protobuf_encoder
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.auth_server_pair import AuthServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.auth_server_pair import AuthKvorumEtcdFixture
 from fuzz.server_processes import Server
 from fuzz.targets.duplex_socket_io import send_and_receive
 from fuzz.targets.rpc_selection import pick_rpc
@@ -88,7 +88,8 @@ class Http2Case:
         return "goes on" if FINAL_PING_ACK in received else "ended"
 
     def describe_mismatch(self, expected: str, actual: str) -> str:
-        """Report no mismatch, because servers may differ in what they tolerate."""
+        """Never report a mismatch, because the servers are allowed to differ in which frames they
+        tolerate."""
         return ""
 
     def format_reproducer(self) -> str:
@@ -120,9 +121,9 @@ FrameBuilder = Callable[[int], bytes]
 
 class Http2Target:
     name = "frames"
-    create_fixture = AuthServerPairFixture
+    create_fixture = AuthKvorumEtcdFixture
 
-    def generate_case(self, choices: ChoiceSource) -> Http2Case:
+    def generate_case(self, choices: ReplayableRandomSource) -> Http2Case:
         parts = [encode_settings({}) if not choices.percent_chance(3) else b""]
         stream, budget = 1, MAX_CASE_BYTES
         for _ in range(1 + choices.int_below(8)):
@@ -136,7 +137,7 @@ class Http2Target:
         return Http2Case(choices.split_randomly(b"".join(parts), 20))
 
 
-def _generate_call(choices: ChoiceSource) -> FrameBuilder:
+def _generate_call(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a complete or partial request."""
     rpc = pick_rpc(choices)
     message = add_grpc_prefix(
@@ -154,13 +155,13 @@ def _generate_call(choices: ChoiceSource) -> FrameBuilder:
     )
 
 
-def _generate_reset_call(choices: ChoiceSource) -> FrameBuilder:
+def _generate_reset_call(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a request that is immediately reset."""
     call, code = _generate_call(choices), choices.int_below(20).to_bytes(4, "big")
     return lambda stream: call(stream) + encode_frame(RST_STREAM, 0, stream, code)
 
 
-def _generate_failed_login(choices: ChoiceSource) -> FrameBuilder:
+def _generate_failed_login(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a login with the wrong password."""
     block = encode_stateless_headers(build_request_headers("/etcdserverpb.Auth/Authenticate", "a"))
     message = add_grpc_prefix(b"\x0a\x04root\x12\x02no")
@@ -170,34 +171,34 @@ def _generate_failed_login(choices: ChoiceSource) -> FrameBuilder:
     )
 
 
-def _generate_ping(choices: ChoiceSource) -> FrameBuilder:
+def _generate_ping(choices: ReplayableRandomSource) -> FrameBuilder:
     return _make_constant_builder(encode_frame(PING, 0, 0, b"12345678"))
 
 
-def _generate_tiny_data_frame(choices: ChoiceSource) -> FrameBuilder:
+def _generate_tiny_data_frame(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a DATA frame of zero or one bytes that leaves its stream open."""
     return _make_constant_builder(
         encode_frame(DATA, 0, 1 + choices.int_below(5), b"\0"[: choices.int_below(2)])
     )
 
 
-def _generate_settings(choices: ChoiceSource) -> FrameBuilder:
+def _generate_settings(choices: ReplayableRandomSource) -> FrameBuilder:
     values = 0, 1, 65_535, 2**31 - 1, 2**32 - 1
     return _make_constant_builder(encode_settings({choices.int_below(8): choices.pick(values)}))
 
 
-def _generate_window_update(choices: ChoiceSource) -> FrameBuilder:
+def _generate_window_update(choices: ReplayableRandomSource) -> FrameBuilder:
     return _make_constant_builder(
         encode_window_update(choices.int_below(5), choices.pick((1, 0, 2**31 - 1, 2**32 - 1)))
     )
 
 
-def _generate_invalid_header_block(choices: ChoiceSource) -> FrameBuilder:
+def _generate_invalid_header_block(choices: ReplayableRandomSource) -> FrameBuilder:
     block = choices.pick(INVALID_HEADER_BLOCKS)
     return lambda stream: encode_frame(HEADERS, END_HEADERS, stream, block)
 
 
-def _generate_continuation_flood(choices: ChoiceSource) -> FrameBuilder:
+def _generate_continuation_flood(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a header block that never ends."""
     times = choices.pick((1, 10, 1000))
     return lambda stream: (
@@ -206,7 +207,7 @@ def _generate_continuation_flood(choices: ChoiceSource) -> FrameBuilder:
     )
 
 
-def _generate_random_frame(choices: ChoiceSource) -> FrameBuilder:
+def _generate_random_frame(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a frame with a random type, flags and payload."""
     kind = choices.pick((PRIORITY, PUSH_PROMISE, GOAWAY, SETTINGS, DATA, HEADERS, 77))
     payload = bytes(choices.int_below(256) for _ in range(choices.pick((0, 4, 5, 8, 20))))
@@ -215,7 +216,7 @@ def _generate_random_frame(choices: ChoiceSource) -> FrameBuilder:
     )
 
 
-def _generate_garbage(choices: ChoiceSource) -> FrameBuilder:
+def _generate_garbage(choices: ReplayableRandomSource) -> FrameBuilder:
     return _make_constant_builder(
         choices.pick((b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 9, PREFACE))
     )

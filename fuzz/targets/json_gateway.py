@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fuzz import json_encoder, message_generator
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
 from fuzz.targets.http1_case import IDLE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Http1Case
 from fuzz.targets.rpc_selection import pick_rpc
 from kvorum.member.api.method_table import MethodSpec, StreamingKind
@@ -12,13 +12,15 @@ from kvorum.member.api.method_table import MethodSpec, StreamingKind
 
 class JsonGatewayTarget:
     name = "json"
-    create_fixture = ServerPairFixture
+    create_fixture = KvorumEtcdPairFixture
 
-    def generate_case(self, choices: ChoiceSource) -> Http1Case:
+    def generate_case(self, choices: ReplayableRandomSource) -> Http1Case:
         return generate_gateway_request(choices, pick_rpc(choices, gateway=True))
 
 
-def generate_gateway_request(choices: ChoiceSource, rpc: MethodSpec, user: str = "") -> Http1Case:
+def generate_gateway_request(
+    choices: ReplayableRandomSource, rpc: MethodSpec, user: str = ""
+) -> Http1Case:
     """Generate a POST request for `rpc`, sent as `user` if the fixture has authentication
     enabled."""
     body = json_encoder.encode_body(
@@ -34,7 +36,7 @@ def generate_gateway_request(choices: ChoiceSource, rpc: MethodSpec, user: str =
     return Http1Case(pieces, timeout=timeout, user=user)
 
 
-def encode_chunked_request(choices: ChoiceSource, headers: str, body: bytes) -> bytes:
+def encode_chunked_request(choices: ReplayableRandomSource, headers: str, body: bytes) -> bytes:
     """Encode a request with chunked transfer encoding."""
     parts = [b"%x\r\n%b\r\n" % (len(piece), piece) for piece in choices.split_randomly(body, 50)]
     return b"".join((headers.encode(), b"Transfer-Encoding: chunked\r\n\r\n", *parts, b"0\r\n\r\n"))

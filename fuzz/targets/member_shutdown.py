@@ -11,14 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.data_dir import DataDirFixture
 from fuzz.fixtures.data_dir_cache import PUTS_PER_TXN, build_put_txns
 from tests.harness.grpc_client import GrpcClient
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 KEY_COUNTS: Final = (0, 1_000, 45_000)
-"""A member flushes its index after about 30,000 changes."""
+"""How many keys to write. The largest count triggers an index flush, which happens after about
+30,000 changes."""
 SHUTDOWN_TIMEOUT_SECONDS: Final = 20.0
 """Time limit for shutdown. A member must not wait for hung subprocesses."""
 POLL_INTERVAL_SECONDS: Final = 0.005
@@ -95,5 +96,5 @@ class _ChildProcessFreezer(threading.Thread):
                 os.kill(pid, signal.SIGKILL)
 
 
-def generate_shutdown_case(choices: ChoiceSource) -> ShutdownCase:
+def generate_shutdown_case(choices: ReplayableRandomSource) -> ShutdownCase:
     return ShutdownCase(choices.pick(KEY_COUNTS), choices.percent_chance(50))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fuzz import protobuf_encoder
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.mixed_cluster import MixedClusterFixture
 from fuzz.fuzz_case import FuzzCase
 from fuzz.targets.grpc import GrpcTarget
@@ -17,11 +17,11 @@ ANOMALY_PERCENT: Final = 40
 MALFORMED_FIELDS: Final = (protobuf_encoder.OVERSIZED_VARINT, *protobuf_encoder.MALFORMED_FIELDS)
 
 
-class ReplicationTarget:
+class MixedClusterReplicationTarget:
     name = "log"
     create_fixture = MixedClusterFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FuzzCase:
         return (
             JsonGatewayTarget().generate_case(choices)
             if choices.percent_chance(20)

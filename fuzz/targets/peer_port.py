@@ -8,8 +8,8 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
 from kvorum.pb import leasepb, raftpb
@@ -84,7 +84,8 @@ class PeerRequestCase:
         return Http1Case((request,), verb, compared=False, use_peer_port=True)
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """Report no mismatch, because servers may differ in what they tolerate from peers."""
+        """Never report a mismatch, because the servers are allowed to differ in which peer requests
+        they tolerate."""
         return ""
 
     def format_reproducer(self) -> str:
@@ -98,9 +99,9 @@ class PeerRequestCase:
 
 class PeerPortTarget:
     name = "peers"
-    create_fixture = ServerPairFixture
+    create_fixture = KvorumEtcdPairFixture
 
-    def generate_case(self, choices: ChoiceSource) -> PeerRequestCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> PeerRequestCase:
         message_type: type[Message] = raftpb.Message
         path = "/raft"
         if not choices.percent_chance(75):

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fuzz import message_generator, protobuf_encoder
 from fuzz.boundary_values import BURST_SIZES, NUMBER_PLACEHOLDER
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.populated_member import PopulatedMemberFixture
 from fuzz.fuzz_case import FuzzCase, MultiStepCase
 from fuzz.server_processes import Server
@@ -22,8 +22,9 @@ MAX_BURST_BYTES: Final = 48 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class BurstCase:
-    """Many concurrent copies of a call, each with its own number in its keys and names."""
+class RequestBurstCase:
+    """Many concurrent copies of the same call. Each copy has a different number inserted into its
+    keys and names."""
 
     call: GrpcCase
     count: int
@@ -56,16 +57,16 @@ class BurstCase:
         return f"{comment}\n{self.call.format_reproducer()}"
 
 
-class BurstTarget:
+class RequestBurstTarget:
     name = "crowd"
     create_fixture = PopulatedMemberFixture
 
-    def generate_case(self, choices: ChoiceSource) -> MultiStepCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> MultiStepCase:
         return MultiStepCase(
             tuple(self._generate_step(choices) for _ in range(1 + choices.int_below(3)))
         )
 
-    def _generate_step(self, choices: ChoiceSource) -> FuzzCase:
+    def _generate_step(self, choices: ReplayableRandomSource) -> FuzzCase:
         user, rpc = choices.pick(("root", "root", "roleless", *USERS)), pick_expensive_rpc(choices)
         if rpc.gateway_paths and choices.percent_chance(30):
             return generate_gateway_request(choices, rpc, user)
@@ -75,6 +76,6 @@ class BurstTarget:
         call = GrpcCase(rpc.path, message, user)
         if rpc.kind is not StreamingKind.UNARY:
             return call
-        return BurstCase(
+        return RequestBurstCase(
             call, min(choices.pick(BURST_SIZES), MAX_BURST_BYTES // (len(message) + 1) + 1)
         )

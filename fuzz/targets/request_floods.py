@@ -1,5 +1,5 @@
-"""Floods: one request, repeated on many connections by a client that compresses it, cancels it,
-never completes it, or never reads the responses."""
+"""Floods a server by repeating one request on many connections. The client may also compress the
+requests, cancel them, leave them incomplete, or never read the responses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from bench.loadgen.http2_frames import (
 from fuzz import message_generator, protobuf_encoder
 from fuzz.boundary_values import LARGE_PREFIX, MANY_PREFIX
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.flooded_member import MemberFloodFixture, ProxyFloodFixture
 from fuzz.targets.rpc_selection import pick_expensive_rpc
 from kvorum.common.key_ranges import get_prefix_range_end
@@ -45,11 +45,12 @@ from kvorum.pb.wire_encoding import encode_delimited
 
 CONNECTION_COUNTS: Final = (1, 3, 30, 300)
 REPEAT_COUNTS: Final = (1, 30, 1_000, 200_000)
-"""Requests per connection, time permitting."""
+"""How many requests to send on each connection, unless the flood's time runs out first."""
 DURATIONS_SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
 STREAM_DURATION_FACTOR: Final = 3
-"""Multiplies the duration of a single-stream flood. Its watches accumulate until the stream ends,
-and a slow machine cannot create 200,000 of them within `DURATIONS_SECONDS`."""
+"""A flood that sends all of its requests on one stream runs this many times longer. The goal is to
+accumulate 200,000 watches on the stream, and a slow machine cannot create that many within
+`DURATIONS_SECONDS`."""
 LARGE_REQUEST_BYTES: Final = 1_400_000
 """Just below the maximum request size."""
 BATCH_BYTES: Final = 1 << 16
@@ -68,7 +69,7 @@ _PEER_PATHS: Final = (
 Batch = bytes | memoryview
 
 
-class ClientBehavior(Enum):
+class FloodClientBehavior(Enum):
     """What the client does with each request."""
 
     READS = "reads the responses"
@@ -79,21 +80,24 @@ class ClientBehavior(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FloodCase:
-    """A flood of one request to a gRPC, JSON gateway or peer `path`.
+    """Repeatedly sends one request to `path`, which is a gRPC method, a JSON gateway endpoint or a
+    peer endpoint.
 
-    The largest floods of a bidirectional method send all requests on one stream per connection.
+    If the method is bidirectional and the repeat count is very high, each connection sends all of
+    its requests on a single stream.
     """
 
     path: str
     body: bytes
     user: str = ""
-    behavior: ClientBehavior = ClientBehavior.READS
+    behavior: FloodClientBehavior = FloodClientBehavior.READS
     connections: int = 1
     repeats: int = 1
     seconds: float = 1.0
     is_compressed: bool = False
     accepts_raw_format: bool = False
-    """Whether a request to the peer port accepts Kvorum's own format for databases."""
+    """Whether a request to the peer port declares that the sender can receive a database in
+    Kvorum's own format."""
 
     @property
     def description(self) -> str:
@@ -137,10 +141,10 @@ class FloodCase:
             ]
             factor = STREAM_DURATION_FACTOR if self._uses_one_stream else 1
             deadline = time.monotonic() + self.seconds * factor
-            reads = self.behavior is not ClientBehavior.IGNORES
+            reads = self.behavior is not FloodClientBehavior.IGNORES
             while time.monotonic() < deadline:
                 transferred = sum(sender.send_and_receive(reads=reads) for sender in senders)
-                if self.behavior is ClientBehavior.CANCELS or not transferred:
+                if self.behavior is FloodClientBehavior.CANCELS or not transferred:
                     time.sleep(CANCEL_DELAY_SECONDS)
 
     def _generate_grpc_batches(self, token: str) -> Iterator[Batch]:
@@ -153,7 +157,7 @@ class FloodCase:
         block = encode_stateless_headers(fields + [("grpc-encoding", "gzip")] * self.is_compressed)
         message = _encode_grpc_message(self.body, self.is_compressed)
         per_batch = min(self.repeats, 1 + BATCH_BYTES // max(len(self.body), 256))
-        is_complete = self.behavior is not ClientBehavior.STOPS_SHORT
+        is_complete = self.behavior is not FloodClientBehavior.STOPS_SHORT
         if self._uses_one_stream:
             yield encode_frame(HEADERS, END_HEADERS, 1, block)
             for _ in range(self.repeats // per_batch):
@@ -168,7 +172,7 @@ class FloodCase:
                 )
                 for stream in streams
             )
-            if self.behavior is ClientBehavior.CANCELS:
+            if self.behavior is FloodClientBehavior.CANCELS:
                 yield b"".join(
                     encode_frame(RST_STREAM, 0, stream, _CANCEL_ERROR_CODE) for stream in streams
                 )
@@ -177,14 +181,14 @@ class FloodCase:
         verb = "GET" if self.path in ("/kvorum/database", "/members/hashkv") else "POST"
         lines = (f"{verb} {self.path} HTTP/1.1", "Host: 127.0.0.1", *headers, "X-Server-From: 1")
         header_block = "\r\n".join((*lines, f"Content-Length: {len(self.body)}", "", "")).encode()
-        if self.behavior is ClientBehavior.STOPS_SHORT:
+        if self.behavior is FloodClientBehavior.STOPS_SHORT:
             yield header_block
             yield memoryview(self.body)[:-1]
             return
         for _ in range(self.repeats):
             yield header_block
             yield self.body
-            if self.behavior is ClientBehavior.CANCELS:
+            if self.behavior is FloodClientBehavior.CANCELS:
                 yield _DISCONNECT
 
 
@@ -213,7 +217,7 @@ class _FloodConnection:
             transferred = self._sock.send(self._unsent) if self._unsent else 0
             self._unsent = self._unsent[transferred:]
         except OSError:
-            pass  # the socket is full, or was closed
+            pass  # the send buffer is full, or the connection was closed
         try:
             return transferred + (len(self._sock.recv(1 << 20)) if reads else 0)
         except OSError:
@@ -243,7 +247,7 @@ def _encode_data_frames(stream: int, data: bytes, *, end: bool) -> bytes:
 # Request generators
 
 
-def _pick_key_range(choices: ChoiceSource, large_prefix: bytes) -> dict[str, Any]:
+def _pick_key_range(choices: ReplayableRandomSource, large_prefix: bytes) -> dict[str, Any]:
     """Pick a range that covers one, several or all of the large values, or many small ones."""
     first = large_prefix + b"000000"
     ranges = (
@@ -256,7 +260,7 @@ def _pick_key_range(choices: ChoiceSource, large_prefix: bytes) -> dict[str, Any
     return {"key": key, "range_end": end}
 
 
-def _generate_large_read(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
+def _generate_large_read(choices: ReplayableRandomSource, large_prefix: bytes) -> tuple[str, bytes]:
     """Return a small request that reads a lot of data."""
     keys = _pick_key_range(choices, large_prefix)
     read = pb.RangeRequest(**keys, serializable=choices.percent_chance(30))
@@ -279,14 +283,16 @@ def _generate_large_read(choices: ChoiceSource, large_prefix: bytes) -> tuple[st
             (
                 "Election/Observe",
                 pb.RangeRequest(key=large_prefix[:-1]),
-            ),  # its first field is the name
+            ),  # the server parses the key (field 1) as the election name
             ("Maintenance/Snapshot", pb.SnapshotRequest()),
         )
     )
     return name, request.SerializeToString()
 
 
-def _generate_large_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
+def _generate_large_request(
+    choices: ReplayableRandomSource, large_prefix: bytes
+) -> tuple[str, bytes]:
     """Return a request with one long field, or with very many short ones."""
     filler = b"x" * choices.pick((LARGE_REQUEST_BYTES, 30_000))
     return choices.pick(
@@ -305,8 +311,10 @@ def _generate_large_request(choices: ChoiceSource, large_prefix: bytes) -> tuple
     )
 
 
-def _generate_small_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
-    """Return a request that is expensive only in large numbers."""
+def _generate_small_request(
+    choices: ReplayableRandomSource, large_prefix: bytes
+) -> tuple[str, bytes]:
+    """Return a request that is cheap on its own, but expensive when it is sent many times."""
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a"))
     name, request = choices.pick(
         (
@@ -322,7 +330,9 @@ def _generate_small_request(choices: ChoiceSource, large_prefix: bytes) -> tuple
     return name, request.SerializeToString()
 
 
-def _generate_any_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[str, bytes]:
+def _generate_any_request(
+    choices: ReplayableRandomSource, large_prefix: bytes
+) -> tuple[str, bytes]:
     rpc = pick_expensive_rpc(choices)
     if rpc.service.endswith((".Auth", ".Cluster")):  # these could lock out the well-behaved user
         rpc = METHODS["/etcdserverpb.KV/Range"]
@@ -331,12 +341,12 @@ def _generate_any_request(choices: ChoiceSource, large_prefix: bytes) -> tuple[s
     )
 
 
-def _generate_flood(choices: ChoiceSource, path: str, body: bytes) -> FloodCase:
+def _generate_flood(choices: ReplayableRandomSource, path: str, body: bytes) -> FloodCase:
     return FloodCase(
         path,
         body,
         choices.pick(("root", "root", "root", "")),
-        choices.pick(list(ClientBehavior)),
+        choices.pick(list(FloodClientBehavior)),
         choices.pick(CONNECTION_COUNTS),
         choices.pick(REPEAT_COUNTS),
         choices.pick(DURATIONS_SECONDS),
@@ -344,7 +354,7 @@ def _generate_flood(choices: ChoiceSource, path: str, body: bytes) -> FloodCase:
     )
 
 
-def _generate_grpc_flood(choices: ChoiceSource, large_prefix: bytes) -> FloodCase:
+def _generate_grpc_flood(choices: ReplayableRandomSource, large_prefix: bytes) -> FloodCase:
     generators = (
         _generate_large_read,
         _generate_large_read,
@@ -357,7 +367,7 @@ def _generate_grpc_flood(choices: ChoiceSource, large_prefix: bytes) -> FloodCas
     return _generate_flood(choices, path, body)
 
 
-def _generate_json_flood(choices: ChoiceSource) -> FloodCase:
+def _generate_json_flood(choices: ReplayableRandomSource) -> FloodCase:
     keys = {
         name: base64.b64encode(key).decode()
         for name, key in _pick_key_range(choices, LARGE_PREFIX).items()
@@ -380,7 +390,7 @@ class ClientFloodTarget:
     name = "floods"
     create_fixture = MemberFloodFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FloodCase:
         return (
             _generate_json_flood(choices)
             if choices.percent_chance(20)
@@ -392,7 +402,7 @@ class ProxyFloodTarget:
     name = "proxy"
     create_fixture = ProxyFloodFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FloodCase:
         # The proxy's namespace supplies the rest of the prefix.
         return _generate_grpc_flood(choices, b"/")
 
@@ -401,12 +411,13 @@ class PeerFloodTarget:
     name = "peer-floods"
     create_fixture = MemberFloodFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FloodCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FloodCase:
         size = choices.pick((0, 1_000_000, 60_000_000))
         start, unit = choices.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
         path = choices.pick(_PEER_PATHS)
         if size < LARGE_REQUEST_BYTES and not path.startswith("/raft"):
-            # The largest body that is parsed.
+            # Stay within the body size limit, so that the server parses the body instead of
+            # rejecting it.
             size = min(size, MAX_NON_RAFT_BODY_BYTES - len(start))
         flood = _generate_flood(choices, path, start + unit * (size // len(unit)))
         return replace(flood, accepts_raw_format=choices.percent_chance(70))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from kvorum.member.api.method_table import METHODS, MethodSpec
 
 EXCLUDED_METHODS: Final = frozenset(
@@ -18,7 +18,8 @@ EXCLUDED_METHODS: Final = frozenset(
         "Snapshot",
     )
 )
-"""Methods that cannot be called repeatedly on two servers with comparable results."""
+"""Methods that are excluded because calling them repeatedly would not give comparable results on
+the two servers."""
 
 COMPARED_RPCS: Final = tuple(rpc for rpc in METHODS.values() if rpc.name not in EXCLUDED_METHODS)
 KV_RPCS: Final = tuple(rpc for rpc in COMPARED_RPCS if rpc.service == "etcdserverpb.KV")
@@ -27,12 +28,13 @@ TXN_RPCS: Final = tuple(rpc for rpc in KV_RPCS if rpc.name == "Txn")
 INSIGHT_RPCS: Final = tuple(rpc for rpc in COMPARED_RPCS if rpc.service == "insightpb.Insight")
 
 
-def pick_rpc(choices: ChoiceSource, gateway: bool = False) -> MethodSpec:
-    """Pick an RPC. Half of the time, choose from the KV service, which has the most to test."""
+def pick_rpc(choices: ReplayableRandomSource, gateway: bool = False) -> MethodSpec:
+    """Pick an RPC. Half of the time, choose from the KV service, because it has the most behavior
+    to test."""
     candidates = KV_RPCS if choices.percent_chance(50) else COMPARED_RPCS
     return choices.pick([rpc for rpc in candidates if rpc.gateway_paths or not gateway])
 
 
-def pick_expensive_rpc(choices: ChoiceSource) -> MethodSpec:
+def pick_expensive_rpc(choices: ReplayableRandomSource) -> MethodSpec:
     """Pick a potentially expensive RPC, favoring KV requests and dashboard queries."""
     return choices.pick(choices.pick((KV_RPCS, TXN_RPCS, INSIGHT_RPCS, COMPARED_RPCS)))

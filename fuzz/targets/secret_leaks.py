@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.secret_leak_cluster import (
     GUEST_USER,
     SEARCH_LOCATIONS,
     SecretLeakFixture,
-    SecretSearchCase,
+    SecretLeakSearchCase,
 )
 from fuzz.fuzz_case import FuzzCase
 from fuzz.targets.grpc import GrpcCase
@@ -28,7 +28,7 @@ class SecretLeakTarget:
     name = "secrets"
     create_fixture = SecretLeakFixture
 
-    def generate_case(self, choices: ChoiceSource) -> FuzzCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> FuzzCase:
         user = choices.pick((GUEST_USER, GUEST_USER, ""))
         if choices.percent_chance(10):
             request = (
@@ -36,7 +36,7 @@ class SecretLeakTarget:
             )
             return Http1Case((request.encode(),), "GET", user=user)
         if choices.percent_chance(3):
-            return SecretSearchCase(choices.pick(SEARCH_LOCATIONS))
+            return SecretLeakSearchCase(choices.pick(SEARCH_LOCATIONS))
         rpc = pick_expensive_rpc(choices)
         if rpc.gateway_paths and choices.percent_chance(30):
             return generate_gateway_request(choices, rpc, user)

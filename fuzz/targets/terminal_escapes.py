@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.base import FixtureConfig
 from fuzz.fixtures.data_dir import ProcessResult, describe_abnormal_exit
 from fuzz.fuzz_case import FuzzCase, Violation
@@ -27,9 +27,10 @@ COMMANDS: Final = (
     *(("undo", "", "--at=1"), ("history", "", "--after=1"), ("tree",), ("events",), ("doctor",)),
     *(("tree", "--depth=1"), ("export",), ("export", "--as=yaml"), ("top", "--once")),
 )
-"""Excludes the etcdctl-compatible commands, which print keys and values verbatim."""
+"""The commands to test. The etcdctl-compatible commands are excluded, because they print keys and
+values verbatim."""
 CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
-"""Characters that a key could use to hide or forge a line of output."""
+"""Characters that an attacker could put in a key to hide or forge a line of output."""
 
 
 class CtlFixture:
@@ -99,7 +100,7 @@ class TerminalEscapeTarget:
     name = "terminal"
     create_fixture = CtlFixture
 
-    def generate_case(self, choices: ChoiceSource) -> TerminalEscapeCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> TerminalEscapeCase:
         writes = []
         for _ in range(1 + choices.int_below(5)):
             rpc = choices.pick(WRITE_RPCS)

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from fuzz import json_encoder, message_generator
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ChoiceSource
-from fuzz.fixtures.server_pair import ServerPairFixture
+from fuzz.choice_source import ReplayableRandomSource
+from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
 from fuzz.known_differences import websocket_responses_match
 from fuzz.server_processes import Server
 from fuzz.targets.duplex_socket_io import IDLE_TIMEOUT_SECONDS, send_and_receive
@@ -26,7 +26,8 @@ HANDSHAKE: Final = (
 REPEAT_COUNTS: Final = (1, 2, 20, 1_000, 100_000)
 MAX_CASE_BYTES: Final = 4 << 20
 MAX_COMPARED_BYTES: Final = 10_000
-"""Larger messages are not compared, because their response may come after the idle timeout."""
+"""If a message is larger than this, the servers' responses are not compared, because they might
+arrive after the idle timeout."""
 TEXT, BINARY, CLOSE, PING = 1, 2, 8, 9
 FINAL, MASKED = 0x80, 0x80
 
@@ -109,7 +110,7 @@ def encode_frame(payload: bytes, first_byte: int = FINAL | TEXT) -> bytes:
     return bytes((first_byte, MASKED | 127)) + size.to_bytes(8, "big") + bytes(4) + payload
 
 
-def encode_message(choices: ChoiceSource, message: bytes) -> bytes:
+def encode_message(choices: ReplayableRandomSource, message: bytes) -> bytes:
     """Encode a message, occasionally fragmented into several frames.
 
     No pings are sent between the fragments, because etcd may stop responding after one.
@@ -126,9 +127,9 @@ def encode_message(choices: ChoiceSource, message: bytes) -> bytes:
 
 class WebSocketTarget:
     name = "websocket"
-    create_fixture = ServerPairFixture
+    create_fixture = KvorumEtcdPairFixture
 
-    def generate_case(self, choices: ChoiceSource) -> WebSocketCase:
+    def generate_case(self, choices: ReplayableRandomSource) -> WebSocketCase:
         rpc = choices.pick(STREAMING_RPCS)
         message = encode_message(
             choices,
@@ -150,7 +151,7 @@ class WebSocketTarget:
         )
 
 
-def _generate_frame(choices: ChoiceSource) -> bytes:
+def _generate_frame(choices: ReplayableRandomSource) -> bytes:
     """Generate a frame of any type, occasionally truncated."""
     payload = choices.pick((b"{}", b"", b"x", b"\xff", b"[" * 1000, b"{" * 100_000, b"\x03\xe8"))
     first_byte = choices.pick(FIRST_BYTES)

@@ -1,8 +1,8 @@
 """Divides the files of ``src/kvorum`` between the distributions ``kvorum`` and ``kvorum-server``.
 
-Both install into the same package. ``kvorum`` has the files that are listed here, and
-``kvorum-server`` has all others, so no file is in both or in neither. The compiled modules always
-belong to the server, including those whose sources belong to the client.
+Both install into the same package. ``kvorum`` contains the files listed here, and ``kvorum-server``
+contains the rest, so every file is in exactly one distribution. Compiled modules always belong to
+the server, even if their source files belong to the client.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ CLIENT_FILES: Final = {
     "embed": "__init__",
     "testing": "__init__ members process_control pytest_plugin",
 }
-"""The client's files by directory, as patterns for their names without the suffix."""
+"""The client's files. Maps each directory to patterns that match file names without their
+extension."""
 
 SERVER_VERSION_FILE: Final = "_server.txt"
 """The file in which the server's wheel records its version, for ``server_install_check.py``."""
 
 
 def is_client_file(file: Path) -> bool:
-    """Return whether a file, relative to ``src/kvorum``, belongs to the client.
+    """Return whether a file belongs to the client. The path is relative to ``src/kvorum``.
 
-    The protobuf stubs do not: they are large, and the client's public API uses none of their types.
+    The protobuf stubs are left out of the client, because they are large and its public API uses
+    none of their types.
     """
     return file.suffix != ".pyi" and any(
         fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
@@ -52,14 +54,14 @@ def is_client_file(file: Path) -> bool:
     )
 
 
-class BuildOwnFiles(build_py):
+class FilteredBuildPyCommand(build_py):
     """Collects the files of the distribution that is being built, and no others."""
 
     def run(self) -> None:
         if self.editable_mode:  # all of src/ is on the path
             return
         package = Path(self.build_lib, "kvorum")
-        rmtree(package, ignore_errors=True)  # setuptools would keep files of an earlier build
+        rmtree(package, ignore_errors=True)  # setuptools would keep files from an earlier build
         super().run()
         is_client = self.distribution.get_name() == "kvorum"
         for path in sorted(package.rglob("*"), reverse=True):  # files before their directory

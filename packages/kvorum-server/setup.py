@@ -1,9 +1,9 @@
 """Builds ``kvorum-server``, and compiles its performance-critical modules with mypyc.
 
-A wheel is compiled only if ``KVORUM_COMPILE=1`` is set, because that takes minutes and downloads
-mypy. Any failure is then an error. ``build_ext`` compiles unless the variable is 0, and falls back
-to the sources if it fails. ``src/kvorum/compiled_modules.py`` decides which of the two a process
-runs.
+Compiling takes minutes and downloads mypy, so a wheel build only does it if ``KVORUM_COMPILE=1`` is
+set. In that case, any compilation failure fails the build. The ``build_ext`` command compiles
+unless the variable is set to 0, and falls back to pure Python on failure. At run time,
+``src/kvorum/compiled_modules.py`` chooses between the compiled and the pure Python modules.
 """
 
 from __future__ import annotations
@@ -93,13 +93,14 @@ LENIENT_MYPY_FLAGS = (
     "--no-warn-return-any",
     "--no-warn-unused-ignores",
 )
-"""Dependencies are not installed when pip builds a wheel. Hiding them from mypy in every build
-ensures that the tests run the same machine code as users do. ``make check`` does the type checking.
-"""
+"""Flags that hide Kvorum's dependencies from mypy. The dependencies are not installed when pip
+builds a wheel, so all other builds hide them too. This ensures that the tests run the same machine
+code as users do. Full type checking is left to ``make check``."""
 
 FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
-"""The speedup comes from cheaper calls, so -O1 is enough and halves the build time. Omitting debug
-information saves another fifth, and profilers still see function names."""
+"""Compiled code is faster mainly because function calls are cheaper, so -O1 is enough, and it
+halves the build time. Omitting debug information cuts the time by another 20%, and profilers can
+still show function names."""
 
 MYPY_REQUIREMENT = "mypy==2.4.1"
 """Must match requirements.lock, because another version may reject code that this one compiles."""
@@ -110,9 +111,9 @@ COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
 def main() -> None:
     os.chdir(ROOT)
     commands: dict[str, type[Command]] = {
-        "build_py": run_path("distributions.py")["BuildOwnFiles"],
+        "build_py": run_path("distributions.py")["FilteredBuildPyCommand"],
         "build_ext": BuildExtensionsCommand,
-        "translate": TranslateToCCommand,
+        "translate": MypycCheckCommand,
     }
     # The build backend runs egg_info to ask what else it has to install.
     requirements = [MYPY_REQUIREMENT] if COMPILE_MODE == "1" and "egg_info" in sys.argv else []
@@ -154,8 +155,8 @@ def _generate_extensions() -> list[Extension]:
 
 
 def _find_missing_build_tool() -> str:
-    """Return the missing build prerequisite, or "". Checking early avoids failing after a
-    minute."""
+    """Return the missing build prerequisite, or "" if there is none. Without this check, the build
+    would run for a minute before failing."""
     compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
     if which(compiler) is None:
         return f"C compiler ({compiler})"
@@ -169,7 +170,7 @@ def _report_compile_failure(reason: str) -> None:
     print(f"not compiled; the package will run from source: {reason}", file=sys.stderr)
 
 
-class TranslateToCCommand(Command):
+class MypycCheckCommand(Command):
     """Checks that mypyc accepts the code, without compiling C. `_generate_extensions` does the
     work."""
 

@@ -1,4 +1,5 @@
-"""The client distribution works without the server installed, and explains how to install it."""
+"""Checks that the client distribution works without the server, and that its error messages explain
+how to install the server."""
 
 from __future__ import annotations
 

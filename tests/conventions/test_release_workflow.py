@@ -15,7 +15,7 @@ WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github/workflows/release.yml").r
 
 
 def get_release_steps(job: str) -> set[str]:
-    """Return the release script's steps that a workflow job runs."""
+    """Return the steps of the release script that are run by a workflow job."""
     commands = "\n".join(step.get("run", "") for step in WORKFLOW_JOBS[job]["steps"])
     return set(" ".join(re.findall(r"scripts/release\.py (.*)", commands)).split())
 

@@ -1,4 +1,4 @@
-"""The threat model's claims refer to tests that exist."""
+"""Checks that every test cited in the threat model exists."""
 
 from __future__ import annotations
 

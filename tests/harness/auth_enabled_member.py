@@ -64,7 +64,7 @@ class AuthEnabledMember:
 async def run_member_with_auth(
     directory: Path, **settings: Any
 ) -> AsyncIterator[AuthEnabledMember]:
-    """Run a member with authentication enabled and the users in `USER_PERMISSIONS`."""
+    """Run a member that has authentication enabled, and create the users in `USER_PERMISSIONS`."""
     async with run_member_with_config(
         make_member_config(directory, **FAST_AUTH_SETTINGS | settings)
     ) as (member, client):

@@ -81,8 +81,8 @@ class CertificateAuthority:
         purposes: Sequence[x509.ObjectIdentifier] = SERVER_AND_CLIENT_AUTH,
         chain: bytes = b"",
     ) -> CertKeyPair:
-        """Issue a certificate and key, in files named after ``file`` or, by default, the common
-        name.
+        """Issue a certificate and key, and save them. The file names are based on ``file``, which
+        defaults to the common name.
 
         The validity period starts ``age`` days ago and lasts ``days`` days. ``chain`` is appended
         to the certificate file.

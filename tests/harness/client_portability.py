@@ -43,16 +43,18 @@ PORTABLE_NAMES: Final = {
 """Names that the client may use from platform-dependent modules. Only add names that exist on both
 Windows and macOS."""
 _UNIX_MODULES: Final = "ctypes curses fcntl grp posix pty pwd readline resource syslog termios tty"
-"""ctypes exists everywhere, but the libraries that it loads do not."""
+"""Standard modules that the client must not import. ctypes is included because the libraries that
+it loads are platform-specific."""
 _UNIX_METHODS: Final = {
     socket.socket: "recvmsg recvmsg_into sendmsg",
     asyncio.SelectorEventLoop: "add_reader add_writer remove_reader remove_writer"
     " add_signal_handler remove_signal_handler create_unix_connection create_unix_server",
 }
-"""The default event loop on Windows has none of these methods."""
+"""Methods that sockets and the default event loop do not support on Windows."""
 _ALLOWED_PACKAGES: Final = {"kvorum", "google", "hpack", *sys.stdlib_module_names}
 _OPTIONAL_PACKAGES: Final = {"msgspec", "opentelemetry"}
-"""Extras, which the client may import on first use, but not while it is loading."""
+"""Optional dependencies. The client is allowed to import them on first use, but not while the
+client itself is being imported."""
 _SERVER_PACKAGES: Final = (
     "kvorum.autocluster",
     "kvorum.cli",
@@ -127,7 +129,8 @@ def _make_import_guard(
 
     def guarded_import(name: str, globals: Any = None, *args: Any, **kwargs: Any) -> ModuleType:
         importer = (globals or {}).get("__name__") or ""
-        # C functions that import a module pass an empty list of names; statements never do.
+        # Do not restrict imports made by C code. They can be recognized by an empty list as
+        # ``fromlist``, which an import statement never passes.
         if not is_client(importer) or args[1:2] == ([],):
             return real_import(name, globals, *args, **kwargs)
         if name in restricted:

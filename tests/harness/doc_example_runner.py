@@ -48,7 +48,7 @@ INSTALL_COMMAND_PATTERN: Final = re.compile(
 VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
 """Output that varies between runs: durations and member IDs."""
 PROXY_PORT_PATTERN: Final = re.compile(r":2379\d\b")
-"""Each of these ports is replaced with a free one."""
+"""Matches the proxy ports in the examples. Each is replaced with a free port."""
 COMMAND_TIMEOUT_SECONDS: Final = 60.0
 INSTALL_TIMEOUT_SECONDS: Final = 400.0
 
@@ -144,7 +144,8 @@ class DocExampleRunner:
         self._last_output = ""
         self._terminals: dict[str, BackgroundShellCommand] = {}
         self._current_terminal = ""
-        """The terminal of the last command, if it has a name."""
+        """The name of the terminal in which the last command ran, or an empty string if the
+        terminal has no name."""
         self._loop = asyncio.Runner()
 
     def close(self) -> None:

@@ -1,6 +1,7 @@
-"""Builds etcd 3.7 and its tools from ``tests/interop/etcd37``, once, in the user's cache.
+"""Builds etcd 3.7 and its tools from ``tests/interop/etcd37``.
 
-``python -m tests.harness.etcd37_build`` prints the path of the server.
+The binaries are kept in the user's cache directory, so they are built only once. ``python -m
+tests.harness.etcd37_build`` prints the path of the server binary.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def can_build_etcd37() -> bool:
 
 
 def is_etcd37_built() -> bool:
-    """Return whether etcd 3.7 is available without a build, which takes minutes."""
+    """Return whether etcd 3.7 has already been built. Building it takes minutes."""
     return bool(os.environ.get(PREBUILT_ENV_VAR)) or (_get_build_dir() / "etcd").exists()
 
 

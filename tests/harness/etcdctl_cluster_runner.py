@@ -102,7 +102,7 @@ class ClusterEtcdctlRunner(EtcdctlRunner):
         return wait_for(try_command, f"final result of {step.args}", timeout=RETRY_TIMEOUT_SECONDS)
 
 
-class ClusterComparator:
+class ClusterEtcdctlComparator:
     """Runs the same commands against two clusters and checks that the outputs match."""
 
     def __init__(self, reference: ClusterEtcdctlRunner, candidate: ClusterEtcdctlRunner) -> None:

@@ -95,7 +95,8 @@ class EtcdctlRunner:
         return [str(self.etcdctl), f"--endpoints={self.member.endpoint}", *expanded_args]
 
     def run_command(self, step: EtcdctlCommand) -> list[CommandOutput]:
-        """Run a command and its ``during`` commands, and return all their outputs."""
+        """Run a command, run the commands in ``step.during`` while it is active, and return the
+        output of each."""
         if not step.during and not step.lines:
             return [self._normalize_result(step, self._run_process(step))]
         return self._run_streaming_command(step)

@@ -1,4 +1,8 @@
-"""Measures work per event loop iteration in function calls, so machine speed does not matter."""
+"""Measures how much work each event loop iteration does.
+
+It counts function calls instead of elapsed time, so the result does not depend on the speed of the
+machine.
+"""
 
 from __future__ import annotations
 

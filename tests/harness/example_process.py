@@ -62,8 +62,9 @@ class ExampleProcess:
 
     def interrupt(self) -> None:
         """Send Ctrl-C, and check that the program exits with KeyboardInterrupt."""
-        # Python loses a KeyboardInterrupt that is raised in a finalizer, and notices a signal that
-        # arrives just before a blocking call only after that call.
+        # Wait until the program is idle, or it might miss the signal. Python discards a
+        # KeyboardInterrupt that is raised in a finalizer. Also, if a signal arrives just before a
+        # blocking call, Python does not handle it until the call returns.
         wait_for(lambda: read_proc_stat(self.process.pid)[0] == "S", "idle program")
         self.process.send_signal(signal.SIGINT)
         try:

@@ -14,7 +14,7 @@ from pathlib import Path
 from kvorum.common.types import MemberID
 from kvorum.member.peer.transport_interface import (
     RemovedMemberError,
-    TransportHost,
+    TransportMemberCallbacks,
     WrongRecipientError,
 )
 from kvorum.member.raft import codec
@@ -30,7 +30,7 @@ class FakeNetwork:
 
     def __init__(self, seed: int = 0) -> None:
         self.loop = asyncio.get_running_loop()
-        self.hosts: dict[MemberID, TransportHost] = {}
+        self.hosts: dict[MemberID, TransportMemberCallbacks] = {}
         self.cut_links: set[tuple[MemberID, MemberID]] = set()
         self.loss = 0.0
         self.delay = 0.0
@@ -66,7 +66,9 @@ class FakePeerTransport:
 
     _file_ids = count()
 
-    def __init__(self, network: FakeNetwork, member: MemberID, host: TransportHost) -> None:
+    def __init__(
+        self, network: FakeNetwork, member: MemberID, host: TransportMemberCallbacks
+    ) -> None:
         self._network = network
         self._id = member
         self._host = host

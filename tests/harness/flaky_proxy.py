@@ -15,8 +15,8 @@ _CHUNK_BYTES: Final = 1 << 16
 class FlakyProxy:
     """Forwards TCP connections to a local port. Settings apply immediately to all connections.
 
-    Each response chunk is delayed by ``delay`` seconds, and breaks the connection with probability
-    ``disconnect_rate``.
+    The proxy delays each chunk of a response by ``delay`` seconds. With probability
+    ``disconnect_rate``, it then sends only half of the chunk and closes the connection.
     """
 
     def __init__(self, target_port: int, seed: int) -> None:

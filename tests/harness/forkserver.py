@@ -103,7 +103,7 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """A process that preloads Kvorum and forks on request. It exits with the test process."""
+    """A process that preloads Kvorum and forks on request. It exits when the test process does."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -238,7 +238,7 @@ def _use_min_bcrypt_cost() -> None:
 def _warm_up_member() -> None:
     """Run a member briefly to trigger lazy imports and fill caches.
 
-    This saves a quarter of the remaining startup time of each forked member.
+    This cuts the startup time of each forked member by a further 25%.
     """
     for name in _LAZY_MODULES:
         import_module(name)
@@ -270,10 +270,11 @@ def load_entry_point(program: str) -> Callable[[], int]:
 
 
 def _fork_sidecar() -> None:
-    """Fork the member's first sidecar before any threads exist. It idles until it is needed.
+    """Fork the member's first sidecar process before the member starts any threads.
 
-    The sidecar's imports would otherwise cost four times as much as starting a forked member.
-    Restarted sidecars, and those of members that were not forked, start normally.
+    The sidecar stays idle until the member needs it. In a new interpreter, its imports alone would
+    cost four times as much as starting a forked member. A sidecar still starts in the normal way if
+    it is restarted, or if its member was not forked.
     """
     from kvorum.common import worker_processes
     from kvorum.member.server.sidecar.supervisor import SIDECAR_MODULE

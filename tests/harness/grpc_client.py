@@ -50,7 +50,8 @@ class RpcMethod(NamedTuple):
 
 
 def make_rpc_method(service: str, name: str, message_prefix: str = "") -> RpcMethod:
-    """Describe a method. Pass ``message_prefix`` if its message types are not named after it."""
+    """Build an `RpcMethod`. Pass ``message_prefix`` if the request and response types are not named
+    after the method."""
     request, response = (
         getattr(pb, f"{message_prefix or name}{suffix}") for suffix in ("Request", "Response")
     )
@@ -143,7 +144,7 @@ class GrpcClient:
     def call_concurrently(
         self, path: str, requests: Sequence[bytes], *, metadata: Sequence[tuple[str, str]] = ()
     ) -> list[RpcResult]:
-        """Make these calls at the same time. The replies are in the order of the requests."""
+        """Send the requests concurrently, and return the results in the same order."""
         call = self._channel.unary_unary(path)
         futures = [
             call.future(request, timeout=CALL_TIMEOUT_SECONDS, metadata=metadata)
@@ -188,8 +189,8 @@ class GrpcClient:
         timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> RpcResult:
-        """Send one request on a stream. Return the first response, or the status if there is
-        none."""
+        """Send one request on a stream, and return the first response. If the stream ends without a
+        response, return its status."""
         call = self._channel.stream_stream(path)(
             iter((request,)), timeout=timeout, metadata=metadata
         )
@@ -213,7 +214,7 @@ class GrpcClient:
 
 
 class BidiStream:
-    """One bidirectional stream; a thread hands each message to ``on_message``."""
+    """A bidirectional stream. A background thread passes each response to ``on_message``."""
 
     def __init__(
         self, channel: grpc.Channel, path: str, metadata: Sequence[tuple[str, str]]
@@ -230,7 +231,8 @@ class BidiStream:
     def start(
         self, on_message: Callable[[bytes], None], on_end: Callable[[RpcResult], None]
     ) -> BidiStream:
-        """Read in the background until the stream ends; both callbacks run on that thread."""
+        """Start a thread that reads responses until the stream ends. Both callbacks run on that
+        thread."""
         self._thread = threading.Thread(
             target=self._read_responses, args=(on_message, on_end), daemon=True
         )

@@ -11,7 +11,7 @@ async def get_sidecar_insight(member: Member) -> InsightService:
     """Return the sidecar's `InsightService` once it has processed all pending reports."""
     sidecar = member.server.sidecar
     if not isinstance(sidecar.launch, InProcessSidecarLauncher):
-        # Normally created on demand.
+        # The launcher is normally created on demand, so it might not exist yet.
         sidecar.launch = InProcessSidecarLauncher(member.server.state.store)
     await sidecar.call("compacting", 0)  # returns only after all earlier reports are processed
     assert isinstance(sidecar.launch, InProcessSidecarLauncher)

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import ANONYMOUS, MemberID
 from kvorum.config import ServerConfig, make_config, parse_urls
 from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.transport_interface import TransportHost
+from kvorum.member.peer.transport_interface import TransportMemberCallbacks
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
@@ -31,8 +31,8 @@ class RequestFailedError(Exception):
         self.code = code
 
 
-class ResponseWaiter:
-    """A fake caller that delivers the response to a future."""
+class FutureBackedCaller:
+    """Stands in for a client's call, and stores the server's response in a future."""
 
     principal = ANONYMOUS
 
@@ -82,11 +82,15 @@ class InProcessNode:
         loop = asyncio.get_running_loop()
         boot_state = await bootstrap(self.config, loop, self.http)
 
-        def make_transport(host: TransportHost) -> FakePeerTransport:
+        def make_transport(host: TransportMemberCallbacks) -> FakePeerTransport:
             return FakePeerTransport(self._network, boot_state.cluster.local, host)
 
         self._server = Server(
-            self.config, MemberMetrics(), boot_state, make_transport=make_transport, http=self.http
+            self.config,
+            MemberMetricGroups(),
+            boot_state,
+            make_transport=make_transport,
+            http=self.http,
         )
         self._server.start()
         return self
@@ -108,18 +112,18 @@ class InProcessNode:
         await self.propose("put", request)
 
     async def propose(self, kind: str, request: Any) -> bytes:
-        waiter = ResponseWaiter()
+        waiter = FutureBackedCaller()
         self.server.consensus.proposer.propose(kind, request, waiter)
         return await waiter.future
 
     async def propose_conf_change(self, change: ConfChange) -> None:
-        waiter = ResponseWaiter()
+        waiter = FutureBackedCaller()
         self.server.consensus.raft.propose_conf_change(change, waiter)
         await waiter.future
 
     async def get(self, key: str) -> str | None:
         """Perform a linearizable read."""
-        waiter = ResponseWaiter()
+        waiter = FutureBackedCaller()
         self.server.consensus.reads.read(lambda _request, caller: caller.reply(b""), None, waiter)
         await waiter.future
         return self.get_local(key)
@@ -161,7 +165,8 @@ class InProcessCluster:
         return node
 
     async def join(self, name: str) -> InProcessNode:
-        """Start a member that has already been added with the URL from `get_peer_url`."""
+        """Start a member that has already been added to the cluster. It must have been added with
+        the peer URL that `get_peer_url` returns."""
         names = [node.name for node in self.running_nodes]
         self.nodes[name] = self._make_node(name, [*names, name], initial_cluster_state="existing")
         return await self.nodes[name].start()
@@ -236,8 +241,8 @@ class InProcessCluster:
         return [node for node in self.running_nodes if node is not leader]
 
     async def wait_for_bootstrap(self) -> None:
-        """Wait until all members have applied the initial entries: member names and cluster
-        version."""
+        """Wait until all members have applied the initial log entries, which set the member names
+        and the cluster version."""
         views = [node.server.state.cluster for node in self.running_nodes]
         await self.wait_until(
             "member names and cluster version",
@@ -282,10 +287,10 @@ def get_error_message(error: type[EtcdError]) -> str:
 
 __all__ = [
     "ClusterMember",
+    "FutureBackedCaller",
     "InProcessCluster",
     "InProcessNode",
     "RequestFailedError",
-    "ResponseWaiter",
     "get_error_message",
     "run_inprocess_cluster",
 ]

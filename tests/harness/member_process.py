@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 READY_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 30.0
-# A restarted single-member etcd waits for one election timeout, which is over a second by default.
+# After a restart, a single-member etcd cluster waits for one election timeout before it elects a
+# leader. With the default settings, that takes over a second.
 FAST_ELECTION_FLAGS = ["--heartbeat-interval=10", "--election-timeout=100"]
 
 KVORUM_BINARY = Path(sys.executable).parent / "kvorum"
@@ -62,7 +63,8 @@ class MemberProcess:
         self.client_port = free_port()
         self.peer_port = free_port()
         self.initial_cluster: str | None = ""
-        """``--initial-cluster``. Empty for a single member, and None to omit the flag."""
+        """The value of ``--initial-cluster``. Use an empty string for a single-member cluster, or
+        None to omit the flag."""
         self.peer_scheme = "http"
         self.paused = False
         self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
@@ -100,7 +102,7 @@ class MemberProcess:
         ]
 
     def add_tls_listener(self, url: str, pair: CertKeyPair, ca: str) -> MemberProcess:
-        """Also serve clients over TLS at ``url``, if they have a certificate from this CA."""
+        """Add a TLS listener at ``url`` that requires a client certificate signed by ``ca``."""
         self.flags += [
             f"--listen-client-urls=http://{self.endpoint},{url}",
             f"--cert-file={pair.cert}",
@@ -220,7 +222,8 @@ class MemberProcess:
         return entries
 
     def clear_log(self) -> None:
-        """Delete the log of a stopped member, so that it will contain only the next run."""
+        """Delete a stopped member's log file, so that the log shows only the output of the next
+        run."""
         assert not self.running
         self.log_path.unlink(missing_ok=True)
 
@@ -264,5 +267,6 @@ class MemberFactory:
         for member in self.members:
             if member.running:
                 member.kill()
-            # Preallocated logs of 64 MB each add up over a whole test run.
+            # Each member preallocates 64 MB WAL files, which would use a lot of disk space over a
+            # whole test run.
             shutil.rmtree(member.data_dir, ignore_errors=True)

@@ -1,7 +1,8 @@
 """A test-controlled network with one Linux network namespace per member.
 
-Members reach each other through TUN devices (`tun_switch`). Each also has a veth pair to the test
-that faults never affect, so the test can see how a partitioned member responds to clients.
+Members reach each other through TUN devices (`tun_switch`). The test reaches each member through a
+separate veth pair. Injected faults never affect those pairs, so the test can see how a partitioned
+member responds to clients.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ class NamespaceHost:
 
 
 class NamespaceNetwork:
-    """A network of hosts ``0 .. count - 1``, which lasts until `close` or process exit."""
+    """A network of ``count`` hosts, numbered from 0. It exists until `close` is called or the
+    process exits."""
 
     def __init__(self, count: int) -> None:
         delete_stale_namespaces()

@@ -1,7 +1,7 @@
 """Starts and operates clusters of real processes: Kvorum, etcd, or both.
 
-A cluster is a list of `MemberProcess`. Each function waits out elections, and ignores members that
-are stopped or paused.
+A cluster is a list of `MemberProcess` objects. Each function waits for any ongoing election to
+finish, and ignores members that are stopped or paused.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ def call_member(member: MemberProcess, rpc: RpcMethod, **fields: Any) -> Any:
 
 
 def call_with_retry(member: MemberProcess, rpc: RpcMethod, *retryable: str, **fields: Any) -> Any:
-    """Retry a call while its error contains a ``retryable`` string. Raises `RpcFailedError`."""
+    """Make a call, and retry it as long as the error message contains one of the ``retryable``
+    strings. Raises `RpcFailedError` for other errors."""
     last_error = ""
 
     def try_call() -> Any:
@@ -124,7 +125,8 @@ def promote_learner(learner: MemberProcess, via: MemberProcess) -> None:
 
 
 def wait_for_promotion(learner: MemberProcess) -> None:
-    """Wait until the learner applies its promotion, which other members may have applied first."""
+    """Wait until the learner itself has applied its promotion. Other members may apply it
+    earlier."""
     call_with_retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")
 
 

@@ -1,6 +1,7 @@
 """The options and hooks of the test suite.
 
-pytest loads this before Kvorum's own plugin, so it can still decide how Kvorum is imported.
+pytest loads this module before Kvorum's own pytest plugin. Kvorum has not been imported at that
+point, so this module can control how it is imported.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use several workers per core, because tests (especially slow ones) spend much time waiting.
+    """Use several workers per core, because tests (especially slow ones) spend a lot of time
+    waiting.
 
-    Use no workers for a single file, or if output capture is disabled.
+    Do not start workers if only one file is being tested, or if output capture is disabled.
     """
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
@@ -80,9 +82,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(config, "workerinput"):
-        # Linux divides CPU time between sessions first ("The autogroup feature" in sched(7)), and
-        # members run in their own sessions. Without this, all workers would share one session's CPU
-        # time.
+        # Give each worker its own session. Linux divides CPU time evenly between sessions (see "The
+        # autogroup feature" in sched(7)), and members run in their own sessions. If the workers
+        # shared a session, they would have to split one session's CPU time between them.
         os.setsid()
         _kill_process_group_on_exit()
 
@@ -95,13 +97,17 @@ def _is_quick_run(config: pytest.Config) -> bool:
 def _configure_hypothesis(examples: int) -> None:
     from hypothesis import settings
 
-    # No deadline, because other tests run at the same time.
+    # Disable Hypothesis's deadline, because tests that run in parallel make timings unreliable.
     settings.register_profile("kvorum", deadline=None, max_examples=examples, print_blob=True)
     settings.load_profile("kvorum")
 
 
 def _kill_process_group_on_exit() -> None:
-    """Kill leftover servers on exit. On Ctrl-C, xdist kills workers before fixture teardown."""
+    """Arrange for leftover servers to be killed when this worker exits.
+
+    This is needed because, on Ctrl-C, xdist kills the workers before they can tear down their
+    fixtures.
+    """
     reader, _open_until_exit = os.pipe()
     command = ["/bin/sh", "-c", "read _; kill -KILL 0"]
     os.posix_spawn(command[0], command, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
@@ -126,7 +132,8 @@ def pytest_sessionstart() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Exclude collected tests from garbage collection, since they live for the whole session."""
+    """Exclude pytest's test items from garbage collection, since they live for the whole
+    session."""
     gc.disable()
     try:
         return (yield)
@@ -136,9 +143,10 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def reset_gc_freeze() -> None:
-    """Undo a test's ``gc.freeze()``, but keep the collected tests frozen.
+    """Undo a test's ``gc.freeze()``, but keep pytest's test items frozen.
 
-    Otherwise, each full collection would pause later tests for longer than their election timeouts.
+    If a full garbage collection had to scan those items, it would pause later tests for longer than
+    their election timeouts.
     """
     gc.unfreeze()
     gc.collect()
@@ -147,7 +155,10 @@ def reset_gc_freeze() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
+    """Add markers to each test based on the fixtures that it uses.
+
+    If the command line has no paths and no ``-m`` option, select only the quick tests.
+    """
     only_quick = _is_quick_run(config)
     quick_paths = tuple(config.getini("testpaths"))
     selected: list[pytest.Item] = []
@@ -171,7 +182,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _get_fixture_names(item: pytest.Item) -> list[str]:
-    """Return a test's fixture names, plus string parameters it may pass to ``getfixturevalue``."""
+    """Return the names of a test's fixtures.
+
+    String parameters are included, because the test may pass them to ``getfixturevalue``.
+    """
     params = item.callspec.params.values() if hasattr(item, "callspec") else ()
     return [
         *getattr(item, "fixturenames", ()),
@@ -215,13 +229,16 @@ def _find_logs_since(directory: Path, started_at: float) -> list[Path]:
     return sorted(recent)[:MAX_LOG_FILES]
 
 
-# Test the sources, even if they have been compiled. An empty value selects the compiled modules.
+# Test the Python sources by default, even if they have been compiled. Set this variable to an empty
+# string to test the compiled modules.
 os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
-# If any channel is open, grpcio would restart its threads in each child that a test forks, and
-# abort once the child closes their files. No child uses grpcio.
+# Disable grpcio's fork support, since no child process uses grpcio. Otherwise, if a test forked
+# while a channel was open, grpcio would restart its threads in the child, and then abort when the
+# child closed the file descriptors that those threads use.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 pytest.register_assert_rewrite("tests.harness.doc_example_runner")
 if client_portability.PORTABLE_MODE:
-    # Its fixtures start servers, so they must see Linux.
+    # Import the plugin before hiding the Linux-specific APIs, because its fixtures need them to
+    # start servers.
     import_module("kvorum.testing.pytest_plugin")
     client_portability.hide_nonportable_apis()

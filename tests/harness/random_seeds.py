@@ -24,7 +24,8 @@ def make_rng() -> random.Random:
 
 
 def parametrize_seeds(count: int) -> pytest.MarkDecorator:
-    """Run a test with ``count`` values for ``seed``. The quick tests use only the first fifth."""
+    """Run a test with ``count`` values for ``seed``. A quick run uses only the first 20% of
+    them."""
     quick_count = max(1, count // 5)
     slow_params = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(quick_count, count)]
     return pytest.mark.parametrize("seed", [*range(quick_count), *slow_params])

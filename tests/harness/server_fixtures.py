@@ -1,7 +1,9 @@
-"""Fixtures: one server of each kind that the client supports, shared by the tests of a module.
+"""Fixtures for each kind of server that the client supports. The tests in a module share the
+servers.
 
-With session scope, each worker would keep one set per conftest.py that imports them: up to 60 idle
-servers until the end of the run.
+The fixtures are not session-scoped, because each worker would then start a separate set of servers
+for every conftest.py that imports them. Up to 60 idle servers would keep running until the end of
+the test run.
 """
 
 from __future__ import annotations

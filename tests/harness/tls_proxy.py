@@ -46,7 +46,7 @@ def force_client_tls(directory: Path) -> Iterator[None]:
 
 def _redirect_connections(patch: pytest.MonkeyPatch, port: int, ca: str) -> None:
     from kvorum.client.blocking import connection
-    from kvorum.client.tls_credentials import ReloadingCredentials
+    from kvorum.client.tls_credentials import ReloadingTlsCredentials
     from kvorum.net.dialer import Dialer
     from kvorum.net.tls.config import TlsConfig
     from kvorum.net.urls import URL
@@ -58,14 +58,16 @@ def _redirect_connections(patch: pytest.MonkeyPatch, port: int, ca: str) -> None
     )
 
     @cache
-    def get_credentials(target_port: int) -> ReloadingCredentials:
-        return ReloadingCredentials(
+    def get_credentials(target_port: int) -> ReloadingTlsCredentials:
+        return ReloadingTlsCredentials(
             TlsConfig(ca_file=ca, server_name=f"p{target_port}.{_SNI_DOMAIN}")
         )
 
     def should_redirect(url: URL) -> bool:
-        """Return whether this is an open plaintext port. Closed ports must keep their usual
-        errors."""
+        """Return whether the URL points to a local plaintext port that is listening.
+
+        Connections to closed ports are not redirected, so that they fail with the usual errors.
+        """
         if (url.scheme, url.host) != ("http", "127.0.0.1"):
             return False
         listening = f"0100007F:{url.port:04X} 00000000:0000 0A"

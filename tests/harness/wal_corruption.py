@@ -57,8 +57,11 @@ class WalSegmentEditor:
 
 @dataclass(frozen=True, slots=True)
 class WalCorruption:
-    """One way to corrupt a WAL. If ``preserves_data`` is set, no acknowledged write is affected, so
-    a server that starts must have all the data."""
+    """One way to corrupt a WAL.
+
+    If ``preserves_data`` is set, the corruption does not affect any acknowledged write. In that
+    case, if the server starts at all, it must still have all the data.
+    """
 
     name: str
     apply: CorruptionFunction
@@ -70,10 +73,11 @@ def append_torn_length_field(log: WalSegmentEditor) -> None:
 
 
 def append_torn_record(log: WalSegmentEditor) -> None:
-    """Append a record that is torn at a sector boundary, since disks write whole sectors.
+    """Append a partly written (torn) record that ends at a sector boundary, since disks write whole
+    sectors.
 
-    A record torn mid-sector would count as either torn or corrupt depending on its offset, which
-    differs between the logs being compared.
+    If the record ended in the middle of a sector, its offset would determine whether the server
+    treats it as torn or as corrupt. That offset differs between the logs that the tests compare.
     """
     rest_of_sector = -log.end_offset % 512
     log.write(log.end_offset, log.make_next_frame(1200)[: rest_of_sector + 512])

@@ -35,7 +35,7 @@ class WalFrame:
 
 
 def read_wal_frames(path: Path) -> list[WalFrame]:
-    """Read frames up to the first zero length. Raises WalFileError if the CRC chain is broken."""
+    """Read frames until a length field is zero. Raises WalFileError if the CRC chain is broken."""
     content = path.read_bytes()
     frames: list[WalFrame] = []
     crc = 0

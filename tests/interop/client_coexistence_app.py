@@ -1,6 +1,7 @@
 """An application that uses Kvorum's client, aetcd and grpcio together.
 
-test_client_coexistence.py installs them and runs it with the server's port as the argument.
+test_client_coexistence.py installs these packages and runs this script with the server's port as
+its argument.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from tests.harness.server_binaries import EtcdBinaries
 def mixed_cluster(
     members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path
 ) -> ClusterEtcdctlRunner:
-    """A cluster in which a and c are Kvorum, and b is etcd 3.5."""
+    """A cluster in which members "a" and "c" run Kvorum, and member "b" runs etcd 3.5."""
     return ClusterEtcdctlRunner(members, kvorum, etcd35.etcdctl, tmp_path).start(
         "abc", b=etcd35.etcd
     )

@@ -16,7 +16,9 @@ STATUS_NUMBER_PATTERNS = (
 )
 
 DUPLICATE_MEMBER_PATTERNS = (r"Peer URLs already exists|member ID already exist",)
-"""A member ID is a hash of the peer URLs and the current second, so the error depends on timing."""
+"""Adding a duplicate member can fail with either error. A member ID is a hash of the peer URLs and
+the current time in seconds, so the IDs collide only if both members are added in the same second.
+"""
 
 PUT = [
     ctl_command("put", "foo", "bar"),

@@ -23,7 +23,7 @@ def print_json(**fields: Any) -> None:
     print(json.dumps(fields), flush=True)
 
 
-class RpcHandler(grpc.GenericRpcHandler):
+class GrpcioTestService(grpc.GenericRpcHandler):
     """The test service: Now and Echo return their input, Fail aborts, Count streams the requested
     number of messages, and Wait blocks until it is canceled."""
 
@@ -66,7 +66,7 @@ class RpcHandler(grpc.GenericRpcHandler):
 def run_server(compress: bool) -> None:
     compression = grpc.Compression.Gzip if compress else grpc.Compression.NoCompression
     server = grpc.server(futures.ThreadPoolExecutor(8), compression=compression)
-    server.add_generic_rpc_handlers((RpcHandler(),))
+    server.add_generic_rpc_handlers((GrpcioTestService(),))
     print_json(port=server.add_insecure_port("127.0.0.1:0"))
     server.start()
     sys.stdin.read()

@@ -53,7 +53,7 @@ _NONDETERMINISTIC_FIELDS = {"token", "authRevision", "hash"}
 _NONDETERMINISTIC_FIELDS |= {"raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse"}
 
 
-class RecordingClient:
+class ResponseRecordingClient:
     """A client that records every response, with revisions relative to `start_revision`.
 
     ``direct`` is connected to the member itself, where the keys start with ``prefix``.
@@ -134,7 +134,7 @@ def _encode_request(method: str, fields: dict[str, Any]) -> bytes:
 class RecordingWatchStream:
     """A watch stream whose responses are recorded one by one."""
 
-    def __init__(self, recorder: RecordingClient) -> None:
+    def __init__(self, recorder: ResponseRecordingClient) -> None:
         self._recorder = recorder
         self._replies: queue.SimpleQueue[RpcResult] = queue.SimpleQueue()
         self._stream = recorder.client.open_stream(WATCH_PATH, metadata=recorder.metadata)
@@ -169,7 +169,7 @@ def strip_cancel_header(reply: RpcResult) -> RpcResult:
     return reply._replace(body=response.SerializeToString())
 
 
-def exercise_kv(recorder: RecordingClient) -> None:
+def exercise_kv(recorder: ResponseRecordingClient) -> None:
     first_revision = recorder.call("Put", key=b"a", value=b"1").header.revision
     recorder.call("Put", key=b"a", value=b"2", prev_kv=True)
     recorder.call("Put", key=b"\xff", value=b"3")
@@ -197,7 +197,7 @@ def exercise_kv(recorder: RecordingClient) -> None:
     )
 
 
-def exercise_cache(recorder: RecordingClient) -> None:
+def exercise_cache(recorder: ResponseRecordingClient) -> None:
     for value in (b"1", b"2"):
         recorder.call("Put", key=b"cached", value=value)
         recorder.call("Range", key=b"cached", serializable=True)
@@ -212,7 +212,7 @@ def exercise_cache(recorder: RecordingClient) -> None:
     recorder.call("Range", EtcdProxyBug.STALE, key=b"leased", serializable=True)
 
 
-def exercise_leases(recorder: RecordingClient) -> None:
+def exercise_leases(recorder: ResponseRecordingClient) -> None:
     recorder.call("LeaseGrant", ID=1, TTL=600)
     recorder.call("LeaseGrant", ID=1, TTL=600)
     recorder.call("LeaseGrant", ID=2, TTL=1 << 60)
@@ -227,19 +227,19 @@ def exercise_leases(recorder: RecordingClient) -> None:
     _renew_lease(recorder, EtcdProxyBug.EXPIRED)
 
 
-def _renew_lease(recorder: RecordingClient, bug: EtcdProxyBug | None = None) -> None:
-    """Renew lease 1. Unlike `RecordingClient.call`, keep the stream open until the response
+def _renew_lease(recorder: ResponseRecordingClient, bug: EtcdProxyBug | None = None) -> None:
+    """Renew lease 1. Unlike `ResponseRecordingClient.call`, keep the stream open until the response
     arrives."""
     reply = _send_keepalive(recorder, bug)
-    # etcd's proxy counts a request only after it has started the renewal, and drops a response
-    # that arrives in between.
+    # etcd's proxy starts the renewal before it registers the request as pending. If the member
+    # responds between those two steps, the proxy drops the response, so retry once.
     if recorder.is_etcd_proxy and bug is None and reply.code == "no response":
         time.sleep(1)  # or the proxy would merge the new stream with the closing one
         reply = _send_keepalive(recorder, bug)
     recorder.record_reply("LeaseKeepAlive", reply, bug)
 
 
-def _send_keepalive(recorder: RecordingClient, bug: EtcdProxyBug | None) -> RpcResult:
+def _send_keepalive(recorder: ResponseRecordingClient, bug: EtcdProxyBug | None) -> RpcResult:
     method, fields = "LeaseKeepAlive", {"ID": 1}
     replies: queue.SimpleQueue[RpcResult] = queue.SimpleQueue()
     stream = recorder.client.open_stream(RPCS[method].path, metadata=recorder.metadata)
@@ -251,7 +251,7 @@ def _send_keepalive(recorder: RecordingClient, bug: EtcdProxyBug | None) -> RpcR
     return reply
 
 
-def exercise_watches(recorder: RecordingClient) -> None:
+def exercise_watches(recorder: ResponseRecordingClient) -> None:
     with RecordingWatchStream(recorder) as stream:
         stream.create(key=b"w", range_end=b"x", prev_kv=True)
         first_revision = recorder.call("Put", key=b"w", value=b"1").header.revision
@@ -278,7 +278,7 @@ def exercise_watches(recorder: RecordingClient) -> None:
         stream.send_request(cancel_request={"watch_id": 0})
 
 
-def exercise_locks(recorder: RecordingClient) -> None:
+def exercise_locks(recorder: ResponseRecordingClient) -> None:
     namespace_bug = EtcdProxyBug.LOCKS if recorder.prefix else None
     recorder.call("LeaseGrant", ID=1, TTL=600)
     lock = recorder.call("Lock", name=b"lock", lease=1)
@@ -297,7 +297,7 @@ def exercise_locks(recorder: RecordingClient) -> None:
     recorder.call("LeaseRevoke", ID=1)
 
 
-def exercise_membership(recorder: RecordingClient) -> None:
+def exercise_membership(recorder: ResponseRecordingClient) -> None:
     [member] = recorder.call("MemberList").members
     recorder.call("MemberUpdate", ID=member.ID, peerURLs=member.peerURLs)
     recorder.call("MemberUpdate", ID=404, peerURLs=["http://127.0.0.1:1"])
@@ -306,7 +306,7 @@ def exercise_membership(recorder: RecordingClient) -> None:
     recorder.call("MemberPromote", EtcdProxyBug.PROMOTE, ID=member.ID)
 
 
-def exercise_maintenance(recorder: RecordingClient) -> None:
+def exercise_maintenance(recorder: ResponseRecordingClient) -> None:
     # etcd can take 4 s after startup to set its storage version, which changes the status.
     wait_for(lambda: recorder.call_directly("Status").storageVersion == "3.7.0", "storage version")
     member = recorder.call("Status").header.member_id
@@ -324,7 +324,7 @@ def exercise_maintenance(recorder: RecordingClient) -> None:
     _record_snapshot(recorder)
 
 
-def _record_snapshot(recorder: RecordingClient) -> None:
+def _record_snapshot(recorder: ResponseRecordingClient) -> None:
     try:
         chunks = recorder.client.collect_stream(
             RPCS["Snapshot"].path, b"", metadata=recorder.metadata
@@ -336,7 +336,7 @@ def _record_snapshot(recorder: RecordingClient) -> None:
     recorder.record_result("Snapshot", hashlib.sha256(data[:-32]).digest() == data[-32:])
 
 
-def exercise_auth(recorder: RecordingClient) -> None:
+def exercise_auth(recorder: ResponseRecordingClient) -> None:
     recorder.call("AuthEnable")
     for name in ("root", "reader"):
         recorder.call("UserAdd", name=name, password="old")
@@ -367,7 +367,7 @@ def exercise_auth(recorder: RecordingClient) -> None:
         recorder.call("UserDelete", name=name)
 
 
-def _send_root_requests(recorder: RecordingClient) -> None:
+def _send_root_requests(recorder: ResponseRecordingClient) -> None:
     for method in ("AuthStatus", "UserList", "RoleList"):
         recorder.call(method)
     recorder.call("UserGet", name="reader")
@@ -380,7 +380,7 @@ def _send_root_requests(recorder: RecordingClient) -> None:
     _record_snapshot(recorder)
 
 
-def _send_unauthorized_requests(recorder: RecordingClient) -> None:
+def _send_unauthorized_requests(recorder: ResponseRecordingClient) -> None:
     response = recorder.call("Range", EtcdProxyBug.SHARED_CACHE, key=b"secret", serializable=True)
     recorder.record_result("number of keys", len(response.kvs), EtcdProxyBug.SHARED_CACHE)
     recorder.call("Range", EtcdProxyBug.CODE, key=b"secret")
@@ -392,13 +392,13 @@ def _send_unauthorized_requests(recorder: RecordingClient) -> None:
         stream.create(EtcdProxyBug.REASON, key=b"secret")
 
 
-def enable_authentication(recorder: RecordingClient) -> None:
+def enable_authentication(recorder: ResponseRecordingClient) -> None:
     recorder.call_directly("UserAdd", name="root", password="secret")
     recorder.call_directly("UserGrantRole", user="root", role="root")
     recorder.call_directly("AuthEnable")
 
 
-def exercise_authenticated_streams(recorder: RecordingClient) -> None:
+def exercise_authenticated_streams(recorder: ResponseRecordingClient) -> None:
     enable_authentication(recorder)
     recorder.log_in("root")
     recorder.call("LeaseGrant", ID=1, TTL=600)

@@ -1,4 +1,5 @@
-"""Kvorum's client works in one process with grpcio and aetcd, on every supported protobuf.
+"""Kvorum's client works in the same process as grpcio and aetcd, with every supported protobuf
+version.
 
 aetcd is another etcd client, whose protobuf messages have the same names as Kvorum's.
 """

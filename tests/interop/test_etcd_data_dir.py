@@ -91,7 +91,8 @@ def etcd_state(etcd35: EtcdBinaries, module_members: MemberFactory) -> KilledEtc
 
 
 def populate_and_kill_etcd(reference: EtcdBinaries, members: MemberFactory) -> KilledEtcdState:
-    """Write enough for several snapshots, then kill etcd with the last entries only in its log."""
+    """Write enough to trigger several snapshots, then kill etcd while the last entries are in its
+    log but not yet in its database."""
     etcd = members(reference.etcd, flags=[*FAST_ELECTION_FLAGS, "--snapshot-count=100"]).start()
     state = KilledEtcdState(etcd.data_dir)
     with EtcdClient(etcd.endpoint).wait_connected() as client:
@@ -220,7 +221,9 @@ def remove_files(directory: Path, pattern: str) -> int:
 
 @async_test
 async def test_start_fails_without_etcd_database(takeover_config: ServerConfig) -> None:
-    """A log that starts at entry 1 is not enough: so does the log of a restored member."""
+    """The database cannot be rebuilt from the log, even if the log starts at entry 1. A member that
+    was restored from a backup also has such a log, but the restored data is only in its database.
+    """
     assert remove_files(get_snap_dir(takeover_config), "db") == 1
     with pytest.raises(UnusableDatabaseError, match=r"is missing.*restore a backup"):
         await Member(takeover_config).start()

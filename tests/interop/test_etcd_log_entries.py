@@ -61,7 +61,8 @@ ENTRIES = [
 def test_kvorum_applies_every_entry_that_etcd_proposes(
     members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path, leader: str
 ) -> None:
-    """Member a runs Kvorum. At the end, it rebuilds its database from the log alone."""
+    """Member "a" runs Kvorum. At the end of the test, it rebuilds its database from the log
+    alone."""
     side = ClusterEtcdctlRunner(members, kvorum, etcd35.etcdctl, tmp_path)
     side.start("ab", b=etcd35.etcd)
     side.make_leader(leader)

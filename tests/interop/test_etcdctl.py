@@ -15,7 +15,7 @@ from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.etcdctl_scenarios import SCENARIOS
 
 
-class ServerPair:
+class EtcdctlOutputComparator:
     """Run the same commands against etcd and the server under test."""
 
     def __init__(self, sides: list[EtcdctlRunner]) -> None:
@@ -33,7 +33,7 @@ def pair(
     etcd35: EtcdBinaries,
     kvorum: Path,
     tmp_path_factory: pytest.TempPathFactory,
-) -> ServerPair:
+) -> EtcdctlOutputComparator:
     members = [
         module_members(binary, flags=["--bcrypt-cost=4"]) for binary in (etcd35.etcd, kvorum)
     ]
@@ -45,16 +45,16 @@ def pair(
         side = EtcdctlRunner(etcd35.etcdctl, member, tmp_path_factory.mktemp("etcdctl"))
         side.mask_server_ids()
         sides.append(side)
-    return ServerPair(sides)
+    return EtcdctlOutputComparator(sides)
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_etcdctl_output_matches_etcd(pair: ServerPair, scenario: str) -> None:
+def test_etcdctl_output_matches_etcd(pair: EtcdctlOutputComparator, scenario: str) -> None:
     for step in SCENARIOS[scenario]:
         pair.run_and_compare(step)
 
 
-def test_nospace_alarm_rejects_writes_until_disarmed(pair: ServerPair) -> None:
+def test_nospace_alarm_rejects_writes_until_disarmed(pair: EtcdctlOutputComparator) -> None:
     for side in pair.sides:
         with GrpcClient(side.member.endpoint) as client:
             alarm = {"action": pb.AlarmRequest.ACTIVATE, "alarm": pb.NOSPACE}
@@ -74,7 +74,7 @@ def test_nospace_alarm_rejects_writes_until_disarmed(pair: ServerPair) -> None:
         pair.run_and_compare(EtcdctlCommand(args))
 
 
-def test_comparison_detects_different_values(pair: ServerPair) -> None:
+def test_comparison_detects_different_values(pair: EtcdctlOutputComparator) -> None:
     """A single wrong byte in a value must fail the comparison."""
     for side, value in zip(pair.sides, (b"1", b"2"), strict=True):
         with GrpcClient(side.member.endpoint) as client:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.etcdctl_cluster_runner import ClusterComparator, ClusterEtcdctlRunner
+from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
 from tests.harness.etcdctl_runner import ctl_command
 from tests.harness.member_process import MemberFactory
 from tests.harness.process_cluster import assert_same_state, get_member_id
@@ -14,7 +14,8 @@ from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.etcdctl_scenarios import DUPLICATE_MEMBER_PATTERNS, STATUS_NUMBER_PATTERNS
 
 _RETRY_LOG_PATTERNS = (r"(^\{.*\n)*",)
-"""Up to 3.5, learners reject requests with a code that makes etcdctl retry."""
+"""Matches the lines that etcdctl logs when it retries. In etcd 3.5 and earlier, learners reject
+requests with a status code that causes such retries."""
 _HASH_PATTERNS = (r"\b\d{5,10}\b",)
 
 
@@ -24,7 +25,7 @@ def pair(
     etcd35: EtcdBinaries,
     kvorum: Path,
     tmp_path_factory: pytest.TempPathFactory,
-) -> ClusterComparator:
+) -> ClusterEtcdctlComparator:
     sides = []
     for binary in (etcd35.etcd, kvorum):
         directory = tmp_path_factory.mktemp(binary.name)
@@ -32,16 +33,16 @@ def pair(
         side.start("abc")
         sides.append(side)
         side.make_leader("a")
-    return ClusterComparator(*sides)
+    return ClusterEtcdctlComparator(*sides)
 
 
 @pytest.fixture
-def pair_led_by_a(pair: ClusterComparator) -> ClusterComparator:
+def pair_led_by_a(pair: ClusterEtcdctlComparator) -> ClusterEtcdctlComparator:
     pair.run_on_both(lambda side: side.make_leader("a"))
     return pair
 
 
-def test_cluster_wide_commands_match_etcd(pair_led_by_a: ClusterComparator) -> None:
+def test_cluster_wide_commands_match_etcd(pair_led_by_a: ClusterEtcdctlComparator) -> None:
     pair_led_by_a.compare_commands(
         ctl_command("@c", "put", "foo", "bar"),
         ctl_command("@b", "get", "foo"),
@@ -63,7 +64,9 @@ def test_cluster_wide_commands_match_etcd(pair_led_by_a: ClusterComparator) -> N
         assert_same_state(side.members.values())
 
 
-def test_learner_is_added_promoted_updated_and_removed(pair_led_by_a: ClusterComparator) -> None:
+def test_learner_is_added_promoted_updated_and_removed(
+    pair_led_by_a: ClusterEtcdctlComparator,
+) -> None:
     pair = pair_led_by_a
     pair.run_on_both(lambda side: side.create_member("d"))
     add = ("member", "add", "d", "--learner", "--peer-urls={d_url}")
@@ -106,7 +109,7 @@ def test_learner_is_added_promoted_updated_and_removed(pair_led_by_a: ClusterCom
     )
 
 
-def test_wiped_member_is_removed_and_readded(pair_led_by_a: ClusterComparator) -> None:
+def test_wiped_member_is_removed_and_readded(pair_led_by_a: ClusterEtcdctlComparator) -> None:
     pair = pair_led_by_a
     for number in range(20):
         pair.compare_commands(ctl_command("@a", "put", f"wiped/{number % 7}", str(number)))

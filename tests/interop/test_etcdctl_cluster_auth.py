@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.auth.server_pair import SERVER_FLAGS, make_client_cert_auth_flags
 from tests.harness.certificates import CertificateAuthority
-from tests.harness.etcdctl_cluster_runner import ClusterComparator, ClusterEtcdctlRunner
+from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
 from tests.harness.etcdctl_runner import EtcdctlCommand, ctl_command
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
@@ -84,7 +84,7 @@ def test_etcdctl_auth_output_matches_etcd(
     tmp_path: Path,
     auth_method: str,
 ) -> None:
-    """The commands are distributed over the members round robin."""
+    """The commands are sent to the members in round-robin order."""
     ca = CertificateAuthority(tmp_path / "tls")
     flags = make_client_cert_auth_flags(ca) if auth_method == "certificate" else []
     sides = []
@@ -93,7 +93,7 @@ def test_etcdctl_auth_output_matches_etcd(
         side.tls_flags = flags
         side.start("abc", b=etcd37_binary)
         sides.append(side)
-    pair = ClusterComparator(*sides)
+    pair = ClusterEtcdctlComparator(*sides)
     steps = AUTH if auth_method == "password" else build_cert_auth_commands(ca)
     for number, step in enumerate(steps):
         # On a busy machine, the default 5 s timeout could expire for only one of the clusters.

@@ -30,8 +30,9 @@ from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 DURATION_SECONDS = 12.0
 MAX_RECOVERY_SECONDS = 3 * ELECTION_TIMEOUT_SECONDS
-"""etcd members treat delayed heartbeats from a leader that has stepped down as a leader lease, and
-reject vote requests even from that former leader."""
+"""Recovery can take several election timeouts. If an etcd member receives delayed heartbeats from a
+leader that has since stepped down, it assumes that the leader is still active. It then rejects vote
+requests for a while, even those from the former leader itself."""
 
 pytestmark = pytest.mark.timeout(1200)  # the first test may have to build etcd
 
@@ -99,18 +100,19 @@ def test_mixed_cluster_survives_faults(
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
-    """etcd 3.5.1 needs three exceptions.
+    """etcd 3.5.1 members need special treatment in three ways.
 
-    It is stopped but never killed: up to 3.5.2, a crash under load makes it skip entries and
-    diverge. It is never replaced: without it, the cluster version rises to 3.7 and it cannot
-    rejoin. The duplicate watch events that it sends after installing a snapshot are ignored (see
+    First, they are stopped but never killed, because in 3.5.2 and earlier, a crash under load makes
+    a member skip entries and diverge. Second, they are never replaced, because the cluster version
+    would rise to 3.7 in their absence and prevent them from rejoining. Third, the duplicate watch
+    events that they send after installing a snapshot are ignored (see
     `tests.e2e.chaos.watch_attribution`).
     """
     faults = PROCESS_FAULTS | NETWORK_FAULTS
     if get_etcd_major_minor(etcd) < (3, 6):
         del faults["replace a follower"]
     total_seconds = pytestconfig.getoption("chaos_seconds")
-    # This test has four variants.
+    # Divide the total time among the four variants of this test.
     seconds = total_seconds / 4 if total_seconds else DURATION_SECONDS
 
     async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
@@ -142,7 +144,8 @@ def test_follower_catches_up_from_snapshot(
     etcd: Path,
     leader: str,
 ) -> None:
-    """A follower that runs the other implementation is down until the leader compacts its log."""
+    """A follower is kept down until the leader has compacted its log, so it needs a snapshot to
+    catch up. One of the two members runs etcd, and the other runs Kvorum."""
     follower_name = "b" if leader == "a" else "a"
 
     async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:

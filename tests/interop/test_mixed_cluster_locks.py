@@ -39,8 +39,8 @@ RESIGN = RpcMethod(
 )
 
 
-class HeldLock(NamedTuple):
-    """An acquired lock or a won election, with a function that releases it."""
+class AcquiredLockOrLeadership(NamedTuple):
+    """A lock that a client holds, or an election that it has won, with a function to release it."""
 
     key: bytes
     release: Callable[[], object]
@@ -76,23 +76,26 @@ class LockWorkload:
 
     # A lock and an election with the same name share one queue.
 
-    def lock(self, first_member: int, lease: int) -> HeldLock:
+    def lock(self, first_member: int, lease: int) -> AcquiredLockOrLeadership:
         key = self.call(first_member, LOCK, name=b"l", lease=lease).key
-        return HeldLock(key, lambda: self.call(first_member, UNLOCK, key=key))
+        return AcquiredLockOrLeadership(key, lambda: self.call(first_member, UNLOCK, key=key))
 
-    def campaign(self, first_member: int, lease: int) -> HeldLock:
+    def campaign(self, first_member: int, lease: int) -> AcquiredLockOrLeadership:
         leader = self.call(first_member, CAMPAIGN, name=b"l", lease=lease).leader
-        return HeldLock(leader.key, lambda: self.call(first_member, RESIGN, leader=leader))
+        return AcquiredLockOrLeadership(
+            leader.key, lambda: self.call(first_member, RESIGN, leader=leader)
+        )
 
     def list_queue(self) -> Any:
-        """Return the keys in queue order. Only keys with live leases exist."""
+        """Return the keys in queue order. A key stays in the queue only while its lease is
+        alive."""
         order = {"sort_target": pb.RangeRequest.CREATE, "sort_order": pb.RangeRequest.ASCEND}
         return self.call(0, RANGE, key=b"l/", range_end=b"l0", **order).kvs
 
     def wait_for_queue_length(self, length: int) -> None:
         wait_for(lambda: len(self.list_queue()) == length, f"{length} keys in the queue")
 
-    def verify_holder(self, held_lock: HeldLock) -> int:
+    def verify_holder(self, held_lock: AcquiredLockOrLeadership) -> int:
         """Assert that the holder is first in the queue, and return its key's create revision."""
         oldest = self.list_queue()[0]
         assert oldest.key == held_lock.key
@@ -152,14 +155,17 @@ def test_lock_stays_exclusive_and_fair_when_leader_is_killed(
 def test_all_client_types_share_one_queue(
     mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries
 ) -> None:
-    """A waiter acquires the lock once all earlier waiters have released it or lost their leases."""
+    """A waiter acquires the lock once every client ahead of it has released the lock or lost its
+    lease."""
     workload = LockWorkload(mixed_cluster)
     for lease in range(1, 6):
         workload.call(0, LEASE_GRANT, ID=lease, TTL=120)
 
     with ThreadPoolExecutor(CLIENT_COUNT) as pool, ExitStack() as processes:
 
-        def acquire_with_etcdctl(member: str, *args: str, crashes: bool = False) -> HeldLock:
+        def acquire_with_etcdctl(
+            member: str, *args: str, crashes: bool = False
+        ) -> AcquiredLockOrLeadership:
             command = [str(etcd35.etcdctl), f"--endpoints={mixed_cluster.members[member].endpoint}"]
             process = processes.enter_context(
                 subprocess.Popen([*command, *args], stdout=subprocess.PIPE, text=True)
@@ -167,7 +173,7 @@ def test_all_client_types_share_one_queue(
             processes.callback(process.kill)
             assert process.stdout is not None
             key = process.stdout.readline().strip().encode()
-            return HeldLock(key, process.kill if crashes else process.terminate)
+            return AcquiredLockOrLeadership(key, process.kill if crashes else process.terminate)
 
         waiters = []
         for acquire in (  # a and c run Kvorum, b runs etcd

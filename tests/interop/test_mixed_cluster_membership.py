@@ -29,7 +29,8 @@ def fetch_versions(member: MemberProcess) -> dict[str, str]:
 
 
 def wait_for_version(side: ClusterEtcdctlRunner, names: str, version: str) -> None:
-    """Wait until the cluster version and the Kvorum members' storage versions equal `version`."""
+    """Wait until the cluster version is `version`, and every Kvorum member reports it as its
+    storage version too."""
 
     def is_version_reached() -> bool:
         versions = [fetch_versions(side.members[name]) for name in names]
@@ -75,14 +76,16 @@ def test_leases_and_versions_work_with_kvorum_or_etcd_leader(
 def test_kvorum_and_etcd_members_join_and_leave(
     mixed_cluster: ClusterEtcdctlRunner, etcd35: EtcdBinaries, leader: str
 ) -> None:
-    """Requests go to a follower, so promotions are forwarded between Kvorum and etcd."""
+    """The requests are sent to a follower, so that each promotion has to be forwarded from Kvorum
+    to an etcd leader, or from etcd to a Kvorum leader."""
     mixed_cluster.make_leader(leader)
     for name, binary in {"d": etcd35.etcd, "e": mixed_cluster.binary}.items():
         follower = "@b" if leader == "a" else "@a"
         mixed_cluster.create_member(name, binary)
         add = ("member", "add", name, "--learner", f"--peer-urls={{{name}_url}}")
         run_successfully(mixed_cluster, ctl_command(follower, *add, save=name))
-        # A joining etcd exits if the first peer it contacts has not applied the addition yet.
+        # Wait for all members to apply the membership change. A new etcd member exits if the first
+        # peer that it contacts does not know about it yet.
         assert_same_state(mixed_cluster.members.values())
         mixed_cluster.start_added_member(name)
         run_successfully(mixed_cluster, ctl_command(follower, "member", "promote", f"{{{name}}}"))

@@ -27,7 +27,7 @@ LEASE_IDS = [0, 0, 0, 7, 2**62 + 5, -3]
 STEP_COUNT = 150
 
 
-class StoreComparator:
+class MvccStoreEtcdComparator:
     """Apply the same requests to a `Store` and to etcd, and compare the results."""
 
     def __init__(self, path: Path, client: GrpcClient, rng: random.Random) -> None:
@@ -109,7 +109,7 @@ def test_hash_kv_matches_etcd_for_random_history(
 ) -> None:
     async def scenario(client: GrpcClient) -> None:
         rng = random.Random(seed)
-        comparator = StoreComparator(tmp_path, client, rng)
+        comparator = MvccStoreEtcdComparator(tmp_path, client, rng)
         for _ in range(STEP_COUNT):
             roll = rng.random()
             if roll < 0.75:

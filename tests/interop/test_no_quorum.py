@@ -1,7 +1,7 @@
-"""Compare each method's response without a quorum with that of etcd 3.7.
+"""Compare how Kvorum and etcd 3.7 respond to each RPC when the cluster has lost its quorum.
 
-Clients such as Patroni depend on the status code: after DEADLINE_EXCEEDED, a write may have been
-applied.
+Clients such as Patroni depend on the status code. For example, DEADLINE_EXCEEDED tells them that a
+write may have been applied.
 """
 
 from __future__ import annotations
@@ -118,8 +118,8 @@ def collect_statuses_without_quorum(
 ) -> dict[str, tuple[str, str]]:
     """Kill one member of a two-member cluster and return the survivor's response statuses."""
     pair = [members(binary, name=name) for name in "ab"]
-    # "Meanwhile" means that all requests arrive before the member notices the loss. That must also
-    # hold on a busy machine.
+    # In the "meanwhile" scenarios, all requests must arrive before the survivor notices that its
+    # peer is gone. A longer election timeout ensures this even on a busy machine.
     start_cluster(pair, *FLAGS, f"--election-timeout={2000 if 'meanwhile' in scenario else 500}")
     clients = [GrpcClient(member.endpoint).wait_connected() for member in pair]
     status = clients[0].call(STATUS)

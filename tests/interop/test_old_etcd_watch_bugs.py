@@ -60,9 +60,11 @@ async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
 async def force_snapshot_install(
     follower: ChaosMember, leader: ChaosMember, settings: SnapshotSettings
 ) -> None:
-    """Pause the follower until it needs a snapshot, then wait for it to apply one.
+    """Pause the follower until it needs a snapshot, then resume it and wait for it to apply one.
 
-    Single-entry messages fill the in-flight window first, so no later entries are sent to it.
+    While the follower is paused, many small writes use up the leader's limit on in-flight messages.
+    The leader then stops sending entries, so the follower cannot catch up from queued messages
+    alone.
     """
     follower.pause()
     async with leader.open_channel() as channel:

@@ -14,7 +14,9 @@ from tests.harness.user_project import ROOT
 REQUIREMENTS = ROOT / "tests/interop/requirements/openstack.txt"
 TOOZ_TEST_FILTER = r"test_coordination|test_partitioner\.TestPartitioner|test_etcd3gw"
 """Selects the tooz tests that use the configured driver."""
-SUITES = {  # test filters and expected summary; tooz skips features that its etcd driver lacks
+# The test filters and the expected summary of each suite. tooz skips the tests for features that
+# its etcd driver lacks.
+SUITES = {
     "etcd3gw": ([], {" - Passed: 39", " - Skipped: 0", " - Failed: 0"}),
     "tooz": ([TOOZ_TEST_FILTER], {" - Passed: 72", " - Skipped: 18", " - Failed: 0"}),
 }

@@ -31,7 +31,8 @@ LEASE_SECONDS = 20
 PSQL_CONNECTION_FAILED = 2
 """psql's exit code."""
 
-# PostgreSQL refuses to run as root. Run it as nobody, with access to the files that root created.
+# PostgreSQL refuses to run as root, so run it as the user "nobody", but let it access the files
+# that root created.
 DROP_PRIVILEGES = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
 DROP_PRIVILEGES += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 

@@ -28,13 +28,13 @@ from tests.harness.random_seeds import get_session_seed
 from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner
-from tests.interop.differential.server_driver import ServerDriver
+from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.proxy_scenarios import (
     RPCS,
     SCENARIOS,
     EtcdProxyBug,
-    RecordingClient,
+    ResponseRecordingClient,
     enable_authentication,
     strip_cancel_header,
 )
@@ -46,14 +46,15 @@ parametrize_namespace = pytest.mark.parametrize(
 
 
 class ProxyProcess(MemberProcess):
-    """A gateway or a gRPC proxy. ``{}`` in its flags represents its own address."""
+    """A gateway or gRPC proxy process. Any ``{}`` in a flag is replaced with the address that the
+    process listens on."""
 
     def build_command(self) -> list[str]:
         flags = [flag.format(self.endpoint) for flag in self.flags]
         return [str(self.binary), self.name, "start", f"--listen-addr={self.endpoint}", *flags]
 
 
-class ProxyPair(NamedTuple):
+class EtcdAndKvorumProxies(NamedTuple):
     etcd: MemberProcess
     kvorum: MemberProcess
 
@@ -64,7 +65,7 @@ class ProxyHarness:
     def __init__(self, factory: MemberFactory, etcd: Path, kvorum: Path) -> None:
         self._factory, self.binaries = factory, (etcd, kvorum)
         [self.member] = self.start_members(1)
-        self._shared_proxies: dict[str, ProxyPair] = {}
+        self._shared_proxies: dict[str, EtcdAndKvorumProxies] = {}
 
     def start_members(self, count: int) -> list[MemberProcess]:
         members = [self._factory(self.binaries[0], flags=MEMBER_FLAGS) for _ in range(count)]
@@ -73,19 +74,20 @@ class ProxyHarness:
 
     def start_proxies(
         self, command: str, *flags: str, members: list[MemberProcess] | None = None
-    ) -> ProxyPair:
+    ) -> EtcdAndKvorumProxies:
         for binary, member in zip(self.binaries, members or [self.member] * 2, strict=True):
             directory = self._factory.directory / f"proxy-{len(self._factory.members)}"
             proxy_flags = [f"--endpoints={member.endpoint}", *flags]
             self._factory.members.append(
                 ProxyProcess(binary, directory, flags=proxy_flags, name=command)
             )
-        pair = ProxyPair(*self._factory.members[-2:])
+        pair = EtcdAndKvorumProxies(*self._factory.members[-2:])
         start_members(pair)
         return pair
 
-    def get_shared_proxies(self, namespace: str) -> ProxyPair:
-        """Return gRPC proxies that forward the cluster's member list."""
+    def get_shared_proxies(self, namespace: str) -> EtcdAndKvorumProxies:
+        """Return a shared pair of gRPC proxies that report the cluster's real member list instead
+        of advertising themselves."""
         if namespace not in self._shared_proxies:
             flags = f"--namespace={namespace}", "--advertise-client-url="
             self._shared_proxies[namespace] = self.start_proxies("grpc-proxy", *flags)
@@ -100,16 +102,16 @@ def harness(module_members: MemberFactory, etcd37_binary: Path, kvorum: Path) ->
 @parametrize_namespace
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_proxy_responses_match_member(
-    harness: ProxyHarness, scenario: Callable[[RecordingClient], None], namespace: str
+    harness: ProxyHarness, scenario: Callable[[ResponseRecordingClient], None], namespace: str
 ) -> None:
     pair = harness.get_shared_proxies(namespace)
 
-    def run_scenario(server: MemberProcess, prefix: str) -> RecordingClient:
+    def run_scenario(server: MemberProcess, prefix: str) -> ResponseRecordingClient:
         with (
             GrpcClient(server.endpoint) as client,
             GrpcClient(harness.member.endpoint) as direct,
         ):
-            recorder = RecordingClient(
+            recorder = ResponseRecordingClient(
                 client, direct, prefix.encode(), is_etcd_proxy=server is pair.etcd
             )
             scenario(recorder)
@@ -141,7 +143,8 @@ def test_scenarios_call_every_method() -> None:
 
 
 class ProxyRequestGenerator(RequestGenerator):
-    """Generate random requests, skipping those for which a proxy cannot match the member."""
+    """Generate random requests, except those to which a proxy cannot give the same response as the
+    member."""
 
     def __init__(self, seed: int, namespace: str) -> None:
         super().__init__(seed)
@@ -156,7 +159,8 @@ class ProxyRequestGenerator(RequestGenerator):
             is_new = step.request not in self._reads
             self._reads.add(step.request)
             return is_new
-        # The member's duplicate key check ignores open-ended ranges, but a namespace bounds them.
+        # When the member checks a transaction for duplicate keys, it ignores open-ended delete
+        # ranges. A proxy with a namespace turns them into bounded ranges, which are checked.
         if self._namespace and _has_put_in_open_delete_range(step):
             return False
         # Hashes include the namespace, and large requests exceed --max-send-bytes.
@@ -179,7 +183,7 @@ def _has_put_in_open_delete_range(step: RequestStep) -> bool:
     )
 
 
-class ProxyTarget(ServerDriver):
+class ProxyStepRunner(ServerStepRunner):
     """A member or a proxy that gets the random requests."""
 
     def run_step(self, step: RequestStep) -> RpcResult:
@@ -192,7 +196,8 @@ class ProxyTarget(ServerDriver):
 def test_proxy_responses_match_member_for_random_requests(
     harness: ProxyHarness, namespace: str, pytestconfig: pytest.Config
 ) -> None:
-    """Each of the three routes needs its own member, so that their revisions stay in step."""
+    """Each request is sent directly, through etcd's proxy and through Kvorum's proxy. Each of these
+    routes has its own member, so that all three see the same revisions."""
     skip_unless(bool(namespace) or pytestconfig.getoption("long"), "needs --long")
     seed = get_session_seed()
     steps = pytestconfig.getoption("diff_steps") or 250
@@ -215,7 +220,7 @@ def test_proxy_responses_match_member_for_random_requests(
         return reply
 
     runner = DifferentialRunner(
-        ProxyTarget(member), ProxyTarget(pair.kvorum, calls=call_both_proxies)
+        ProxyStepRunner(member), ProxyStepRunner(pair.kvorum, calls=call_both_proxies)
     )
     with GrpcClient(pair.etcd.endpoint) as etcd_client:
         try:
@@ -302,11 +307,11 @@ def _fetch_member_list(proxy: MemberProcess) -> Any:
 
 
 @pytest.fixture(scope="module")
-def advertising_proxies(harness: ProxyHarness) -> ProxyPair:
+def advertising_proxies(harness: ProxyHarness) -> EtcdAndKvorumProxies:
     return harness.start_proxies("grpc-proxy", "--advertise-client-url={}")
 
 
-def test_unregistered_proxy_lists_only_itself(advertising_proxies: ProxyPair) -> None:
+def test_unregistered_proxy_lists_only_itself(advertising_proxies: EtcdAndKvorumProxies) -> None:
     expected, actual = (
         str(_fetch_member_list(proxy)).replace(proxy.endpoint, "own")
         for proxy in advertising_proxies
@@ -316,7 +321,9 @@ def test_unregistered_proxy_lists_only_itself(advertising_proxies: ProxyPair) ->
 
 
 @pytest.mark.parametrize("path", ["/health", "/proxy/health", "/version", "/debug/pprof/", "/"])
-def test_http_endpoints_match_etcd_proxy(advertising_proxies: ProxyPair, path: str) -> None:
+def test_http_endpoints_match_etcd_proxy(
+    advertising_proxies: EtcdAndKvorumProxies, path: str
+) -> None:
     assert advertising_proxies.kvorum.http_get(path) == advertising_proxies.etcd.http_get(path)
 
 
@@ -331,7 +338,7 @@ def test_health_passes_with_auth_and_fails_without_member(harness: ProxyHarness)
     [member] = harness.start_members(1)
     pair = harness.start_proxies("grpc-proxy", members=[member] * 2)
     with GrpcClient(member.endpoint) as client:
-        recorder = RecordingClient(client, client, b"", is_etcd_proxy=False)
+        recorder = ResponseRecordingClient(client, client, b"", is_etcd_proxy=False)
         enable_authentication(recorder)
     # etcd's proxy is unhealthy because its own probe has no token and is rejected.
     assert [proxy.http_get("/health")[0] for proxy in pair] == [503, 200]
@@ -346,11 +353,12 @@ def test_health_passes_with_auth_and_fails_without_member(harness: ProxyHarness)
 
 @pytest.mark.parametrize(
     ("path", "prefixes"),
-    # etcd's proxy also lists Go's metrics, and those of a member, which are always zero there.
+    # etcd's proxy also exports Go runtime metrics, as well as server metrics that are always zero
+    # in a proxy. The prefixes exclude both.
     [("/metrics", ("",)), ("/proxy/metrics", ("etcd_grpc_proxy_", "grpc_", "process_"))],
 )
 def test_metrics_have_the_same_names(
-    advertising_proxies: ProxyPair, path: str, prefixes: tuple[str, ...]
+    advertising_proxies: EtcdAndKvorumProxies, path: str, prefixes: tuple[str, ...]
 ) -> None:
     def fetch_metric_names(proxy: MemberProcess) -> set[str]:
         _fetch_member_list(proxy)
@@ -376,7 +384,8 @@ def test_proxy_accepts_all_etcd_flags(harness: ProxyHarness, command: str, tmp_p
 
 
 def _run_command(*command: object) -> tuple[int, str]:
-    """Return the exit code, and stdout followed by the error message. Log lines are dropped."""
+    """Run a command and return its exit code and output. The output is stdout followed by the error
+    message, without any log lines."""
     result = subprocess.run(
         list(map(str, command)), capture_output=True, text=True, timeout=60, check=False
     )

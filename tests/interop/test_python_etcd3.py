@@ -39,7 +39,8 @@ EXPECTED_FAILURES: Final = {
     "test_user_pwd_auth": "etcdrpc.AuthStub",
     "test_token_callback": "EtcdTokenCallCredentials",
 }
-"""The tests that must fail, each with the internal name of python-etcd3 that it calls or mocks."""
+"""The tests that are expected to fail because they call or mock python-etcd3's internals. Each is
+listed with the internal name that it uses."""
 
 CONFTEST: Final = """
 import functools, os, sys
@@ -58,7 +59,8 @@ settings.load_profile("few")
 
 @pytest.fixture(scope="module")
 def python(pytestconfig: pytest.Config) -> Path:
-    """A Python with the packages that the suite imports, but without python-etcd3."""
+    """A Python interpreter that has the suite's dependencies installed, but not python-etcd3
+    itself."""
     skip_unless(bool(pytestconfig.getoption("long")), "takes two minutes: use --long")
     bin_dir, reason = ensure_virtualenv(ROOT / "tests/interop/requirements/python-etcd3.txt")
     require_prerequisite(bin_dir is not None, reason)
@@ -125,5 +127,6 @@ def test_python_etcd3_suite_passes(
         output = (directory / "output.txt").read_text()
         print(directory.parent.name, output.splitlines()[-1])
         cases = list(ElementTree.parse(directory / "results.xml").iter("testcase"))
-        failed = sorted(case.attrib["name"] for case in cases if len(case))  # or skipped
+        # A skipped test also counts as a failure here.
+        failed = sorted(case.attrib["name"] for case in cases if len(case))
         assert (len(cases), failed) == (EXPECTED_TEST_COUNT, sorted(EXPECTED_FAILURES)), output

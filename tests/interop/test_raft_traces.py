@@ -48,7 +48,7 @@ def test_interaction_traces_match(raft_source: Path) -> None:
         replay_trace(trace, TraceInterpreter().run_command)
 
 
-class ConfChangeTrace:
+class ConfChangeTraceInterpreter:
     """Apply a trace's configuration changes. Each command advances the last log index by one."""
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class ConfChangeTrace:
 
 def test_conf_change_traces_match(raft_source: Path) -> None:
     for trace in find_traces(raft_source / "confchange"):
-        replay_trace(trace, ConfChangeTrace().handle)
+        replay_trace(trace, ConfChangeTraceInterpreter().handle)
 
 
 Acks = dict[MemberID, int]
@@ -155,7 +155,8 @@ def _check_majority(voters: Voters, acks: Acks, index: int) -> None:
 
 
 def _render_chart(voters: Voters, acks: Acks) -> str:
-    """Draw a bar for each voter, whose length is the number of voters with a lower index."""
+    """Draw a bar chart with one bar per voter. The length of a bar is the number of voters that
+    have a lower index."""
     if not voters:
         return "<empty majority quorum>"
     width = len(voters)

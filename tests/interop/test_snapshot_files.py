@@ -38,7 +38,7 @@ BUCKETS = [
 LEASE_ID = 0x5A4AA206751F080E
 
 
-class EtcdFiles(NamedTuple):
+class EtcdSnapshotFiles(NamedTuple):
     member: MemberProcess
     backup: Path
     revision: int
@@ -50,8 +50,9 @@ def run_tool(*command: Path | str) -> str:
 
 
 @pytest.fixture(scope="module")
-def etcd_files(module_members: MemberFactory, etcd35: EtcdBinaries) -> EtcdFiles:
-    """Files from etcd, with enough keys for branch pages and a value that needs overflow pages."""
+def etcd_files(module_members: MemberFactory, etcd35: EtcdBinaries) -> EtcdSnapshotFiles:
+    """Files written by etcd. They contain enough keys to need branch pages, and one value that is
+    large enough to need overflow pages."""
     flags = [*FAST_ELECTION_FLAGS, "--snapshot-count=300", "--unsafe-no-fsync"]
     member = module_members(etcd35.etcd, flags=flags).start()
     backup = member.directory / "backup"
@@ -68,11 +69,11 @@ def etcd_files(module_members: MemberFactory, etcd35: EtcdBinaries) -> EtcdFiles
         reply = client.call(DELETE_RANGE, key=b"key1", range_end=b"key2")
         run_tool(etcd35.etcdctl, f"--endpoints={member.endpoint}", "snapshot", "save", backup)
     member.stop()
-    return EtcdFiles(member, backup, reply.header.revision)
+    return EtcdSnapshotFiles(member, backup, reply.header.revision)
 
 
 @pytest.mark.parametrize("file_type", ["db", "backup"])
-def test_etcd_database_is_read_completely(etcd_files: EtcdFiles, file_type: str) -> None:
+def test_etcd_database_is_read_completely(etcd_files: EtcdSnapshotFiles, file_type: str) -> None:
     path = etcd_files.member.snap_dir() / "db" if file_type == "db" else etcd_files.backup
     expected = parse_bolt_file(path)
     with BoltFile(path) as file:
@@ -92,7 +93,7 @@ def test_etcd_database_is_read_completely(etcd_files: EtcdFiles, file_type: str)
 
 
 def test_rewritten_etcd_database_has_the_same_hash(
-    etcd_files: EtcdFiles, etcd35: EtcdBinaries, tmp_path: Path
+    etcd_files: EtcdSnapshotFiles, etcd35: EtcdBinaries, tmp_path: Path
 ) -> None:
     """After a key-by-key copy, etcdutl reports the same status for both files."""
     copy = tmp_path / "copy"
@@ -108,7 +109,7 @@ def test_rewritten_etcd_database_has_the_same_hash(
     assert actual["revision"] == etcd_files.revision
 
 
-def test_etcd_snapshots_are_loaded(etcd_files: EtcdFiles) -> None:
+def test_etcd_snapshots_are_loaded(etcd_files: EtcdSnapshotFiles) -> None:
     files = SnapshotFiles(etcd_files.member.snap_dir())
     snapshot = files.load_newest()
     assert SnapshotRecord.from_metadata(snapshot.metadata) == find_latest_snapshot(

@@ -55,7 +55,7 @@ def write_history(client: GrpcClient) -> None:
 
 @dataclass
 class SavedSnapshot:
-    """A snapshot file, and the state of the member when it was saved."""
+    """A snapshot file, and the state that the member was in when the snapshot was saved."""
 
     path: Path
     revision: int
@@ -118,7 +118,7 @@ def snapshot_pair(
     tool_runner: ToolRunner,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> tuple[SavedSnapshot, SavedSnapshot]:
-    """Backups of an etcd and of the server under test, with the same history."""
+    """One snapshot from etcd and one from the server under test, taken after the same writes."""
     directory = tmp_path_factory.mktemp("backups")
     snapshots = []
     for binary in (etcd35.etcd, kvorum):
@@ -217,8 +217,9 @@ def test_etcd_starts_from_kvorum_snapshot_of_mixed_cluster(
     tool_runner: ToolRunner,
     tmp_path: Path,
 ) -> None:
-    """A mixed cluster stays at version 3.5. A Kvorum-only cluster would have a newer version, which
-    etcd 3.5 refuses to downgrade from."""
+    """The snapshot is taken in a mixed cluster, because its cluster version stays at 3.5. A
+    snapshot of a Kvorum-only cluster would have a newer version, and etcd 3.5 would refuse to start
+    from it."""
     etcd = members(etcd35.etcd, flags=FLAGS, name="etcd").start()
     with GrpcClient(etcd.endpoint).wait_connected() as client:
         write_history(client)

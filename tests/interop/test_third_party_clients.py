@@ -81,7 +81,7 @@ class CurlClient:
         self.path = require_tool("curl", "curl")
 
     def get(self, member: MemberProcess, path: str, *options: str) -> tuple[str, str]:
-        """Return a line with the status and content type, and the body."""
+        """Return two strings: the response's status code and content type, and its body."""
         write_out = "%{http_code} %{content_type}"
         url = f"http://{member.endpoint}{path}"
         text = run_command(self.path, "-s", "-w", f"\n{write_out}", *options, url)
@@ -181,7 +181,8 @@ def test_h2load_requests_are_applied_exactly_once(
 
 
 def test_half_close_ends_keepalive_stream_but_not_watch(servers: ServerPair) -> None:
-    """Clients half-close in calls such as grpcio's ``stub.Watch(iter([create]))``."""
+    """A client half-closes a stream when it has nothing more to send. For example, grpcio does so
+    in ``stub.Watch(iter([create]))``."""
     for member in servers[:2]:
         with GrpcClient(member.endpoint) as client:
             received: queue.SimpleQueue[Any] = queue.SimpleQueue()

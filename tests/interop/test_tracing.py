@@ -50,7 +50,7 @@ class SpanSummary(NamedTuple):
     events: list[str]
 
 
-class FakeCollector:
+class FakeOtlpCollector:
     """Receive spans over OTLP."""
 
     def __init__(self) -> None:
@@ -102,8 +102,8 @@ def _attributes_to_dict(attributes: Any) -> dict[str, Any]:
 
 
 @pytest.fixture
-def collectors() -> Iterator[tuple[FakeCollector, FakeCollector]]:
-    pair = FakeCollector(), FakeCollector()
+def collectors() -> Iterator[tuple[FakeOtlpCollector, FakeOtlpCollector]]:
+    pair = FakeOtlpCollector(), FakeOtlpCollector()
     yield pair
     for collector in pair:
         collector.server.stop(None)
@@ -153,7 +153,7 @@ def test_spans_match_etcd(
     members: MemberFactory,
     etcd37_binary: Path,
     kvorum: Path,
-    collectors: tuple[FakeCollector, FakeCollector],
+    collectors: tuple[FakeOtlpCollector, FakeOtlpCollector],
 ) -> None:
     for binary, collector in zip((etcd37_binary, kvorum), collectors, strict=True):
         member = start_traced_member(members, binary, collector.port)
@@ -168,7 +168,7 @@ def test_spans_match_etcd(
 
 
 def test_sampled_call_starts_new_trace(
-    members: MemberFactory, kvorum: Path, collectors: tuple[FakeCollector, FakeCollector]
+    members: MemberFactory, kvorum: Path, collectors: tuple[FakeOtlpCollector, FakeOtlpCollector]
 ) -> None:
     collector = collectors[0]
     member = start_traced_member(members, kvorum, collector.port, rate=1_000_000)
@@ -199,7 +199,7 @@ def test_startup_error_names_missing_tracing_extra(
 
 
 def test_client_propagates_trace_context(
-    members: MemberFactory, kvorum: Path, collectors: tuple[FakeCollector, FakeCollector]
+    members: MemberFactory, kvorum: Path, collectors: tuple[FakeOtlpCollector, FakeOtlpCollector]
 ) -> None:
     """Each call is a child of the application's span, and the parent of the server's span.
 

@@ -1,4 +1,4 @@
-"""The environment that `tests.harness.pytest_plugin` sets up."""
+"""Tests for the environment that `tests.harness.pytest_plugin` sets up."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ import os
 import sys
 import threading
 
-from kvorum.autocluster.app_connections import AppConnections
-from kvorum.autocluster.bootstrap_protocol import NodeStage
+from kvorum.autocluster.app_connections import AttachedAppProcesses
+from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
 from kvorum.autocluster.local_node import AlreadyRunningError, ClusterLostError, LocalNode
 from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, MembershipController
 from kvorum.autocluster.node_addresses import peer_url_for
@@ -20,13 +20,13 @@ from kvorum.cli.server import process_setup
 from kvorum.cli.server.startup import start_from_args
 from kvorum.cli.up.default_settings import build_join_settings
 from kvorum.cli.up.errors import SetupError
-from kvorum.member.ipc.exit_report import ExitReport
+from kvorum.member.ipc.exit_report import MemberExitReport
 
 
 def main() -> int:
     """Return the exit code. The applications restart this process, unless they are leaving."""
     process_setup.configure_signals()
-    apps = AppConnections()
+    apps = AttachedAppProcesses()
     try:
         return _run_node(LocalNode(apps))
     except AlreadyRunningError:
@@ -59,14 +59,14 @@ def _become_member(node: LocalNode) -> str:
         from kvorum.autocluster.auth_bootstrap import bootstrap_cluster
 
         bootstrap_cluster(node, node.state.proposal)
-    if node.state.stage is NodeStage.MEMBER:
+    if node.state.stage is NodeLifecycleStage.MEMBER:
         if not node.has_wal():
             wait_for_majority(node)
         if node.has_wal():
             return f"{node.state.name}={peer_url_for(node.address)}"  # the log has the others
-    node.enter_stage(NodeStage.STANDBY)
+    node.enter_stage(NodeLifecycleStage.STANDBY)
     cluster = wait_until_added_as_learner(node)
-    node.enter_stage(NodeStage.MEMBER)
+    node.enter_stage(NodeLifecycleStage.MEMBER)
     return cluster
 
 
@@ -75,7 +75,7 @@ def _run_member(node: LocalNode) -> int:
     node.apps.is_member_needed = controller.is_member_needed
     threading.Thread(target=controller.run, name="membership-controller", daemon=True).start()
 
-    def on_member_exit(exit_report: ExitReport) -> None:
+    def on_member_exit(exit_report: MemberExitReport) -> None:
         # A new member fails to start if the member list has just changed. The node then retries.
         kind = "refused" if node.has_wal() else "failed"
         node.apps.report(
@@ -85,7 +85,9 @@ def _run_member(node: LocalNode) -> int:
     code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
     if code:
         return code
-    node.enter_stage(NodeStage.STANDBY)  # without a signal, only a removal stops the member
+    node.enter_stage(
+        NodeLifecycleStage.STANDBY
+    )  # without a signal, only a removal stops the member
     node.apps.report("restart", REMOVED_MESSAGE)
     return 0
 

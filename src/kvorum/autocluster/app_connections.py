@@ -38,7 +38,7 @@ _REPLAYED_REPORT_KINDS: Final = ("process", "cluster", "access", "reason", "wait
 """The kinds of reports that an application receives when it connects, in order."""
 
 
-class AppConnections:
+class AttachedAppProcesses:
     """The application processes that have called `kvorum.embed.join` for this directory. This
     process stops when the last of them has left or exited."""
 

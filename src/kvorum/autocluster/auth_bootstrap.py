@@ -8,12 +8,12 @@ import tempfile
 from functools import partial
 
 from kvorum import embed
-from kvorum.autocluster.bootstrap_protocol import BootstrapProposal, NodeStage
+from kvorum.autocluster.bootstrap_protocol import BootstrapProposal, NodeLifecycleStage
 from kvorum.autocluster.local_node import LocalNode
 from kvorum.autocluster.node_addresses import peer_url_for
 from kvorum.cli.up.bootstrap import FAST_LOGIN_SETTINGS, load_settings_with_client_url
 from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import ClusterAccess
+from kvorum.cli.up.member_dir import AdminConnectionSettings
 from kvorum.cli.up.member_replacement import retry_request
 from kvorum.client import Client
 from kvorum.common import errors
@@ -50,12 +50,12 @@ def bootstrap_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
                 _create_users_and_enable_auth(client, node.access)
         # It was down for too long, or lost its data.
         except (MemberRemovedError, AlreadyBootstrappedError):
-            node.enter_stage(NodeStage.STANDBY)
+            node.enter_stage(NodeLifecycleStage.STANDBY)
         else:
-            node.enter_stage(NodeStage.MEMBER)
+            node.enter_stage(NodeLifecycleStage.MEMBER)
 
 
-def _create_users_and_enable_auth(client: Client, access: ClusterAccess) -> None:
+def _create_users_and_enable_auth(client: Client, access: AdminConnectionSettings) -> None:
     """All initial members do this concurrently, so each step may have been done already."""
     auth = client.auth
     retry_request(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from kvorum.cli.up.errors import SetupError
 
 
-class NodeStage(StrEnum):
+class NodeLifecycleStage(StrEnum):
     EMPTY = "empty"
     """The node does not know of any cluster."""
     PREPARED = "promised"
@@ -53,14 +53,14 @@ class PersistentNodeState(NamedTuple):
 
     name: str
     """The name of its member. It has a random part, so it also identifies the data directory."""
-    stage: NodeStage = NodeStage.EMPTY
+    stage: NodeLifecycleStage = NodeLifecycleStage.EMPTY
     cluster: str = ""
     """The token of the committed proposal. Once it is set, it never changes."""
     proposal: BootstrapProposal | None = None
     """Only set in the stages PREPARED and BOOTSTRAPPING."""
 
 
-class NodeStatus(NamedTuple):
+class NodeStatusMessage(NamedTuple):
     """The status message that a node sends to the others."""
 
     address: str
@@ -76,12 +76,12 @@ class NodeStatus(NamedTuple):
     """Whether its application is about to exit."""
 
 
-PeerStatuses = Mapping[str, NodeStatus | str]
+PeerStatuses = Mapping[str, NodeStatusMessage | str]
 """By address: the node's status, or why there is none, as in "is not responding"."""
 
 
 def advance_bootstrap(
-    own: NodeStatus, others: PeerStatuses, token: str
+    own: NodeStatusMessage, others: PeerStatuses, token: str
 ) -> tuple[PersistentNodeState, str]:
     """Return the next state of a node without a cluster, and what it is waiting for.
 
@@ -90,7 +90,9 @@ def advance_bootstrap(
     belong to several clusters.
     """
     state = own.state
-    responding = {address: peer for address, peer in others.items() if isinstance(peer, NodeStatus)}
+    responding = {
+        address: peer for address, peer in others.items() if isinstance(peer, NodeStatusMessage)
+    }
     clusters = {
         peer.state.cluster: address for address, peer in responding.items() if peer.state.cluster
     }
@@ -102,7 +104,7 @@ def advance_bootstrap(
             " instances of the cluster that you do not need, and delete their data directories"
         )
     if clusters:
-        return PersistentNodeState(state.name, NodeStage.STANDBY, next(iter(clusters))), ""
+        return PersistentNodeState(state.name, NodeLifecycleStage.STANDBY, next(iter(clusters))), ""
     if state.proposal is not None:
         return _advance_prepared(own, state.proposal, responding)
     if blocker := _find_bootstrap_blocker(own, others):
@@ -122,7 +124,7 @@ def advance_bootstrap(
     return state, f"{first} has not proposed a cluster yet"
 
 
-def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
+def _find_bootstrap_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
     """Return why the nodes in this node's view cannot create a cluster; empty if they can."""
     if not own.may_found:
         return "no instance of an existing cluster is responding, and create=False"
@@ -148,7 +150,7 @@ def _find_bootstrap_blocker(own: NodeStatus, others: PeerStatuses) -> str:
 
 
 def _advance_prepared(
-    own: NodeStatus, proposal: BootstrapProposal, responding: Mapping[str, NodeStatus]
+    own: NodeStatusMessage, proposal: BootstrapProposal, responding: Mapping[str, NodeStatusMessage]
 ) -> tuple[PersistentNodeState, str]:
     """Return the next state of a prepared node, while no node is known to have committed."""
     state, empty = own.state, PersistentNodeState(own.state.name)
@@ -174,12 +176,14 @@ def _advance_prepared(
 def _make_prepared_state(
     state: PersistentNodeState, proposal: BootstrapProposal
 ) -> PersistentNodeState:
-    return PersistentNodeState(state.name, NodeStage.PREPARED, "", proposal)
+    return PersistentNodeState(state.name, NodeLifecycleStage.PREPARED, "", proposal)
 
 
 def _make_committed_state(
     state: PersistentNodeState, proposal: BootstrapProposal
 ) -> PersistentNodeState:
     if state.name in dict(proposal.initial_members).values():
-        return PersistentNodeState(state.name, NodeStage.BOOTSTRAPPING, proposal.token, proposal)
-    return PersistentNodeState(state.name, NodeStage.STANDBY, proposal.token)
+        return PersistentNodeState(
+            state.name, NodeLifecycleStage.BOOTSTRAPPING, proposal.token, proposal
+        )
+    return PersistentNodeState(state.name, NodeLifecycleStage.STANDBY, proposal.token)

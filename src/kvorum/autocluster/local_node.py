@@ -15,21 +15,21 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from kvorum.autocluster import derived_credentials, node_addresses
-from kvorum.autocluster.app_connections import AppConnections
+from kvorum.autocluster.app_connections import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import (
-    NodeStage,
-    NodeStatus,
+    NodeLifecycleStage,
+    NodeStatusMessage,
     PeerStatuses,
     PersistentNodeState,
 )
-from kvorum.autocluster.membership_policy import NodePreferences
-from kvorum.autocluster.status_exchange import StatusExchanger, state_from_json, state_to_json
+from kvorum.autocluster.membership_policy import NodeJoinOptions
+from kvorum.autocluster.status_exchange import NodeStatusExchanger, state_from_json, state_to_json
 from kvorum.cli.up import default_settings
 from kvorum.cli.up.bootstrap import ADMIN_USER
 from kvorum.cli.up.errors import SetupError
 from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
 from kvorum.cli.up.member_dir import (
-    ClusterAccess,
+    AdminConnectionSettings,
     MemberDir,
     read_text_or_empty,
     write_private_file,
@@ -77,7 +77,7 @@ class AlreadyRunningError(Exception):
 class FixedEndpointClient(Client[bytes]):
     """A client that uses only the given addresses, so that its responses come from them."""
 
-    def __init__(self, access: ClusterAccess, targets: list[str]) -> None:
+    def __init__(self, access: AdminConnectionSettings, targets: list[str]) -> None:
         self.targets = targets
         user, password, cacert = access.user, access.password, access.cacert
         super().__init__(
@@ -90,7 +90,7 @@ class FixedEndpointClient(Client[bytes]):
 class LocalNode:
     """Locks the directory, and starts to serve this node's status. Raises `SetupError`, OSError."""
 
-    def __init__(self, apps: AppConnections) -> None:
+    def __init__(self, apps: AttachedAppProcesses) -> None:
         self.apps = apps
         options = apps.options
         self.member_dir = member_dir = MemberDir(options.data_dir)
@@ -103,7 +103,7 @@ class LocalNode:
             member_dir, options.secret, is_bound=bool(self.state.cluster)
         )
         self.address = self._find_address()
-        self.access = ClusterAccess(
+        self.access = AdminConnectionSettings(
             str(node_addresses.client_url_for(self.address)),
             ADMIN_USER,
             password,
@@ -122,7 +122,7 @@ class LocalNode:
         )
         """The addresses of the members, when this node last saw them. They are saved because none
         of them may be in the list after a deployment."""
-        self.exchanger = StatusExchanger(member_dir, self.build_status)
+        self.exchanger = NodeStatusExchanger(member_dir, self.build_status)
         threading.Thread(
             target=self._watch_for_deletion, name="data-dir-monitor", daemon=True
         ).start()
@@ -155,7 +155,7 @@ class LocalNode:
     def _load_or_create_state(self) -> PersistentNodeState:
         member_dir, options = self.member_dir, self.options
         state = _load_state(member_dir)
-        was_member = state.stage is NodeStage.MEMBER if state else bool(options.cluster)
+        was_member = state.stage is NodeLifecycleStage.MEMBER if state else bool(options.cluster)
         has_lost_data = was_member and not (state and self.has_wal())
         if has_lost_data and options.members == 1 and self._is_only_node():
             raise ClusterLostError(
@@ -218,8 +218,8 @@ class LocalNode:
             time.sleep(POLL_SECONDS)
         return address
 
-    def build_status(self) -> NodeStatus:
-        return NodeStatus(
+    def build_status(self) -> NodeStatusMessage:
+        return NodeStatusMessage(
             self.address,
             self.state,
             self.view,
@@ -235,7 +235,7 @@ class LocalNode:
             _write_state(self.member_dir, state)
             self.state = state
 
-    def enter_stage(self, stage: NodeStage) -> None:
+    def enter_stage(self, stage: NodeLifecycleStage) -> None:
         self.save_state(self.state._replace(stage=stage, proposal=None))
 
     def poll_peers(self) -> PeerStatuses:
@@ -259,23 +259,24 @@ class LocalNode:
         return [
             address
             for address, status in others.items()
-            if isinstance(status, NodeStatus)
+            if isinstance(status, NodeStatusMessage)
             and status.serves
             and status.state.cluster == self.state.cluster
         ]
 
     def collect_node_preferences(
         self, members: list[Member], others: PeerStatuses
-    ) -> list[NodePreferences]:
+    ) -> list[NodeJoinOptions]:
         """Return the preferences of this node, and of the members and standbys that responded."""
         member_addresses = {
             node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
         }
         return [
-            NodePreferences(status.address, status.members, status.view, status.leaves)
+            NodeJoinOptions(status.address, status.members, status.view, status.leaves)
             for status in {**others, self.address: self.build_status()}.values()
-            if isinstance(status, NodeStatus) and status.state.cluster == self.state.cluster
-            if status.address in member_addresses or status.state.stage is NodeStage.STANDBY
+            if isinstance(status, NodeStatusMessage) and status.state.cluster == self.state.cluster
+            if status.address in member_addresses
+            or status.state.stage is NodeLifecycleStage.STANDBY
         ]
 
     def report_ready(self, size: int) -> None:
@@ -350,7 +351,7 @@ def _parse_address_list(options: JoinOptions) -> node_addresses.NodeAddressList:
     return node_addresses.NodeAddressList(options.copies, options.members)
 
 
-def _lock_directory(directory: str, apps: AppConnections) -> int:
+def _lock_directory(directory: str, apps: AttachedAppProcesses) -> int:
     """Lock a directory until this process exits, and return its descriptor. The previous process
     may still be stopping. Raises `AlreadyRunningError` if the application can share a running
     process."""

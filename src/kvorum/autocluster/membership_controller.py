@@ -10,7 +10,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
-from kvorum.autocluster.bootstrap_protocol import NodeStage, NodeStatus, PeerStatuses
+from kvorum.autocluster.bootstrap_protocol import (
+    NodeLifecycleStage,
+    NodeStatusMessage,
+    PeerStatuses,
+)
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
     POLL_SECONDS,
@@ -198,7 +202,7 @@ class MembershipController:
             self._update_peer_url(node.get_client(serving), own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")
-            node.enter_stage(NodeStage.STANDBY)
+            node.enter_stage(NodeLifecycleStage.STANDBY)
             node.apps.report("restart", REMOVED_MESSAGE)
             os._exit(0)
 
@@ -254,10 +258,10 @@ def _assess_member_health(member: Member, others: PeerStatuses, cluster: str) ->
         MemberHealth(member.id, address, member.learner, downtime=1.0),
         others.get(address),
     )
-    if not isinstance(other, NodeStatus) or other.state.cluster != cluster:
+    if not isinstance(other, NodeStatusMessage) or other.state.cluster != cluster:
         return health
     is_unstarted_learner = member.learner and not member.name
-    if other.state.stage is NodeStage.STANDBY and not is_unstarted_learner:
+    if other.state.stage is NodeLifecycleStage.STANDBY and not is_unstarted_learner:
         return health._replace(has_lost_data=True)
     is_same = member.name in ("", other.state.name)
     is_healthy = is_same and (other.serves or member.learner)

@@ -30,7 +30,7 @@ class MemberHealth(NamedTuple):
     is_leaving: bool = False
 
 
-class NodePreferences(NamedTuple):
+class NodeJoinOptions(NamedTuple):
     """What a running node, with or without a member, has passed to `kvorum.embed.join`."""
 
     address: str
@@ -47,7 +47,7 @@ class MembershipChange(NamedTuple):
     reason: str
 
 
-def compute_target_size(members: Sequence[MemberHealth], nodes: Sequence[NodePreferences]) -> int:
+def compute_target_size(members: Sequence[MemberHealth], nodes: Sequence[NodeJoinOptions]) -> int:
     """Return how many members the cluster should have now. During a deployment, nodes request
     different sizes. The largest only applies once enough nodes are running for it, because an even
     number of members survives no more failures than one fewer."""
@@ -68,7 +68,7 @@ def compute_target_size(members: Sequence[MemberHealth], nodes: Sequence[NodePre
 
 def plan_membership_change(
     members: Sequence[MemberHealth],
-    nodes: Sequence[NodePreferences],
+    nodes: Sequence[NodeJoinOptions],
     *,
     leader: int,
     replace_after: float,

@@ -6,8 +6,8 @@ import secrets
 import time
 
 from kvorum.autocluster.bootstrap_protocol import (
-    NodeStage,
-    NodeStatus,
+    NodeLifecycleStage,
+    NodeStatusMessage,
     PeerStatuses,
     advance_bootstrap,
 )
@@ -43,7 +43,7 @@ def find_or_create_cluster(node: LocalNode) -> None:
     while not node.state.cluster:
         others = node.poll_peers()
         state, reason = advance_bootstrap(node.build_status(), others, secrets.token_hex(16))
-        if state.stage is NodeStage.PREPARED:
+        if state.stage is NodeLifecycleStage.PREPARED:
             node.check_split_brain_risk()
         node.save_state(state)
         if reason:
@@ -103,7 +103,7 @@ def _explain_degraded_cluster(node: LocalNode, members: list[Member], others: Pe
         other = others.get(address)
         if address == node.address:
             return "this instance has lost its data, and joins as a new member"
-        if address not in serving or (isinstance(other, NodeStatus) and other.leaves):
+        if address not in serving or (isinstance(other, NodeStatusMessage) and other.leaves):
             return (
                 f"the member at {address} is away. It is replaced unless it returns within"
                 f" {node.options.replace_after:g} seconds (replace_after)"

@@ -18,8 +18,8 @@ from typing import Any, Final, cast
 
 from kvorum.autocluster.bootstrap_protocol import (
     BootstrapProposal,
-    NodeStage,
-    NodeStatus,
+    NodeLifecycleStage,
+    NodeStatusMessage,
     PeerStatuses,
     PersistentNodeState,
 )
@@ -53,11 +53,11 @@ _CERT_RENEWAL_SECONDS: Final = 86400.0
 _RENEWAL_POLL_SECONDS: Final = 1.0
 
 
-class StatusExchanger:
+class NodeStatusExchanger:
     """Serves the result of ``get_status`` to the other nodes, and requests their status. Raises
     `SetupError` if the port is not available."""
 
-    def __init__(self, member_dir: MemberDir, get_status: Callable[[], NodeStatus]) -> None:
+    def __init__(self, member_dir: MemberDir, get_status: Callable[[], NodeStatusMessage]) -> None:
         self._member_dir = member_dir
         self._get_status = get_status
         self._lock = threading.Lock()
@@ -66,7 +66,7 @@ class StatusExchanger:
         self._issue_certificate()
         self._client_credentials = TlsCredentials(self._tls_policy)
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
-        self._standbys: dict[str, tuple[float, NodeStatus]] = {}
+        self._standbys: dict[str, tuple[float, NodeStatusMessage]] = {}
         """When each standby of this cluster last called, and its status."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
         serving = self._serve(_open_status_listener(get_status().address))
@@ -79,7 +79,7 @@ class StatusExchanger:
         others = sorted(set(addresses) - {self._get_status().address})
         return dict(zip(others, self._pool.map(self._exchange_with, others), strict=True))
 
-    def get_live_standbys(self) -> dict[str, NodeStatus]:
+    def get_live_standbys(self) -> dict[str, NodeStatusMessage]:
         """Return the status of each standby that has called recently, by address."""
         with self._lock:
             since = time.monotonic() - _STANDBY_TTL_SECONDS
@@ -88,7 +88,7 @@ class StatusExchanger:
             }
             return {address: status for address, (_, status) in self._standbys.items()}
 
-    def _exchange_with(self, address: str) -> NodeStatus | str:
+    def _exchange_with(self, address: str) -> NodeStatusMessage | str:
         url = client_url_for(address)
         try:
             with (
@@ -128,12 +128,16 @@ class StatusExchanger:
         self._record_standby(_parse_status(line))
         return self._encode_status()
 
-    def _record_standby(self, caller: NodeStatus) -> None:
+    def _record_standby(self, caller: NodeStatusMessage) -> None:
         self.get_live_standbys()  # forget those that have stopped
         is_same_cluster = caller.state.cluster == self._get_status().state.cluster
         with self._lock:
             has_capacity = caller.address in self._standbys or len(self._standbys) < MAX_NODES
-            if is_same_cluster and caller.state.stage is NodeStage.STANDBY and has_capacity:
+            if (
+                is_same_cluster
+                and caller.state.stage is NodeLifecycleStage.STANDBY
+                and has_capacity
+            ):
                 self._standbys[caller.address] = time.monotonic(), caller
 
     def _encode_status(self) -> bytes:
@@ -189,11 +193,13 @@ def _open_status_listener(address: str) -> socket.socket:
         ) from None
 
 
-def _parse_status(line: bytes) -> NodeStatus:
+def _parse_status(line: bytes) -> NodeStatusMessage:
     """Parse a status message. Fields of later releases are ignored. Raises ValueError."""
     data = json.loads(line)
     try:
-        status = NodeStatus(**{name: data[name] for name in NodeStatus._fields if name in data})
+        status = NodeStatusMessage(
+            **{name: data[name] for name in NodeStatusMessage._fields if name in data}
+        )
         return status._replace(state=state_from_json(data["state"]), view=tuple(status.view))
     except (KeyError, TypeError) as error:
         raise ValueError(f"invalid status message: {error}") from None
@@ -214,4 +220,6 @@ def state_from_json(data: Any) -> PersistentNodeState:
     if proposal is not None:
         nodes = tuple((address, name) for address, name in proposal["copies"])
         proposal = BootstrapProposal(proposal["token"], nodes, proposal["members"])
-    return PersistentNodeState(data["name"], NodeStage(data["stage"]), data["cluster"], proposal)
+    return PersistentNodeState(
+        data["name"], NodeLifecycleStage(data["stage"]), data["cluster"], proposal
+    )

@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     )
 
 
-class MissingType:
+class OmittedArgumentType:
     """The type of arguments that were not passed, where None has a meaning."""
 
 
-MISSING: Final = MissingType()
+MISSING: Final = OmittedArgumentType()
 _MIN_KEY: Final = b"\0"
 """The lowest possible key, because etcd does not allow an empty one."""
 _UNBOUNDED_END: Final = b"\0"
@@ -65,11 +65,11 @@ class KeyNamespace:
         key: StrOrBytes | None = None,
         prefix: StrOrBytes | None = None,
         start: StrOrBytes | None = None,
-        end: StrOrBytes | MissingType | None = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> RequestRange:
         """Return the range that the arguments select: a single key, a ``prefix``, or ``start`` and
         ``end``. Raises TypeError for any other combination."""
-        bounded = start is not None or not isinstance(end, MissingType)
+        bounded = start is not None or not isinstance(end, OmittedArgumentType)
         if (key is not None) + (prefix is not None) + bounded != 1:
             raise TypeError("pass a key, prefix=, or start= and end=")
         if key is not None:
@@ -77,7 +77,7 @@ class KeyNamespace:
         if prefix is not None:
             full_prefix = self.prefix + key_to_bytes(prefix)
             return full_prefix or _MIN_KEY, get_prefix_range_end(full_prefix)
-        if start is None or isinstance(end, MissingType):
+        if start is None or isinstance(end, OmittedArgumentType):
             raise TypeError(
                 "pass both start= and end=; end=None means that there is no upper limit"
             )
@@ -95,18 +95,18 @@ class KeyNamespace:
 
     def resolve_range_or_all(
         self,
-        prefix: StrOrBytes | MissingType | None,
-        start: StrOrBytes | MissingType | None,
-        end: StrOrBytes | MissingType | None,
-        key: StrOrBytes | MissingType | None = MISSING,
+        prefix: StrOrBytes | OmittedArgumentType | None,
+        start: StrOrBytes | OmittedArgumentType | None,
+        end: StrOrBytes | OmittedArgumentType | None,
+        key: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> RequestRange:
         """Like `resolve_range`, for calls that select all keys by default. Passing None as a name
         raises
         TypeError: it is probably a mistake, and does not mean all keys."""
-        if all(isinstance(arg, MissingType) for arg in (key, prefix, start, end)):
+        if all(isinstance(arg, OmittedArgumentType) for arg in (key, prefix, start, end)):
             prefix = b""
         key, prefix, start = (
-            None if isinstance(arg, MissingType) else arg for arg in (key, prefix, start)
+            None if isinstance(arg, OmittedArgumentType) else arg for arg in (key, prefix, start)
         )
         return self.resolve_range(key, prefix, start, end)
 

@@ -69,7 +69,7 @@ class Endpoint:
         return str(self.url)
 
 
-class SendStep(NamedTuple):
+class RpcAttemptStep(NamedTuple):
     """One attempt at a call. The result is the response in bytes, or an RpcError."""
 
     endpoint: Endpoint
@@ -96,10 +96,10 @@ class DeadlineExceeded(Exception):
     """Raised when a deadline has passed."""
 
 
-Plan: TypeAlias = Generator[SendStep | SleepStep, Any, T]
+Plan: TypeAlias = Generator[RpcAttemptStep | SleepStep, Any, T]
 
 
-class Session:
+class SharedConnectionState:
     """The state of all clients that share connections: the servers, the token and the newest
     revision."""
 
@@ -249,7 +249,7 @@ class Session:
             # twice gets all of the time.
             attempt_timeout = remaining / 2 if can_fail_over else remaining
             try:
-                response = yield SendStep(
+                response = yield RpcAttemptStep(
                     endpoint,
                     method.path,
                     message,
@@ -289,7 +289,7 @@ class Session:
         request = pb.AuthenticateRequest(name=self.settings.user, password=self.settings.password)
         token = ""
         try:
-            raw = yield SendStep(
+            raw = yield RpcAttemptStep(
                 endpoint,
                 AUTHENTICATE.path,
                 request.SerializeToString(),
@@ -350,7 +350,7 @@ class Session:
         it receive anything confidential, such as the token."""
         for method in (MEMBER_LIST, AUTH_STATUS):
             try:
-                raw = yield SendStep(
+                raw = yield RpcAttemptStep(
                     endpoint, method.path, b"", min(timeout, CONNECT_TIMEOUT_SECONDS)
                 )
             except RpcError as error:
@@ -372,7 +372,7 @@ class Session:
         self._members_discovered = True
         message = pb.MemberListRequest().SerializeToString()
         try:
-            raw = yield SendStep(
+            raw = yield RpcAttemptStep(
                 endpoint, MEMBER_LIST.path, message, timeout, self._leaderless_metadata
             )
         except RpcError as error:
@@ -398,7 +398,7 @@ class Session:
         self.endpoints = (retained + advertised)[:_MAX_ENDPOINTS]
 
 
-def format_unclosed_warning(session: Session) -> str:
+def format_unclosed_warning(session: SharedConnectionState) -> str:
     """Return the warning for a client that nothing refers to any more, but that was not closed."""
     return f"the client of {session.endpoints[0]} was not closed: use a with block, or call close()"
 
@@ -418,7 +418,9 @@ class RetryState:
         "_session",
     )
 
-    def __init__(self, session: Session, at: Endpoint | None, deadline: float | None) -> None:
+    def __init__(
+        self, session: SharedConnectionState, at: Endpoint | None, deadline: float | None
+    ) -> None:
         self._session = session
         self._deadline = deadline
         self._failure_to_report: tuple[RpcError, Endpoint] | None = None

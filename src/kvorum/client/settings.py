@@ -64,7 +64,7 @@ class ClientSettings(NamedTuple):
         return f"<Settings for {', '.join(map(str, self.urls))}>"
 
 
-class _ConnectionSpec(NamedTuple):
+class _ParsedConnectionString(NamedTuple):
     """A parsed connection string: the servers, and possibly other settings."""
 
     endpoints: list[str]
@@ -203,7 +203,7 @@ def _flatten_endpoints(endpoints: tuple[str | Iterable[str], ...]) -> list[str]:
     return texts
 
 
-def _parse_connection_string(text: str) -> _ConnectionSpec:
+def _parse_connection_string(text: str) -> _ParsedConnectionString:
     """Parse ``a:1,b:1``, URLs separated by commas, or one URL with all settings, such as
     ``etcd://user:password@a:1,b:1/prefix/?timeout=2``. The scheme ``etcds`` uses TLS."""
     scheme, _, rest = text.strip().partition("://")
@@ -216,7 +216,7 @@ def _parse_connection_string(text: str) -> _ConnectionSpec:
             url_scheme, separator, url_userinfo = before.rpartition("://")
             userinfo = _get_unique_value("user", (userinfo, url_userinfo))
             endpoints.append(f"{url_scheme}{separator}{address}")
-        return _ConnectionSpec(endpoints, userinfo)
+        return _ParsedConnectionString(endpoints, userinfo)
     rest, _, query = rest.partition("?")
     rest, _, prefix = rest.partition("/")
     userinfo, _, addresses = rest.rpartition("@")
@@ -224,7 +224,7 @@ def _parse_connection_string(text: str) -> _ConnectionSpec:
     if unknown := options.keys() - {"timeout", *_TLS_FILE_FIELDS}:
         raise ValueError(f"unknown settings in the URL: {', '.join(sorted(unknown))}")
     tls = "https://" if scheme == "etcds" else ""
-    return _ConnectionSpec(
+    return _ParsedConnectionString(
         [f"{tls}{address}" for address in addresses.split(",")],
         userinfo,
         _percent_decode(prefix),
@@ -277,7 +277,7 @@ def _build_credentials(
     # Imported only when needed: Python's ssl module alone takes more than 10 ms.
     from ssl import SSLContext
 
-    from kvorum.client.tls_credentials import ReloadingCredentials
+    from kvorum.client.tls_credentials import ReloadingTlsCredentials
     from kvorum.net.tls.config import TlsConfig, TlsConfigError
     from kvorum.net.tls_credentials import SslContextCredentials
 
@@ -290,6 +290,6 @@ def _build_credentials(
             )
         return SslContextCredentials(tls)
     try:
-        return ReloadingCredentials(TlsConfig(**files, verify_peer=verify))
+        return ReloadingTlsCredentials(TlsConfig(**files, verify_peer=verify))
     except TlsConfigError as error:
         raise InvalidRequest(str(error)) from None

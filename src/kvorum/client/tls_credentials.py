@@ -24,7 +24,7 @@ _TLS_ERROR_HINTS: Final = {
 """Why a connection was refused, by a part of OpenSSL's message. The first match counts."""
 
 
-class ReloadingCredentials(TlsCredentials):
+class ReloadingTlsCredentials(TlsCredentials):
     """Credentials that use the newest valid files for each new connection."""
 
     @property
@@ -48,7 +48,7 @@ class ReloadingCredentials(TlsCredentials):
 def explain_tls_failure(credentials: TlsCredentials | None, message: str) -> str:
     """Explain which side refused the connection, and why, based on OpenSSL's message. Return an
     empty string if the certificate files have changed, because another attempt may then succeed."""
-    if isinstance(credentials, ReloadingCredentials) and credentials.reload_files():
+    if isinstance(credentials, ReloadingTlsCredentials) and credentials.reload_files():
         return ""
     reason = next(
         (reason for fragment, reason in _TLS_ERROR_HINTS.items() if fragment in message),

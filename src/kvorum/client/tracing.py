@@ -9,7 +9,7 @@ from opentelemetry import trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from kvorum.client.errors import Error
-from kvorum.client.session import Plan, SendStep
+from kvorum.client.session import Plan, RpcAttemptStep
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ def wrap_in_span(plan: Plan[T], path: str) -> Plan[T]:
     try:
         while True:
             step = resume(value)
-            if isinstance(step, SendStep):
+            if isinstance(step, RpcAttemptStep):
                 url = step.endpoint.url
                 span.set_attributes({"server.address": url.host, "server.port": url.port})
                 step = step._replace(metadata=(*step.metadata, *carrier.items()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeAlias, TypeVar, overload
 
-from kvorum.client.namespace import MISSING, MissingType, key_to_bytes, key_to_str
+from kvorum.client.namespace import MISSING, OmittedArgumentType, key_to_bytes, key_to_str
 from kvorum.client.results import StrOrBytes, V_co
 from kvorum.client.validation import INT64_MIN, check_int
 
@@ -161,7 +161,7 @@ class _RangeOp:
         *,
         prefix: StrOrBytes | None = None,
         start: StrOrBytes | None = None,
-        end: StrOrBytes | MissingType | None = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> None:
         self.key = key
         self.prefix = prefix

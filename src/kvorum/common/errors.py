@@ -312,7 +312,7 @@ class MemoryBudgetExhausted(
 ): ...
 
 
-class ResponseExceedsBudget(
+class ResponseExceedsMemoryBudget(
     EtcdError,
     code=Code.RESOURCE_EXHAUSTED,
     message="kvorum: the response needs too much memory; request fewer keys, or raise"
@@ -320,14 +320,14 @@ class ResponseExceedsBudget(
 ): ...
 
 
-class SlowReader(
+class SlowClientBlockedCompaction(
     EtcdError,
     code=Code.ABORTED,
     message="kvorum: the client read its response so slowly that it kept a compaction waiting",
 ): ...
 
 
-class ResponseDropped(
+class ExecutedButResponseDropped(
     EtcdError,
     code=Code.UNKNOWN,  # not one that invites a retry
     message="kvorum: the request was executed, but its response was dropped, because it needed too"
@@ -342,7 +342,7 @@ class CorruptRecord(
 ): ...
 
 
-class CorruptResponseValue(
+class AppliedButResponseCorrupt(
     EtcdError,
     code=Code.DATA_LOSS,
     message="kvorum: the request was applied, but a value for its response is damaged on this"

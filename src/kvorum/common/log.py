@@ -23,12 +23,12 @@ from typing import Any, Final, NoReturn
 
 from kvorum.common.gocompat import durations
 from kvorum.common.log_sinks import (
-    FileSink,
-    JournalSink,
+    FileLogSink,
+    JournaldLogSink,
     LogRotationConfig,
     LogSink,
     RotatingFileSink,
-    StreamSink,
+    StdioLogSink,
 )
 
 # These are the numbers used by zap, etcd's logger.
@@ -65,7 +65,7 @@ Names chosen by clients can have several megabytes, and each failed login logs o
 _Settings = tuple[str, str, tuple[str, ...], str | None]
 
 
-class LogCore:
+class SharedLoggerState:
     """The part that all loggers of a process share: level, format and sinks.
 
     All of these can be changed at any time. ``settings`` contains the current arguments of
@@ -79,7 +79,7 @@ class LogCore:
         self.level: int = INFO
         self.format = "json"
         # Standard error, until the settings are known.
-        self.sinks: list[LogSink] = [StreamSink(2)]
+        self.sinks: list[LogSink] = [StdioLogSink(2)]
         self._lock = threading.RLock()
         self._sample_second = 0
         self._message_counts: dict[tuple[int, str], int] = {}
@@ -161,7 +161,10 @@ class Logger:
     __slots__ = ("_fields", "_log", "_module_path")
 
     def __init__(
-        self, log: LogCore, fields: Mapping[str, object] | None = None, module_path: str = ""
+        self,
+        log: SharedLoggerState,
+        fields: Mapping[str, object] | None = None,
+        module_path: str = "",
     ) -> None:
         self._log = log
         self._fields = dict(fields) if fields else {}
@@ -346,7 +349,7 @@ def encode_console_line(
     return line.encode("utf-8", "backslashreplace")
 
 
-_core = LogCore()
+_core = SharedLoggerState()
 os.register_at_fork(after_in_child=_core.reset_lock_after_fork)
 _root_logger = Logger(_core)
 
@@ -371,8 +374,8 @@ def set_log_level(name: str) -> None:
     _core.level = LEVELS[name]
 
 
-def get_log_core() -> LogCore:
-    """Return the `LogCore` behind `get_logger`. It holds the level, format and sinks."""
+def get_log_core() -> SharedLoggerState:
+    """Return the `SharedLoggerState` behind `get_logger`. It holds the level, format and sinks."""
     return _core
 
 
@@ -413,7 +416,7 @@ def redirect_log(sink: LogSink | None) -> None:
     While the log is redirected, `configure_logging` only sets the level.
     """
     _core.format = "json"
-    _core.replace_sinks([sink or StreamSink(2)])
+    _core.replace_sinks([sink or StdioLogSink(2)])
     _core.is_redirected = sink is not None
 
 
@@ -440,9 +443,9 @@ def validate_log_outputs(outputs: list[str], *, rotated: bool) -> None:
 def _open_sink(output: str, rotation: LogRotationConfig | None) -> LogSink:
     """Open the sink for one output in --log-outputs."""
     if output in ("default", "stderr"):
-        return StreamSink(2)
+        return StdioLogSink(2)
     if output == "stdout":
-        return StreamSink(1)
+        return StdioLogSink(1)
     if output == "systemd/journal":
-        return JournalSink()
-    return FileSink(output) if rotation is None else RotatingFileSink(output, rotation)
+        return JournaldLogSink()
+    return FileLogSink(output) if rotation is None else RotatingFileSink(output, rotation)

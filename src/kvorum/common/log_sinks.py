@@ -49,7 +49,7 @@ class LogSink(Protocol):
     def close(self) -> None: ...
 
 
-class StreamSink:
+class StdioLogSink:
     """Standard output or standard error, which belongs to the process and is never closed here."""
 
     __slots__ = ("dropped", "fd")
@@ -84,7 +84,7 @@ def write_all(fd: int, data: bytes) -> None:
                 raise TimeoutError("nobody is reading the log") from None
 
 
-class FileSink(StreamSink):
+class FileLogSink(StdioLogSink):
     """A file to which lines are appended. It is created if it does not exist.
 
     Raises OSError if the file cannot be opened.
@@ -154,7 +154,7 @@ class RotatingFileSink:
         self.rotation = rotation
         self.limit = (rotation.maxsize or 100) * self.MEGABYTE
         self.dropped = 0
-        self._file: FileSink | None = None
+        self._file: FileLogSink | None = None
         self._size = 0
         self._cleaner: threading.Thread | None = None
         self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -183,7 +183,7 @@ class RotatingFileSink:
             self._cleaner.join()
 
     def _open(self) -> None:
-        self._file = FileSink(str(self.path))
+        self._file = FileLogSink(str(self.path))
         self._size = os.fstat(self._file.fd).st_size
 
     def _rotate(self) -> None:
@@ -250,7 +250,7 @@ def _gzip_file(path: Path) -> None:
     path.unlink()
 
 
-class JournalSink:
+class JournaldLogSink:
     """The systemd journal, which receives one datagram per line.
 
     If there is no journal, lines are written to standard error.
@@ -259,7 +259,7 @@ class JournalSink:
     def __init__(self, path: str = JOURNAL_SOCKET, fallback_fd: int = 2) -> None:
         self.dropped = 0
         self._path = path
-        self._fallback = StreamSink(fallback_fd)
+        self._fallback = StdioLogSink(fallback_fd)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
 

@@ -47,7 +47,7 @@ class WorkerStalledError(TimeoutError):
     """Raised when a worker has made no progress and was killed."""
 
 
-class WorkerResult(NamedTuple):
+class WorkerProcessResult(NamedTuple):
     """The result of a worker.
 
     ``reason`` is the last line that it wrote to standard error. If there was a traceback, this is
@@ -64,7 +64,7 @@ def run_worker_process(
     *arguments: str,
     should_stop: Callable[[], bool] = lambda: False,
     stall_timeout: float = STALL_TIMEOUT_SECONDS,
-) -> WorkerResult:
+) -> WorkerProcessResult:
     """Run a module in a new interpreter, and wait until it exits.
 
     It is killed soon after ``should_stop`` returns true. Raises WorkerStalledError if it made no
@@ -88,7 +88,7 @@ def run_worker_process(
                 watchdog.check_progress()
         else:
             reason = stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            return WorkerResult(process.returncode, output, reason)
+            return WorkerProcessResult(process.returncode, output, reason)
 
 
 class WorkerProcess:

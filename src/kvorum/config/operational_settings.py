@@ -110,7 +110,7 @@ class TracingSettings:
 
 
 @settings_section
-class FeatureSettings:
+class CheckAndTuningSettings:
     """Settings for checks, batches and warnings."""
 
     SECTION: ClassVar[str] = "Features"

@@ -10,7 +10,7 @@ from kvorum.config.cluster_settings import ClusteringSettings
 from kvorum.config.member_settings import MemberSettings
 from kvorum.config.operational_settings import (
     BackupSettings,
-    FeatureSettings,
+    CheckAndTuningSettings,
     LoggingSettings,
     MonitoringSettings,
     TracingSettings,
@@ -39,7 +39,7 @@ class ServerConfig(
     BackupSettings,
     LoggingSettings,
     TracingSettings,
-    FeatureSettings,
+    CheckAndTuningSettings,
     UnsafeSettings,
 ):
     """All settings of a member. They are named like the flags, with underscores.

@@ -39,7 +39,7 @@ from kvorum.embed.join_ipc import (
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client
-    from kvorum.client.session import Session
+    from kvorum.client.session import SharedConnectionState
 
 C = TypeVar("C", "Client[bytes]", "AsyncClient[bytes]")
 
@@ -261,7 +261,7 @@ class _MemberSupervisor:
         """When that process must have reacted to `release_member`, on the monotonic clock."""
         self._is_restart_expected = False
         """Whether the connection ends for a normal reason."""
-        self._session: Session | None = None
+        self._session: SharedConnectionState | None = None
         self._connection_info: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
         self._reason = STARTING_MESSAGE

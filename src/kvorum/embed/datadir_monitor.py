@@ -17,7 +17,7 @@ CHECK_INTERVAL_SECONDS: Final = 1.0
 """Seconds between two checks."""
 
 
-class DataDirMonitor:
+class DataDirLossDetector:
     """Remembers the directories of a member that has opened its files. Raises OSError.
 
     Defragmentation, snapshots and repairs rename a new database over the old one, so its path

@@ -33,8 +33,8 @@ from kvorum.member.backend import (
 from kvorum.member.ipc.exit_report import (
     EXIT_REPORT_FILE,
     EXIT_REPORT_PATH,
-    ExitReport,
-    MemberIdentity,
+    LastKnownMemberIdentity,
+    MemberExitReport,
     encode_exit_report_file,
     read_exit_report_file,
 )
@@ -61,7 +61,7 @@ _DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 _DISK_FAILED_ERRNOS: Final = (errno.EIO, errno.EROFS)
 
 
-class ExitReporter:
+class MemberExitReporter:
     """Stores and sends a member's exit report. No method raises an exception if the report
     cannot be stored or sent.
 
@@ -103,7 +103,7 @@ class ExitReporter:
             with suppress(OSError):
                 self._write_report(None)
 
-    def report_exit(self, error: BaseException) -> ExitReport:
+    def report_exit(self, error: BaseException) -> MemberExitReport:
         """Store and send the reason why the member stops, and return it."""
         self._update_identity()
         cause, location = _classify_exit_error(error, self._config)
@@ -115,7 +115,7 @@ class ExitReporter:
             .decode()
         )
         member = self._identity.member if self._identity else 0
-        report = ExitReport(member, round(time.time() * 1000), cause, text, location)
+        report = MemberExitReport(member, round(time.time() * 1000), cause, text, location)
         if self._fd is not None or self._lock_report_file():
             _run_parallel_with_timeout(
                 lambda: self._write_report(report, sync=True), lambda: self._send_report(report)
@@ -125,7 +125,7 @@ class ExitReporter:
     def _update_identity(self) -> None:
         config, cluster = self._config, self._cluster
         if cluster is not None:
-            self._identity = MemberIdentity(
+            self._identity = LastKnownMemberIdentity(
                 cluster.local,
                 cluster.id,
                 config.name,
@@ -156,13 +156,13 @@ class ExitReporter:
         self._fd = fd
         return True
 
-    def _write_report(self, report: ExitReport | None, *, sync: bool = False) -> None:
+    def _write_report(self, report: MemberExitReport | None, *, sync: bool = False) -> None:
         assert self._fd is not None
         os.pwrite(self._fd, encode_exit_report_file(self._identity, report), 0)
         if sync:
             sync_file(self._fd)
 
-    def _send_report(self, report: ExitReport) -> None:
+    def _send_report(self, report: MemberExitReport) -> None:
         if self._identity is not None and self._identity.peers:
             asyncio.run(_post_report_to_peers(self._config, self._identity, report))
 
@@ -185,7 +185,7 @@ def _run_parallel_with_timeout(*jobs: Callable[[], None]) -> None:
 
 
 async def _post_report_to_peers(
-    config: ServerConfig, identity: MemberIdentity, report: ExitReport
+    config: ServerConfig, identity: LastKnownMemberIdentity, report: MemberExitReport
 ) -> None:
     """Send the report to all other members. etcd members respond with 404, which is ignored."""
     headers, body = {CLUSTER_ID_HEADER: f"{identity.cluster:x}"}, report.encode()

@@ -36,10 +36,10 @@ _FD_DIRECTORY: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
 _PATH_MAX: Final = 1024
 """The size of the buffer that F_GETPATH fills on macOS, in bytes."""
 
-_guards: Final[set[ForkGuard]] = set()
+_guards: Final[set[CloseOnForkGuard]] = set()
 
 
-class ForkGuard:
+class CloseOnForkGuard:
     """Keeps a member's files and sockets out of forked children, from before the member opens them
     until `release`."""
 
@@ -134,7 +134,7 @@ def _iter_private_fds() -> Iterator[int]:
                 yield file.fileno()
 
 
-def _iter_guarded_fds(guards: list[ForkGuard]) -> Iterator[int]:
+def _iter_guarded_fds(guards: list[CloseOnForkGuard]) -> Iterator[int]:
     """Yield the descriptors of files in the guarded directories, and of sockets with the guarded
     addresses. These include accepted connections."""
     directories = tuple(f"{path}/" for guard in guards for path in guard.iter_directories())

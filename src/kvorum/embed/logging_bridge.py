@@ -22,10 +22,10 @@ def log_to(logger: logging.Logger | None) -> None:
         raise TypeError(
             f'log_to requires a logger, such as logging.getLogger("kvorum"), not {logger!r}'
         )
-    log.redirect_log(_LoggingSink(logger) if logger else None)
+    log.redirect_log(_StdlibLoggingSink(logger) if logger else None)
 
 
-class _LoggingSink:
+class _StdlibLoggingSink:
     def __init__(self, logger: logging.Logger) -> None:
         self.dropped = 0
         self._logger = logger

@@ -10,20 +10,20 @@ from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
 from kvorum.common.current_process import can_spawn_python
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.config import ServerConfig
 from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.logging_setup import configure_logging
 from kvorum.embed import datadir_monitor
-from kvorum.embed.fork_safety import ForkGuard
+from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.gevent_check import reject_green_threads
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
 from kvorum.http2.server.http_messages import RequestPredicate, too_large_response
 from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
-from kvorum.member.api.peer_network import PeerNetwork
+from kvorum.member.api.peer_network import PeerNetworkSetup
 from kvorum.member.api.request_limits import build_client_limits
 from kvorum.member.api.rpc.call_metrics import install_call_timers, register_call_metrics
 from kvorum.member.api.rpc.health import HealthService
@@ -78,7 +78,7 @@ class Member:
         config = self.config
         self._bound: dict[str, BoundSockets] = {}
         """The addresses that were bound, by setting."""
-        self.telemetry = MemberMetrics(extensive=config.metrics == "extensive")
+        self.telemetry = MemberMetricGroups(extensive=config.metrics == "extensive")
         self._report_error = make_counting_error_reporter(self.telemetry.server.serving_failures)
         self._server: Server | None = None
         self._client_listeners = ListenerGroup(reuse_port=config.socket_reuse_port)
@@ -90,8 +90,8 @@ class Member:
         self._tracing: RpcTracer | None = None
         self._accepts_upgrade: RequestPredicate | None = None
         self._reject_oversized = too_large_response
-        self._fork_guard: ForkGuard | None = None
-        self._data_dir_monitor: datadir_monitor.DataDirMonitor | None = None
+        self._fork_guard: CloseOnForkGuard | None = None
+        self._data_dir_monitor: datadir_monitor.DataDirLossDetector | None = None
         self._released: asyncio.Future[None] | None = None
         self._loop_shutdown_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
@@ -134,7 +134,7 @@ class Member:
         Raises StartError if an address is not available.
         """
         with FORK_LOCK:
-            self._fork_guard = self._fork_guard or ForkGuard(
+            self._fork_guard = self._fork_guard or CloseOnForkGuard(
                 lambda: self.config, (self._client_listeners, self._peer_listeners)
             )
             self._bind_listeners()
@@ -310,7 +310,7 @@ class Member:
     ) -> None:
         """Start the server. Other members can connect before consensus starts, because it may need
         their messages."""
-        peer_network = PeerNetwork(self.config, boot_state, http, self.telemetry)
+        peer_network = PeerNetworkSetup(self.config, boot_state, http, self.telemetry)
         self._server = Server(
             self.config,
             self.telemetry,
@@ -331,10 +331,12 @@ class Member:
             await self._server.corruption.initial_check()
         await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
-        self._data_dir_monitor = datadir_monitor.DataDirMonitor(self.config, boot_state.backend)
+        self._data_dir_monitor = datadir_monitor.DataDirLossDetector(
+            self.config, boot_state.backend
+        )
         self._server.tasks.spawn(self._monitor_data_dir(self._data_dir_monitor))
 
-    async def _monitor_data_dir(self, monitor: datadir_monitor.DataDirMonitor) -> None:
+    async def _monitor_data_dir(self, monitor: datadir_monitor.DataDirLossDetector) -> None:
         # The check runs in a thread, because it blocks if the disk hangs.
         error = None
         while error is None:

@@ -53,7 +53,7 @@ _SIMPLE_FIELDS = (
 )
 
 
-class _StoredJob(Job):  # type: ignore[misc]
+class _StoredSchedulerJob(Job):  # type: ignore[misc]
     func: Any
     done = is_interrupted = False
     idle_since = 0.0
@@ -91,7 +91,7 @@ class _ClaimedJobTrigger(NamedTuple):
         return str(self.trigger)
 
 
-class _IterationLimitedList(list[Any]):
+class _IterationLimitedTriggerList(list[Any]):
     """The parts of a combined trigger. AndTrigger would loop forever if they do not agree."""
 
     iterations_left = 5 * _MAX_RUNS_PER_CLAIM
@@ -174,7 +174,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             raise JobLookupError(job.id)
         if current := self._deserialize_job(entry):
             old = current.stored
-            if isinstance(job, _StoredJob):  # modify_job: write only what it changed
+            if isinstance(job, _StoredSchedulerJob):  # modify_job: write only what it changed
                 new = {name: new[name] for name in new if new[name] != job.stored.get(name)}
             elif job is self._conflicting_job and _is_same_trigger(new["trigger"], old["trigger"]):
                 new = new | {"trigger": old["trigger"], _NEXT_RUN_TIME: old[_NEXT_RUN_TIME]}
@@ -393,7 +393,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     def _deserialize_job(self, entry: Entry) -> Any:
         try:
             state = entry.json()
-            job = _StoredJob(
+            job = _StoredSchedulerJob(
                 self._scheduler,
                 id=unquote(entry.key.split("/")[1]),
                 func=self._resolve_allowed_function(state["func"]),
@@ -478,7 +478,7 @@ def _deserialize_trigger(type: str, **state: Any) -> Any:
     if isinstance(state.get("timezone"), int | float):
         state["timezone"] = timezone(timedelta(seconds=state["timezone"]))
     if "triggers" in state:
-        state["triggers"] = _IterationLimitedList(
+        state["triggers"] = _IterationLimitedTriggerList(
             _deserialize_trigger(**child) for child in state["triggers"]
         )
     return _TRIGGER_TYPES[type](**state)

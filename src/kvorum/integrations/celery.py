@@ -83,7 +83,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        plan = _RunPlan(entry)
+        plan = _BeatEntrySchedule(entry)
         schedule = _encode_schedule(entry.schedule)
         if not schedule or plan.is_polled or getattr(entry.schedule, "relative", False):
             raise ValueError(
@@ -148,7 +148,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         self._db.close()
 
 
-class _RunPlan:
+class _BeatEntrySchedule:
     """When an entry is due. This depends only on the entry and on its last recorded run, unless
     the schedule `is_polled`."""
 
@@ -300,7 +300,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self.install_default_entries(self.schedule)
         for entry in self.schedule.values():
             try:
-                _RunPlan(entry).validate_schedule()
+                _BeatEntrySchedule(entry).validate_schedule()
             except Exception as error:
                 reason = str(error) or f"its schedule raised {error!r}"
                 raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {reason}") from None
@@ -366,7 +366,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     log.warning("beat: Not leading: %r", error)
 
     def _run_as_leader(self, lock: Lock, mirror: Mirror[bytes], changes: SimpleQueue[str]) -> None:
-        plans: dict[str, _RunPlan] = {}
+        plans: dict[str, _BeatEntrySchedule] = {}
         configured: dict[str, dict[str, Any]] = {}
         changed, compared_at = [*mirror], 0
         while lock.held and not self._closed.is_set():
@@ -395,7 +395,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     seconds = 0 if changed else max(wake_at - _now_ms(), 0) / 1000
                     changed.append(changes.get(timeout=seconds))
 
-    def _is_due(self, plan: _RunPlan, lock: Lock) -> bool:
+    def _is_due(self, plan: _BeatEntrySchedule, lock: Lock) -> bool:
         if not plan.is_polled or plan.pending:
             return True
         try:
@@ -409,7 +409,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return False
         return is_due
 
-    def _build_run_plan(self, name: str, lock: Lock, mirror: Mirror[bytes]) -> _RunPlan | None:
+    def _build_run_plan(
+        self, name: str, lock: Lock, mirror: Mirror[bytes]
+    ) -> _BeatEntrySchedule | None:
         stored, disabled, run = records = [mirror.get(f"{kind}/{name}") for kind in _KEY_KINDS]
         guards = [
             e or Key(f"{kind}/{name}").missing for kind, e in zip(_KEY_KINDS, records, strict=True)
@@ -428,7 +430,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             return None
         try:
             entry = stored and self.Entry(name, app=self.app, **_decode_entry(stored.value))
-            plan = _RunPlan(entry or self.schedule[name])
+            plan = _BeatEntrySchedule(entry or self.schedule[name])
             plan.last_run_at, plan.guards = last, guards
             plan.wake_at = plan.next_due_after(last if rule == plan.rule else _now_ms())
             if plan.is_polled:
@@ -450,7 +452,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._record_run(plan, since if is_new else max(last, _now_ms()), lock)
         return plan
 
-    def _record_run(self, plan: _RunPlan, due: int, lock: Lock, **extra: int) -> bool:
+    def _record_run(self, plan: _BeatEntrySchedule, due: int, lock: Lock, **extra: int) -> bool:
         """Return whether the run was recorded. Either way, the entry is planned again."""
         key, plan.wake_at = f"runs/{plan.entry.name}", _NEVER
         # The random part identifies this write, if its response is lost.
@@ -466,7 +468,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             except (OutcomeUnknown, Unavailable) as error:  # this ends with LeaseLost
                 log.warning("beat: Cannot record %r yet: %s", plan.entry.name, error)
 
-    def _send_due_tasks(self, plans: list[_RunPlan], lock: Lock) -> None:
+    def _send_due_tasks(self, plans: list[_BeatEntrySchedule], lock: Lock) -> None:
         # A new connection shows that the broker is up before anything is recorded.
         with self.app.connection_for_write(transport_options={"confirm_publish": True}) as broker:
             broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
@@ -491,7 +493,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     plan.wake_at = _now_ms() + 5000
                     return
 
-    def _send_task(self, plan: _RunPlan, due: int, producer: Any) -> bool:
+    def _send_task(self, plan: _BeatEntrySchedule, due: int, producer: Any) -> bool:
         entry, due_text = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:

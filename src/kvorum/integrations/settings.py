@@ -22,7 +22,7 @@ from kvorum.client.aio.range_cache_updater import MirrorUpdater
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
 from kvorum.client.lease import boottime
-from kvorum.client.operations.kv import SessionView, get
+from kvorum.client.operations.kv import SessionWithOptions, get
 from kvorum.client.validation import check_callback
 
 T = TypeVar("T")
@@ -33,7 +33,7 @@ _MAX_LOOKBACK_VERSIONS = 20  # earlier versions to try if the value is invalid a
 class LiveSettings(Generic[T]):
     """The settings of an application. Any thread can read them, without a request."""
 
-    def __init__(self, updater: _SettingsUpdater, _: object) -> None:
+    def __init__(self, updater: _LiveSettingsUpdater, _: object) -> None:
         self._updater, self._owner_pid = updater, os.getpid()
 
     @property
@@ -50,8 +50,10 @@ class LiveSettings(Generic[T]):
         return boottime() - self._updater.confirmed_at
 
 
-class _SettingsUpdater(MirrorUpdater):
-    def __init__(self, transport: Transport, view: SessionView, key: str, *options: Any) -> None:
+class _LiveSettingsUpdater(MirrorUpdater):
+    def __init__(
+        self, transport: Transport, view: SessionWithOptions, key: str, *options: Any
+    ) -> None:
         super().__init__(
             RangeCache(transport, view, view.namespace.resolve_range(key)), self._on_key_changed
         )
@@ -148,6 +150,6 @@ def live(
     manager_type: Any = AsyncManagedResource if isinstance(db, AsyncClient) else ManagedResource
     return manager_type(
         db._transport,
-        lambda transport: _SettingsUpdater(transport, view, key, *options),
+        lambda transport: _LiveSettingsUpdater(transport, view, key, *options),
         LiveSettings,
     )

@@ -16,27 +16,27 @@ _DELIMITED: Final = 2
 _FIXED32: Final = 5
 
 
-class MessageLayout:
+class NestedFieldSchema:
     """The fields of a message type that contain other values, by their numbers: ``messages``, and
     the ``packed`` lists of numbers. ``is_flat`` means that the parser creates no more than one
     value for each field of the type."""
 
     def __init__(self) -> None:
-        self.messages: dict[int, MessageLayout] = {}
+        self.messages: dict[int, NestedFieldSchema] = {}
         self.packed: set[int] = set()
         self.is_flat = True
 
 
-_layouts: Final[dict[str, MessageLayout]] = {}
+_layouts: Final[dict[str, NestedFieldSchema]] = {}
 
 
-def get_message_layout(descriptor: Any) -> MessageLayout:
+def get_message_layout(descriptor: Any) -> NestedFieldSchema:
     """Return the layout for the ``DESCRIPTOR`` of a message type."""
     cached = _layouts.get(descriptor.full_name)
     if cached is not None:
         return cached
     # Cache it first, because types can be recursive.
-    layout = _layouts[descriptor.full_name] = MessageLayout()
+    layout = _layouts[descriptor.full_name] = NestedFieldSchema()
     for field in descriptor.fields:
         if field.message_type is not None:
             layout.messages[field.number] = get_message_layout(field.message_type)
@@ -48,12 +48,12 @@ def get_message_layout(descriptor: Any) -> MessageLayout:
     return layout
 
 
-def count_fields(layout: MessageLayout, data: bytes, limit: int) -> int:
+def count_fields(layout: NestedFieldSchema, data: bytes, limit: int) -> int:
     """Return the number of fields in a message and in all messages inside it, or a number above
     ``limit`` if there are more. Each byte of a packed list counts as a field."""
     count = offset = 0
     end = len(data)
-    stack: list[tuple[MessageLayout, int]] = []
+    stack: list[tuple[NestedFieldSchema, int]] = []
     while count <= limit:
         while offset >= end:
             if not stack:

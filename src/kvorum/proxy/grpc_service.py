@@ -29,15 +29,15 @@ from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind
 from kvorum.member.api.rpc.unary import TASK_MEMORY_BYTES, check_field_count, wait_until_writable
 from kvorum.member.server.authn import password_hashing
-from kvorum.member.server.job_limiter import JobLimiter
+from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
 from kvorum.proxy.call_coalescing import CallCoalescer
 from kvorum.proxy.message_rewriter import MAX_NESTED_MESSAGES, MessageRewriter, iter_nested_messages
 from kvorum.proxy.range_cache import RangeCache
-from kvorum.proxy.request_isolation import ConnectionLaneSelector, RequestCost
-from kvorum.proxy.resolver import ProxyRegistry
+from kvorum.proxy.request_isolation import ConnectionLaneSelector, RequestCostClass
+from kvorum.proxy.resolver import ProxyEndpointRegistry
 from kvorum.proxy.response_memory import ResponseMemoryTracker
 from kvorum.proxy.upstream import REQUIRE_LEADER, UpstreamClient
 from kvorum.proxy.watch_coalescing import ProxyWatchStream, WatchCoalescer
@@ -70,7 +70,7 @@ _CACHE_PRESERVING_METHODS: Final = (
 _PASSWORD_METHODS: Final = ("Authenticate", "UserAdd", "UserChangePassword")
 _RETRYABLE_METHODS: Final = ("Range", "LeaseTimeToLive", "LeaseLeases")
 _BLOCKING_METHODS: Final = ("Lock", "Campaign")
-_METHOD_COSTS: Final = dict.fromkeys((*_BLOCKING_METHODS, "Observe"), RequestCost.WAITING)
+_METHOD_COSTS: Final = dict.fromkeys((*_BLOCKING_METHODS, "Observe"), RequestCostClass.WAITING)
 
 ReplySender = Callable[[], Awaitable[None]]
 
@@ -94,7 +94,7 @@ class GrpcProxy:
     def __init__(self, upstream: UpstreamClient, options: ProxyOptions, password: str) -> None:
         self.upstream = upstream
         self.cache = RangeCache()
-        self.resolver = ProxyRegistry(
+        self.resolver = ProxyEndpointRegistry(
             self.send_request,
             options.advertise_client_url,
             options.resolver_prefix,
@@ -112,7 +112,7 @@ class GrpcProxy:
         self._lanes = ConnectionLaneSelector()
         self.watches = WatchCoalescer(upstream, self._prefix, self._rewriter)
         self._renewals = CallCoalescer(MIN_RENEWAL_INTERVAL_SECONDS)
-        self._password_limiter = JobLimiter(
+        self._password_limiter = FairConcurrencyLimiter(
             MAX_PASSWORD_CALLS, password_hashing.MAX_QUEUED_PASSWORDS
         )
         self._max_revision = 0  # the highest one in a response
@@ -196,7 +196,7 @@ class GrpcProxy:
         client = identify_client(call)
         await self._add_prefix(rpc, request, client)
         with self._lanes.acquire_lane(
-            request, 0, client, _METHOD_COSTS.get(rpc.name, RequestCost.STREAM)
+            request, 0, client, _METHOD_COSTS.get(rpc.name, RequestCostClass.STREAM)
         ) as lane:
             stream, raw = await self.upstream.open_stream(
                 rpc.path, request.SerializeToString(), metadata, lane=lane, on_data=memory.on_data

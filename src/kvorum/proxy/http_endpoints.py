@@ -9,19 +9,19 @@ from contextlib import suppress
 from kvorum.client.errors import INVALID_TOKEN_MESSAGES
 from kvorum.client.rpc_methods import RANGE
 from kvorum.common.errors import Code
-from kvorum.common.metrics.definitions import GrpcMetrics, MemoryMetrics
+from kvorum.common.metrics.definitions import GrpcMetrics, MemoryBudgetMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.server import HttpHandler, HttpRequest, HttpResponse
 from kvorum.http2.server.http_messages import not_found_response, text_response
 from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.api.http.handler_utils import TEXT_CONTENT_TYPE, require_get_method
-from kvorum.member.api.http.metrics import (
+from kvorum.member.api.http.pprof_handlers import build_pprof_routes
+from kvorum.member.api.http.prometheus_exposition import (
     CONTENT_TYPE,
     PrometheusTextRenderer,
     build_process_metrics,
 )
-from kvorum.member.api.http.pprof_handlers import build_pprof_routes
 from kvorum.member.api.rpc.call_metrics import register_grpc_metrics
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
@@ -75,7 +75,7 @@ def create_http_handler(
 def _build_metrics_registry(proxy: GrpcProxy, budget: MemoryBudget) -> MetricRegistry:
     registry, cache, coalescer = MetricRegistry(), proxy.cache, proxy.watches
     register_grpc_metrics(GrpcMetrics(registry, extensive=False), proxy.methods)
-    bind_memory_budget_metrics(MemoryMetrics(registry), budget)
+    bind_memory_budget_metrics(MemoryBudgetMetrics(registry), budget)
     for kind, name, description, source in (
         (
             "gauge",

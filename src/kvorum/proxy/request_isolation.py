@@ -19,12 +19,12 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy.message_rewriter import MAX_INLINE_MESSAGES, iter_nested_messages
 
 LANES_PER_COST: Final = 7
-"""The number of lanes for each `RequestCost`."""
+"""The number of lanes for each `RequestCostClass`."""
 MAX_SHARED_CALLS: Final = 4
 """The number of calls that one client may have open in the shared lane."""
 
 
-class RequestCost(Enum):
+class RequestCostClass(Enum):
     """What a request may have to read or write."""
 
     VALUES = "the values of a few keys"
@@ -40,12 +40,12 @@ class ConnectionLaneSelector:
 
     def __init__(self) -> None:
         self._open_calls = {
-            cost: [Counter[object]() for _ in range(LANES_PER_COST)] for cost in RequestCost
+            cost: [Counter[object]() for _ in range(LANES_PER_COST)] for cost in RequestCostClass
         }
         self._shared_calls = Counter[object]()
 
     def acquire_lane(
-        self, request: Any, size: int, client: object, cost: RequestCost | None = None
+        self, request: Any, size: int, client: object, cost: RequestCostClass | None = None
     ) -> AbstractContextManager[object]:
         """Acquire a lane for a request of ``size`` bytes. None is the lane of all cheap requests.
         Pass the ``cost`` if it follows from the method.
@@ -56,11 +56,11 @@ class ConnectionLaneSelector:
         cost = (
             cost
             or _estimate_request_cost(request)
-            or (RequestCost.VALUES if size > GUARANTEED_BYTES else None)
+            or (RequestCostClass.VALUES if size > GUARANTEED_BYTES else None)
         )
         if cost is None and self._shared_calls[client] < MAX_SHARED_CALLS:
             return _track_open_call(self._shared_calls, client, None)
-        cost = cost or RequestCost.CALLS
+        cost = cost or RequestCostClass.CALLS
         lanes = self._open_calls[cost]
         # The search starts at a client-specific index, so that a client that cancels its calls also
         # stays in one lane.
@@ -80,15 +80,15 @@ def _track_open_call(calls: Counter[object], client: object, lane: object) -> It
             del calls[client]
 
 
-def _estimate_request_cost(request: Any) -> RequestCost | None:
+def _estimate_request_cost(request: Any) -> RequestCostClass | None:
     if isinstance(request, pb.RangeRequest):
-        return RequestCost.SCANS if request.range_end else None
+        return RequestCostClass.SCANS if request.range_end else None
     if isinstance(request, pb.PutRequest):
-        return RequestCost.VALUES if request.prev_kv or request.ignore_value else None
+        return RequestCostClass.VALUES if request.prev_kv or request.ignore_value else None
     if not isinstance(request, pb.DeleteRangeRequest | pb.TxnRequest):
         return None
     messages = list(islice(iter_nested_messages(request), MAX_INLINE_MESSAGES))
     has_ranges = len(messages) == MAX_INLINE_MESSAGES or any(
         getattr(message, "range_end", b"") for message in messages
     )
-    return RequestCost.RANGES if has_ranges else RequestCost.VALUES
+    return RequestCostClass.RANGES if has_ranges else RequestCostClass.VALUES

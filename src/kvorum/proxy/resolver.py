@@ -27,7 +27,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False)
-class ProxyRegistry:
+class ProxyEndpointRegistry:
     """Registers this proxy's ``address`` under ``prefix``, and lists the registered proxies.
 
     An empty ``prefix`` disables registration. ``send_request`` makes a call as a client would. The

@@ -35,7 +35,11 @@ class ResponseMemoryTracker:
             return
         if size > account.budget.limit * 3 // 4:
             account.budget.refused += 1
-            error = errors.ResponseExceedsBudget if self._is_read else errors.ResponseDropped
+            error = (
+                errors.ResponseExceedsMemoryBudget
+                if self._is_read
+                else errors.ExecutedButResponseDropped
+            )
             stream.rpc.cancel(error.code, error.message)
         # A cached read can outlive the client that started it. The other clients will retry.
         elif self._is_read and (self._call.done or not account.can_buffer(size - self._size)):

@@ -10,7 +10,7 @@ from kvorum.common.types import Revision
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, ReadView
 from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
-from kvorum.member.mvcc.readonly_store import ReadOnlyStore
+from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.sidecar.insight.sidecar_context import ServerProcessClient
 
@@ -28,7 +28,7 @@ class MemberDatabaseReader:
     def __init__(self, directory: Path, server: ServerProcessClient) -> None:
         self._directory = directory
         self._server = server
-        self._reader: ReadOnlyStore | None = None
+        self._reader: CrossProcessStoreReader | None = None
         self._refreshed_at = -IDLE_RELEASE_SECONDS
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -37,7 +37,7 @@ class MemberDatabaseReader:
     def store(self) -> StoreReader:
         return self._require_reader().store
 
-    def _require_reader(self) -> ReadOnlyStore:
+    def _require_reader(self) -> CrossProcessStoreReader:
         assert self._reader is not None, "the files were never refreshed"
         return self._reader
 
@@ -45,7 +45,7 @@ class MemberDatabaseReader:
         """Open the database. The server makes sure that it is not replaced at the same time."""
         database = ReadOnlyDatabase(self._directory / DB_FILE_NAME)
         if self._reader is None:
-            self._reader = ReadOnlyStore(
+            self._reader = CrossProcessStoreReader(
                 database, ReadOnlyIndexFile(self._directory / INDEX_FILE_NAME, INDEX_TABLES)
             )
         else:

@@ -67,7 +67,7 @@ class KeyspaceState:
         return _select_range(self.pairs, key, end)
 
 
-class ExecutionOutcome(NamedTuple):
+class ModelStepResult(NamedTuple):
     """The effect of a request: its result, the state after it, and the keys that were written or
     deleted. If there are none, ``state`` is the same object as before."""
 
@@ -76,15 +76,15 @@ class ExecutionOutcome(NamedTuple):
     changed: tuple[bytes, ...]
 
 
-def apply_request(state: KeyspaceState, request: Request) -> ExecutionOutcome:
+def apply_request(state: KeyspaceState, request: Request) -> ModelStepResult:
     """Apply a request to a state."""
     if isinstance(request, Get):
-        return ExecutionOutcome(_execute_get(state.pairs, state.revision, request), state, ())
-    executor = _RequestExecutor(state)
+        return ModelStepResult(_execute_get(state.pairs, state.revision, request), state, ())
+    executor = _ModelRequestExecutor(state)
     result = executor.run(request)
     if not executor.changed:
-        return ExecutionOutcome(result, state, ())
-    return ExecutionOutcome(
+        return ModelStepResult(result, state, ())
+    return ModelStepResult(
         result, KeyspaceState(executor.revision, executor.pairs), tuple(executor.changed)
     )
 
@@ -116,7 +116,7 @@ def derive_watch_events(
     return tuple(events)
 
 
-class _RequestExecutor:
+class _ModelRequestExecutor:
     """Executes one request. The pairs of the state are copied before the first change, so that a
     request that changes nothing needs no copy."""
 

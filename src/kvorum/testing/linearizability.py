@@ -37,10 +37,10 @@ from typing import Final, NamedTuple
 
 from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, is_key_in_range
 from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events, results_match
-from kvorum.testing.pending_operations import PendingOperationList
+from kvorum.testing.pending_operations import UnlinearizedOperationList
 from kvorum.testing.revision_constraints import (
-    CandidateWriterIndex,
     RevisionConstraints,
+    RevisionWriterFinder,
     find_revision_order_violation,
     has_modified_keys,
     is_serializable_read,
@@ -165,7 +165,7 @@ def _has_revision_compare(request: object) -> bool:
     )
 
 
-class _SearchMove(NamedTuple):
+class _LinearizationStep(NamedTuple):
     """An operation that can come next, and the state after it.
 
     ``operation_index`` is its position among the operations with a result; -1 - i represents the
@@ -203,17 +203,17 @@ class _LinearizationSearch:
         ]
         self._completed = sorted(completed, key=lambda op: op.start)
         self._indeterminate = sorted(indeterminate, key=lambda op: op.start)
-        self._pending = PendingOperationList([(op.start, op.end) for op in self._completed])
-        self._candidate_writers = CandidateWriterIndex(self._indeterminate)
+        self._pending = UnlinearizedOperationList([(op.start, op.end) for op in self._completed])
+        self._candidate_writers = RevisionWriterFinder(self._indeterminate)
         # One bit for each operation of `_indeterminate` that is in `_path`.
         self._used_mask = 0
-        self._path: list[_SearchMove] = []
+        self._path: list[_LinearizationStep] = []
         self._visited: set[tuple[int, int, KeyspaceState]] = set()
         """The operations taken, as bits, and the state that they led to. No such pair is tried
         twice."""
         # For the explanation: the largest number of completed operations that ever fit, and where.
         self._max_depth = -1
-        self._deepest_dead_end: tuple[list[_SearchMove], KeyspaceState, list[int]] = (
+        self._deepest_dead_end: tuple[list[_LinearizationStep], KeyspaceState, list[int]] = (
             [],
             initial,
             [],
@@ -255,7 +255,7 @@ class _LinearizationSearch:
         state = self._path[-1].state if self._path else self._initial
         return not self._pending.remaining and state.revision >= self._constraints.max_revision
 
-    def _push_move(self, move: _SearchMove) -> None:
+    def _push_move(self, move: _LinearizationStep) -> None:
         self._path.append(move)
         if move.operation_index >= 0:
             self._pending.remove(move.operation_index)
@@ -269,7 +269,9 @@ class _LinearizationSearch:
         else:
             self._used_mask &= ~(1 << (-1 - move.operation_index))
 
-    def _iter_candidate_moves(self, state: KeyspaceState, since: float) -> Iterator[_SearchMove]:
+    def _iter_candidate_moves(
+        self, state: KeyspaceState, since: float
+    ) -> Iterator[_LinearizationStep]:
         """Yield the moves that are worth trying from here.
 
         An operation that fits and changes nothing is taken immediately, without an alternative,
@@ -304,7 +306,7 @@ class _LinearizationSearch:
 
     def _try_completed_operation(
         self, state: KeyspaceState, since: float, operation: Operation, index: int
-    ) -> _SearchMove | None:
+    ) -> _LinearizationStep | None:
         actual = operation.result
         assert actual is not None
         next_revision = state.revision + has_modified_keys(operation.request, actual)
@@ -320,7 +322,7 @@ class _LinearizationSearch:
 
     def _iter_indeterminate_moves(
         self, state: KeyspaceState, since: float
-    ) -> Iterator[_SearchMove]:
+    ) -> Iterator[_LinearizationStep]:
         """Yield the moves of operations with an unknown outcome. Only those that change something
         matter, because the others need not have happened. Nor does any need to come after the last
         revision that was seen."""
@@ -341,7 +343,7 @@ class _LinearizationSearch:
 
     def _build_move(
         self, state: KeyspaceState, since: float, operation: Operation, index: int
-    ) -> _SearchMove | None:
+    ) -> _LinearizationStep | None:
         """Return the move of an operation, or None if the constraints rule out the state after
         it."""
         self._steps_left -= 1
@@ -359,7 +361,7 @@ class _LinearizationSearch:
             outcome.state, outcome.changed, since
         ):
             return None
-        return _SearchMove(index, operation, outcome.state, outcome.changed, since)
+        return _LinearizationStep(index, operation, outcome.state, outcome.changed, since)
 
     def _describe_result_mismatch(self, state: KeyspaceState, operation: Operation) -> str:
         """Return the difference between an operation's result and the one that it would have at

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 
-class PendingOperationList:
+class UnlinearizedOperationList:
     """Operations by index. ``times`` contains their start and end times. Iterating yields the
     operations that can come next. ``removed_mask`` has one bit for each removed operation, and
     ``remaining`` counts the others."""

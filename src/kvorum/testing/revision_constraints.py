@@ -205,7 +205,7 @@ class _RevisionIntervalSet:
         return index < len(self._lasts) and self._firsts[index] < revision
 
 
-class CandidateWriterIndex:
+class RevisionWriterFinder:
     """Finds the operations that may have made a revision, based on the events that were applied at
     it. Operations are numbered by their position in the sequence."""
 

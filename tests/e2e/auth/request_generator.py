@@ -1,5 +1,5 @@
-"""Generates random requests for every method, inside, outside and at the edge of users'
-permissions."""
+"""Generates random requests for every method. Their keys fall inside, outside and on the boundaries
+of the ranges that users are allowed to access."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ USER_AND_ROLE_NAMES: Final = ("a", "b", "c", "", "root", "one")
 """The user and role names that appear in generated requests."""
 
 
-class AuthCase(NamedTuple):
+class RequestWithCaller(NamedTuple):
     """A request and the caller that sends it."""
 
     caller: str
@@ -39,10 +39,10 @@ class AuthCase(NamedTuple):
     request: Any
 
 
-ValueFactory = Callable[["AuthCaseGenerator"], Any]
+ValueFactory = Callable[["RandomAuthRequestGenerator"], Any]
 
 
-class AuthCaseGenerator:
+class RandomAuthRequestGenerator:
     """Generates an endless, reproducible sequence of requests."""
 
     def __init__(
@@ -56,13 +56,13 @@ class AuthCaseGenerator:
         ]
         self._kv_paths = [path for path in KV_PATHS if path in self._paths]
 
-    def next_case(self) -> AuthCase:
+    def next_case(self) -> RequestWithCaller:
         # Favor KV requests, which have the most edge cases.
         path = self.choose(self._kv_paths if self.random_bool(60) else self._paths)
         caller = self.choose(self._callers)
         if path.endswith("MemberAdd") and caller in ("root", "named root", "old"):
             caller = "garbage"  # avoid adding a member that never starts
-        return AuthCase(caller, path, REQUEST_FACTORIES[path](self))
+        return RequestWithCaller(caller, path, REQUEST_FACTORIES[path](self))
 
     def random_bool(self, percent: float) -> bool:
         return self._rng.random() * 100 < percent
@@ -149,33 +149,33 @@ def _make_request_factory(message_type: Any, **factories: ValueFactory) -> Value
     return lambda cases: message_type(**{name: make(cases) for name, make in factories.items()})
 
 
-def _choose_small_int(cases: AuthCaseGenerator) -> int:
+def _choose_small_int(cases: RandomAuthRequestGenerator) -> int:
     return int(cases.choose((1, 2, 77)))
 
 
 _PATH_PREFIX: Final = "/etcdserverpb."
 REQUEST_FACTORIES: Final[dict[str, ValueFactory]] = {
-    f"{_PATH_PREFIX}KV/Range": AuthCaseGenerator.make_range,
-    f"{_PATH_PREFIX}KV/Put": AuthCaseGenerator.make_put,
-    f"{_PATH_PREFIX}KV/DeleteRange": AuthCaseGenerator.make_delete,
-    f"{_PATH_PREFIX}KV/Txn": AuthCaseGenerator.make_txn,
+    f"{_PATH_PREFIX}KV/Range": RandomAuthRequestGenerator.make_range,
+    f"{_PATH_PREFIX}KV/Put": RandomAuthRequestGenerator.make_put,
+    f"{_PATH_PREFIX}KV/DeleteRange": RandomAuthRequestGenerator.make_delete,
+    f"{_PATH_PREFIX}KV/Txn": RandomAuthRequestGenerator.make_txn,
     f"{_PATH_PREFIX}KV/RangeStream": lambda cases: cases.make_range(),
     f"{_PATH_PREFIX}KV/Compact": _make_request_factory(
         pb.CompactionRequest, revision=_choose_small_int
     ),
-    f"{_PATH_PREFIX}Watch/Watch": AuthCaseGenerator.make_watch,
+    f"{_PATH_PREFIX}Watch/Watch": RandomAuthRequestGenerator.make_watch,
     f"{_PATH_PREFIX}Lease/LeaseGrant": _make_request_factory(
-        pb.LeaseGrantRequest, ID=AuthCaseGenerator.choose_lease_id, TTL=lambda _: 9999
+        pb.LeaseGrantRequest, ID=RandomAuthRequestGenerator.choose_lease_id, TTL=lambda _: 9999
     ),
     f"{_PATH_PREFIX}Lease/LeaseRevoke": _make_request_factory(
-        pb.LeaseRevokeRequest, ID=AuthCaseGenerator.choose_lease_id
+        pb.LeaseRevokeRequest, ID=RandomAuthRequestGenerator.choose_lease_id
     ),
     f"{_PATH_PREFIX}Lease/LeaseKeepAlive": _make_request_factory(
-        pb.LeaseKeepAliveRequest, ID=AuthCaseGenerator.choose_lease_id
+        pb.LeaseKeepAliveRequest, ID=RandomAuthRequestGenerator.choose_lease_id
     ),
     f"{_PATH_PREFIX}Lease/LeaseTimeToLive": _make_request_factory(
         pb.LeaseTimeToLiveRequest,
-        ID=AuthCaseGenerator.choose_lease_id,
+        ID=RandomAuthRequestGenerator.choose_lease_id,
         keys=lambda cases: cases.random_bool(70),
     ),
     f"{_PATH_PREFIX}Lease/LeaseLeases": _make_request_factory(pb.LeaseLeasesRequest),
@@ -212,12 +212,12 @@ REQUEST_FACTORIES: Final[dict[str, ValueFactory]] = {
     f"{_PATH_PREFIX}Auth/AuthStatus": _make_request_factory(pb.AuthStatusRequest),
     f"{_PATH_PREFIX}Auth/Authenticate": _make_request_factory(
         pb.AuthenticateRequest,
-        name=AuthCaseGenerator.choose_name,
+        name=RandomAuthRequestGenerator.choose_name,
         password=lambda cases: cases.choose(("pw", "x")),
     ),
-    f"{_PATH_PREFIX}Auth/UserAdd": AuthCaseGenerator.make_user_add,
+    f"{_PATH_PREFIX}Auth/UserAdd": RandomAuthRequestGenerator.make_user_add,
     f"{_PATH_PREFIX}Auth/UserGet": _make_request_factory(
-        pb.AuthUserGetRequest, name=AuthCaseGenerator.choose_name
+        pb.AuthUserGetRequest, name=RandomAuthRequestGenerator.choose_name
     ),
     f"{_PATH_PREFIX}Auth/UserList": _make_request_factory(pb.AuthUserListRequest),
     f"{_PATH_PREFIX}Auth/UserDelete": _make_request_factory(
@@ -229,32 +229,33 @@ REQUEST_FACTORIES: Final[dict[str, ValueFactory]] = {
     f"{_PATH_PREFIX}Auth/UserGrantRole": _make_request_factory(
         pb.AuthUserGrantRoleRequest,
         user=lambda cases: cases.choose(USER_AND_ROLE_NAMES[:4]),
-        role=AuthCaseGenerator.choose_name,
+        role=RandomAuthRequestGenerator.choose_name,
     ),
     f"{_PATH_PREFIX}Auth/UserRevokeRole": _make_request_factory(
         pb.AuthUserRevokeRoleRequest,
         name=lambda cases: cases.choose(USER_AND_ROLE_NAMES[:-1]),
-        role=AuthCaseGenerator.choose_name,
+        role=RandomAuthRequestGenerator.choose_name,
     ),
     f"{_PATH_PREFIX}Auth/RoleAdd": _make_request_factory(
-        pb.AuthRoleAddRequest, name=AuthCaseGenerator.choose_name
+        pb.AuthRoleAddRequest, name=RandomAuthRequestGenerator.choose_name
     ),
     f"{_PATH_PREFIX}Auth/RoleGet": _make_request_factory(
-        pb.AuthRoleGetRequest, role=AuthCaseGenerator.choose_name
+        pb.AuthRoleGetRequest, role=RandomAuthRequestGenerator.choose_name
     ),
     f"{_PATH_PREFIX}Auth/RoleList": _make_request_factory(pb.AuthRoleListRequest),
     f"{_PATH_PREFIX}Auth/RoleDelete": _make_request_factory(
         pb.AuthRoleDeleteRequest, role=lambda cases: cases.choose(USER_AND_ROLE_NAMES[:-1])
     ),
-    f"{_PATH_PREFIX}Auth/RoleGrantPermission": AuthCaseGenerator.make_grant_permission,
+    f"{_PATH_PREFIX}Auth/RoleGrantPermission": RandomAuthRequestGenerator.make_grant_permission,
     f"{_PATH_PREFIX}Auth/RoleRevokePermission": _make_request_factory(
         pb.AuthRoleRevokePermissionRequest,
-        role=AuthCaseGenerator.choose_name,
+        role=RandomAuthRequestGenerator.choose_name,
         key=lambda cases: cases.choose(KEYS),
         range_end=lambda cases: cases.choose(RANGE_ENDS),
     ),
 }
-"""Keyed by method path. AuthDisable is omitted because it would invalidate all tokens."""
+"""The request factory for each method path. AuthDisable is omitted because it would invalidate all
+tokens."""
 
 KV_PATHS: Final = [
     f"{_PATH_PREFIX}KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn", "Txn")

@@ -12,7 +12,7 @@ from kvorum.bolt.reader import BoltFile
 from kvorum.member.api.method_table import METHODS, StreamingKind
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
-from tests.e2e.auth.request_generator import PASSWORD, USER_PERMISSIONS, USERS, AuthCase
+from tests.e2e.auth.request_generator import PASSWORD, USER_PERMISSIONS, USERS, RequestWithCaller
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.grpc_client import GrpcClient, RpcResult
 from tests.harness.member_process import MemberFactory, MemberProcess
@@ -61,14 +61,14 @@ class AuthTestServer:
     def call_auth_as_root(self, method: str, **fields: Any) -> Any:
         """Call an Auth method as root, and assert that it succeeds."""
         rpc = METHODS[_AUTH_PREFIX + method]
-        reply = self.send_request(AuthCase("root", rpc.path, rpc.request(**fields)))
+        reply = self.send_request(RequestWithCaller("root", rpc.path, rpc.request(**fields)))
         assert reply.ok, (method, fields, reply)
         return rpc.response.FromString(reply.body)
 
     def log_in(self, name: str) -> str:
         return str(self.call_auth_as_root("Authenticate", name=name, password=PASSWORD).token)
 
-    def send_request(self, case: AuthCase) -> RpcResult:
+    def send_request(self, case: RequestWithCaller) -> RpcResult:
         token = self.tokens.get(case.caller)
         metadata = [("token", token)] if token is not None else []
         message = case.request.SerializeToString()

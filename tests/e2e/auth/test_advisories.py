@@ -252,7 +252,8 @@ def put_via_gateway(port: int, body: str, **headers: str) -> tuple[int, bytes]:
 
 @async_test
 async def test_host_whitelist_blocks_dns_rebinding(tmp_path: Path) -> None:
-    """The attacker's domain resolves to this machine, which bypasses the same-origin policy."""
+    """In a DNS rebinding attack, the attacker makes their own domain resolve to this machine in
+    order to bypass the browser's same-origin policy."""
     settings = {"host_whitelist": ("known.example",), "cors": ("http://known.example:80",)}
     async with run_member_with_config(make_member_config(tmp_path, **settings)) as (member, client):
         port = member.config.listen_client_urls[0].port
@@ -340,7 +341,8 @@ async def test_dialer_rejects_invalid_server_certificates(tmp_path: Path) -> Non
 
 @async_test
 async def test_non_utf8_client_version_does_not_break_metrics(tmp_path: Path) -> None:
-    """The client API version is used as a metric label."""
+    """The API version that a client sends is used as a metric label, so the member must cope with
+    invalid UTF-8 in it."""
     async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
         port = member.config.listen_client_urls[0].port
         headers = {"Grpc-Metadata-Client-Api-Version": '3.7\xff\xfe"\\'}

@@ -17,7 +17,7 @@ from kvorum.common.errors import Code
 from kvorum.http2.core import RpcError
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.api.http.service import HttpService
-from kvorum.member.api.method_table import METHODS, AccessLevel, StreamingKind
+from kvorum.member.api.method_table import METHODS, MethodAccessLevel, StreamingKind
 from kvorum.pb import authpb, healthpb, insightpb
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import v3electionpb as electionpb
@@ -103,8 +103,9 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Health/List": None,
     "Health/Watch": None,
 }
-"""A request that unauthorized callers must be denied, keyed by short method name. None marks the
-methods that every user may call, which are in `UNPRIVILEGED_REQUESTS`."""
+"""Maps each short method name to a request that must be rejected if the caller is unauthorized. The
+value is None for methods that every user is allowed to call. Their requests are in
+`UNPRIVILEGED_REQUESTS`."""
 
 UNPRIVILEGED_REQUESTS: Final[dict[str, Any]] = {
     "Lease/LeaseGrant": pb.LeaseGrantRequest(TTL=60),
@@ -126,7 +127,8 @@ AUTH_ERROR_CODES: Final = {Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PER
 AUTH_ERROR_MESSAGES: Final = {
     error.message for error in (errors.UserEmpty, errors.InvalidAuthToken, errors.PermissionDenied)
 }
-"""As in etcd, Lock and Election return these messages with the code UNKNOWN."""
+"""The messages of auth errors. As in etcd, the Lock and Election services return these errors with
+the code UNKNOWN, so only the message identifies them."""
 
 
 def short_method_name(path: str) -> str:
@@ -190,7 +192,7 @@ async def test_every_method_rejects_unauthorized_callers(tmp_path: Path, caller:
             request = FORBIDDEN_REQUESTS[name] or UNPRIVILEGED_REQUESTS[name]
             if name in UNPRIVILEGED_REQUESTS and (not is_anonymous or name in PUBLIC_METHODS):
                 continue
-            assert rpc.access is not AccessLevel.PUBLIC or name in LOGIN_METHODS, name
+            assert rpc.access is not MethodAccessLevel.PUBLIC or name in LOGIN_METHODS, name
             with pytest.raises(RpcError) as caught:
                 await call_method(client, path, request)
             has_auth_message = (

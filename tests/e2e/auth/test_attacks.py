@@ -159,7 +159,8 @@ async def test_cve_2026_33186_malformed_method_path_is_rejected(tmp_path: Path) 
 async def test_cve_2021_28235_passwords_are_not_stored_or_logged(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Also covers passwords in the WAL (finding 12 of the 2020 audit) and tokens in log output."""
+    """This also checks that the WAL contains no passwords (finding 12 of the 2020 audit), and that
+    the log output contains no tokens."""
     password = "Correct-Horse-Battery"
     async with run_member_with_auth(tmp_path, log_level="debug") as env:
         await env.root.call(auth_rpc("UserAdd"), name="ann", password=password)
@@ -188,7 +189,7 @@ async def test_user_changes_affect_existing_tokens_immediately(tmp_path: Path) -
         reader = await env.login("one")
         await reader.call(RANGE, key=b"k")
         await env.root.call(auth_rpc("UserRevokeRole"), name="one", role="one")
-        # Takes effect immediately.
+        # Revoking the role takes effect immediately.
         assert await reader.expect_error(RANGE, key=b"k") == PERMISSION_DENIED
         await env.root.call(auth_rpc("UserGrantRole"), user="one", role="one")
         await reader.call(RANGE, key=b"k")
@@ -199,7 +200,7 @@ async def test_user_changes_affect_existing_tokens_immediately(tmp_path: Path) -
         await env.root.call(auth_rpc("UserDelete"), name="one")
         assert await new_client.expect_error(RANGE, key=b"k") == INVALID_TOKEN
         await env.root.call(auth_rpc("UserAdd"), name="one", password=PASSWORD)
-        # A new user with the same name.
+        # The old token is not valid for a new user with the same name.
         assert await new_client.expect_error(RANGE, key=b"k") == INVALID_TOKEN
 
 
@@ -249,8 +250,8 @@ async def test_token_expires_only_when_unused(tmp_path: Path) -> None:
 
 @async_test
 async def test_unknown_token_with_future_index_is_eventually_rejected(tmp_path: Path) -> None:
-    """The token may come from an entry that is not yet applied, so the member waits for a limited
-    time."""
+    """The token might have been created by a log entry that the member has not applied yet, so the
+    member waits for a limited time before rejecting it."""
     async with run_member_with_auth(tmp_path) as env:
         index = env.member.server.consensus.applier.index
         early_client = env.client_with_token(f"AbcdefghijklmnoP.{index}")
@@ -267,7 +268,8 @@ async def test_unknown_token_with_future_index_is_eventually_rejected(tmp_path: 
 
 @async_test
 async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
-    """Simulate a token issued by another member, whose login this member has not yet applied."""
+    """Simulate a client that logs in on another member, and then uses its token on this member
+    before the login has been applied here."""
     async with run_member_with_auth(tmp_path) as env:
         server = env.member.server
         index = server.consensus.applier.index
@@ -287,8 +289,9 @@ async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
 async def test_login_does_not_reveal_which_users_exist(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither the error nor the timing depends on the user. Timing is checked through the bcrypt
-    cost of the compared hash. etcd returns a different error for users without a password."""
+    """A failed login returns the same error and takes the same time for every user. Instead of
+    measuring time, the test checks the bcrypt cost of the hash that the password is compared with.
+    Unlike Kvorum, etcd returns a different error for users without a password."""
     compared: list[bytes] = []
 
     def record_comparison(password: str, hashed: bytes) -> bool:
@@ -329,7 +332,7 @@ async def test_passwords_are_limited_to_72_bytes(tmp_path: Path) -> None:
 @async_test
 async def test_login_flood_does_not_stall_writes(tmp_path: Path) -> None:
     async with run_member_with_auth(tmp_path) as env:
-        # Set late, so that only the next password is slow to hash.
+        # Raise the bcrypt cost after setup, so that only the password set below is slow to hash.
         env.member.server.authn.logins.hasher.cost = 12
         await env.root.call(auth_rpc("UserChangePassword"), name="roleless", password="dear")
         hashed = 0
@@ -480,7 +483,8 @@ async def test_empty_transaction_needs_no_token(tmp_path: Path) -> None:
     async with run_member_with_auth(tmp_path) as env:
         assert (await env.anonymous.call(TXN)).succeeded
         assert await env.client_with_token("?").expect_error(TXN) == INVALID_TOKEN
-        # A nested txn is written to the Raft log, which etcd allows anonymously.
+        # A nested transaction would be written to the Raft log. etcd allows this for anonymous
+        # callers, but Kvorum does not.
         nested = [txn_op("txn")]
         assert await env.anonymous.expect_error(TXN, success=nested) == to_grpc_status(
             errors.UserEmpty
@@ -489,7 +493,8 @@ async def test_empty_transaction_needs_no_token(tmp_path: Path) -> None:
 
 @async_test
 async def test_limits_do_not_reveal_forbidden_keys(tmp_path: Path) -> None:
-    """Otherwise, a limit error would reveal which side of a range bound a key is on."""
+    """Unauthorized callers get an auth error even if their request exceeds a limit. Otherwise, they
+    could locate keys by varying the range and watching for the limit error."""
     async with run_member_with_auth(tmp_path) as env:
         await env.root.call(TXN, success=[txn_op("put", key=b"zz%d" % n) for n in range(100)])
         compares = {"compare": [{"key": b"zz", "range_end": b"z{"}] * 101}

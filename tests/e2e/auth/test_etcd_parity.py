@@ -1,9 +1,9 @@
-"""Sends the same requests from every kind of caller to etcd and Kvorum, and compares the responses
+"""Sends the same requests to etcd and Kvorum, using every kind of caller. Compares the responses
 and the resulting users, roles and keys.
 
-The main reference is etcd 3.7, which needs Go to build. etcd 3.5 lacks newer permission checks,
-many added after advisories, so it is only compared on simple KV requests and most user and role
-requests.
+The main reference is etcd 3.7, which must be built with Go. etcd 3.5 lacks the newer permission
+checks, many of which were added in response to security advisories. The comparison with 3.5 is
+therefore limited to simple KV requests and most user and role requests.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ import grpc
 import jwt
 
 from kvorum.common import errors
-from tests.e2e.auth.request_generator import USER_PERMISSIONS, AuthCase, AuthCaseGenerator
+from tests.e2e.auth.request_generator import (
+    USER_PERMISSIONS,
+    RandomAuthRequestGenerator,
+    RequestWithCaller,
+)
 from tests.e2e.auth.server_pair import (
     AuthTestServer,
     make_client_cert_auth_flags,
@@ -52,7 +56,7 @@ NormalizedResponse = tuple[str, str, str]
 
 
 def is_intentional_difference(
-    case: AuthCase, expected: NormalizedResponse, actual: NormalizedResponse
+    case: RequestWithCaller, expected: NormalizedResponse, actual: NormalizedResponse
 ) -> bool:
     """Return whether this difference from etcd is intentional."""
     method = case.path.rpartition("/")[2]
@@ -70,7 +74,10 @@ class DifferentialRunner:
     """Sends each request to both servers and fails at the first difference."""
 
     def __init__(
-        self, pair: tuple[AuthTestServer, AuthTestServer], seed: int, cases: AuthCaseGenerator
+        self,
+        pair: tuple[AuthTestServer, AuthTestServer],
+        seed: int,
+        cases: RandomAuthRequestGenerator,
     ) -> None:
         self.pair = pair
         self.counts: dict[str, int] = {}
@@ -109,7 +116,9 @@ def test_simple_token_responses_match_etcd(
     members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int
 ) -> None:
     pair = start_server_pair(members, (etcd37_binary, kvorum), [], INVALID_TOKENS)
-    runner = DifferentialRunner(pair, seed, AuthCaseGenerator(random.Random(seed), ALL_CALLERS))
+    runner = DifferentialRunner(
+        pair, seed, RandomAuthRequestGenerator(random.Random(seed), ALL_CALLERS)
+    )
     runner.compare_responses(CASE_COUNT * 9 // 10)
     runner.compare_state()
     runner.restart_servers()
@@ -141,7 +150,7 @@ def test_jwt_responses_match_etcd(
     }
     pair = start_server_pair(members, (etcd37_binary, kvorum), [flag], tokens)
     runner = DifferentialRunner(
-        pair, seed, AuthCaseGenerator(random.Random(seed), [*tokens, "root"])
+        pair, seed, RandomAuthRequestGenerator(random.Random(seed), [*tokens, "root"])
     )
     runner.compare_responses(CASE_COUNT // 5)
     runner.compare_state()
@@ -163,7 +172,7 @@ def test_client_certificate_responses_match_etcd(
     runner = DifferentialRunner(
         pair,
         seed,
-        AuthCaseGenerator(random.Random(seed), [f"named {name}" for name in common_names]),
+        RandomAuthRequestGenerator(random.Random(seed), [f"named {name}" for name in common_names]),
     )
     runner.compare_responses(CASE_COUNT // 5)
     runner.compare_state()
@@ -181,7 +190,7 @@ def test_responses_match_etcd35_for_unchanged_methods(
 ) -> None:
     pair = start_server_pair(members, (etcd35.etcd, kvorum), [], INVALID_TOKENS)
     runner = DifferentialRunner(
-        pair, seed, AuthCaseGenerator(random.Random(seed), ALL_CALLERS, ETCD35_METHODS)
+        pair, seed, RandomAuthRequestGenerator(random.Random(seed), ALL_CALLERS, ETCD35_METHODS)
     )
     runner.compare_responses(CASE_COUNT // 5)
     runner.compare_state()

@@ -25,7 +25,7 @@ from tests.harness.auth_enabled_member import AuthEnabledMember, run_member_with
 from tests.harness.embedded_member import async_test
 
 SENSITIVE_NAMES: Final = (SECRET_KEY, b"roleless", b'prefix"')
-"""Key, user and role names that no response may contain."""
+"""The key, user name and role name that must not appear in any response."""
 
 
 def send_post(port: int, path: str, body: str, token: str) -> tuple[int, bytes]:
@@ -90,8 +90,8 @@ def list_peer_paths(env: AuthEnabledMember) -> list[str]:
 @pytest.mark.parametrize("caller", ["nobody", "garbage", "one"])
 @async_test
 async def test_peer_paths_do_not_leak_or_change_data(tmp_path: Path, caller: str) -> None:
-    """Valid peer protocol requests are not covered. As in etcd, only peer certificates restrict
-    those."""
+    """This does not test valid requests in the peer protocol. As in etcd, access to that protocol
+    is controlled only by peer certificates."""
     async with run_member_with_auth(tmp_path) as env:
         await write_secret_key(env)
         port = env.member.config.listen_peer_urls[0].port

@@ -12,7 +12,7 @@ from kvorum.common.types import Principal
 from kvorum.http2.core import RpcError
 from kvorum.member.auth.tokens import TokenProvider
 from kvorum.member.server import server as server_module
-from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.errors import StartError
 from tests.harness.auth_enabled_member import run_member_with_auth
 from tests.harness.certificates import write_atomically
@@ -27,7 +27,7 @@ from tests.harness.grpc_client import PUT, RANGE
 OLD_KEY, NEW_KEY = (b"%d secret of at least thirty-two bytes" % number for number in (1, 2))
 
 
-class FileKeyJwtProvider(TokenProviderConfig):
+class FileKeyJwtProvider(ReloadingTokenProvider):
     """A JWT provider that reads its key from a file in the given directory."""
 
     def __init__(self, directory: Path, method: str = "HS256") -> None:

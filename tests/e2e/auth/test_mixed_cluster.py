@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from tests.e2e.auth.request_generator import AuthCase, AuthCaseGenerator
+from tests.e2e.auth.request_generator import RandomAuthRequestGenerator, RequestWithCaller
 from tests.e2e.auth.server_pair import SERVER_FLAGS, AuthTestServer
 from tests.e2e.auth.test_etcd_parity import ALL_CALLERS, CASE_COUNT, INVALID_TOKENS
 from tests.harness.grpc_client import HASH_KV, STATUS
@@ -27,7 +27,7 @@ def test_members_converge_after_requests_to_random_members(
     first.set_up_auth()
     servers = [first, *(AuthTestServer(member, first.tokens) for member in processes[1:])]
     rng = random.Random(seed)
-    cases = AuthCaseGenerator(rng, ALL_CALLERS)
+    cases = RandomAuthRequestGenerator(rng, ALL_CALLERS)
     codes = []
     for number in range(CASE_COUNT // 5):
         if number % 100 == 0:
@@ -45,10 +45,13 @@ def test_members_converge_after_requests_to_random_members(
 
 
 def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestServer]) -> None:
-    """Log in on a random member and check that all members accept the token. etcd may need a retry,
-    because it only waits for the entry before the one that creates the token."""
+    """Log in on a random member and check that all members accept the token.
+
+    The request to etcd may have to be retried. Before checking a token, etcd waits for its log to
+    be applied, but it stops waiting one entry before the entry that creates the token.
+    """
     token = rng.choice(servers).log_in("open")
-    status = AuthCase("open", STATUS.path, STATUS.request())
+    status = RequestWithCaller("open", STATUS.path, STATUS.request())
     for server in servers:
         server.tokens["open"] = token
         if server.member.name == "b":
@@ -61,5 +64,5 @@ def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestSer
 
 
 def _get_kv_hash(server: AuthTestServer) -> int:
-    reply = server.send_request(AuthCase("root", HASH_KV.path, HASH_KV.request()))
+    reply = server.send_request(RequestWithCaller("root", HASH_KV.path, HASH_KV.request()))
     return int(HASH_KV.response.FromString(reply.body).hash)

@@ -21,7 +21,8 @@ from tests.harness.random_seeds import make_rng
 FAILOVER_TOLERANCE_SECONDS: Final = 60
 """How stale a backup's leases and auth data may be while another member takes over the backups."""
 WRITE_INTERVAL_SECONDS: Final = 0.02
-"""Short enough that most faults hit a write in flight, but long enough not to saturate the CPU."""
+"""The delay between writes. It is short enough that most faults hit a write in flight, but long
+enough not to saturate the CPU."""
 MAX_LIVE_RESOURCES: Final = 6
 """The number of leases, and of roles, that exist at the same time."""
 
@@ -30,10 +31,11 @@ KeyspaceState = dict[bytes, tuple[bytes, int]]
 """Value and lease of each key."""
 
 
-class ResourceLifetime(NamedTuple):
-    """The revisions observed before and after a lease or role was created and deleted.
+class LeaseOrRoleLifetime(NamedTuple):
+    """The lifetime of a lease or role: the revisions observed just before and after its creation,
+    and just before and after its deletion.
 
-    An ``after_*`` revision is infinite if the request got no response.
+    An ``after_*`` field is set to infinity if the request got no response.
     """
 
     before_create: int
@@ -42,7 +44,7 @@ class ResourceLifetime(NamedTuple):
     after_delete: float = inf
 
 
-class HistoryOracle:
+class StateRecordingWorkload:
     """Makes random writes, and watches all keys to learn the state at each revision.
 
     Also creates and deletes a lease and a role every ``churn_interval`` seconds.
@@ -58,8 +60,8 @@ class HistoryOracle:
         """The revision, key and (value, lease) of each change. The last item is None for a
         deletion."""
         self._change_times: list[float] = []
-        self.leases: dict[int, ResourceLifetime] = {}
-        self.roles: dict[str, ResourceLifetime] = {}
+        self.leases: dict[int, LeaseOrRoleLifetime] = {}
+        self.roles: dict[str, LeaseOrRoleLifetime] = {}
         # Watch from a fixed revision, because the first writes may precede the watch's creation.
         self._watch = self._client.watch(prefix="", after=self._client.revision())
         targets = (
@@ -125,14 +127,14 @@ class HistoryOracle:
     def _churn_resources(
         self,
         names: Iterator[NameT],
-        lifetimes: dict[NameT, ResourceLifetime],
+        lifetimes: dict[NameT, LeaseOrRoleLifetime],
         create: Callable[[NameT], None],
         delete: Callable[[NameT], None],
     ) -> None:
         live_names: deque[NameT] = deque()
         while not self._stopped.wait(self._churn_interval):
             name = next(names)
-            lifetimes[name] = ResourceLifetime(*self._run_with_revision_bounds(create, name))
+            lifetimes[name] = LeaseOrRoleLifetime(*self._run_with_revision_bounds(create, name))
             live_names.append(name)
             if len(live_names) > MAX_LIVE_RESOURCES:
                 name = live_names.popleft()
@@ -180,7 +182,8 @@ class HistoryOracle:
         return states
 
     def get_revision_window(self, revision: int) -> tuple[int, int]:
-        """Return the first and last revisions within `FAILOVER_TOLERANCE_SECONDS` of a revision."""
+        """Return the first and last revisions that were written within `FAILOVER_TOLERANCE_SECONDS`
+        of the given revision."""
         changed_at = self._change_times[bisect_left(self.changes, (revision,))]
         first, last = (
             bisect_left(self._change_times, changed_at + delta)
@@ -195,7 +198,7 @@ class HistoryOracle:
 
 
 def find_certainly_existing(
-    lifetimes: Mapping[NameT, ResourceLifetime], first: int, last: int
+    lifetimes: Mapping[NameT, LeaseOrRoleLifetime], first: int, last: int
 ) -> set[NameT]:
     """Return the leases or roles that certainly existed throughout a range of revisions."""
     return {
@@ -206,7 +209,7 @@ def find_certainly_existing(
 
 
 def find_possibly_existing(
-    lifetimes: Mapping[NameT, ResourceLifetime], first: int, last: int
+    lifetimes: Mapping[NameT, LeaseOrRoleLifetime], first: int, last: int
 ) -> set[NameT]:
     """Return the leases or roles that may have existed at some point in a range of revisions."""
     return {

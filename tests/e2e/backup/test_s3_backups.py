@@ -1,4 +1,4 @@
-"""Tests backups to a real S3 server while members crash and the connection to S3 fails."""
+"""Tests backing up to a real S3 server while members crash and the connection to S3 fails."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ import pytest
 
 from kvorum.client import Client
 from kvorum.pb import insightpb, mvccpb
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, format_time
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind, format_time
 from kvorum.testing import Cluster, Factory, Member
 from tests.e2e.backup.history_oracle import (
-    HistoryOracle,
     KeyspaceState,
+    StateRecordingWorkload,
     find_certainly_existing,
     find_possibly_existing,
 )
@@ -51,7 +51,7 @@ def is_port_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-class S3Bucket(NamedTuple):
+class ProxiedS3Bucket(NamedTuple):
     """A bucket on a local S3 server, reached through a fault-injecting proxy."""
 
     proxy: FlakyProxy
@@ -59,7 +59,7 @@ class S3Bucket(NamedTuple):
 
 
 @pytest.fixture
-def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Bucket]:
+def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedS3Bucket]:
     bin_dir, reason = ensure_virtualenv(ROOT / "tests/interop/requirements/s3.txt")
     require_prerequisite(bin_dir is not None, reason)
     assert bin_dir is not None
@@ -80,7 +80,7 @@ def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Buc
         }.items():
             monkeypatch.setenv(name, value)
         wait_for(lambda: is_port_listening(port), "the S3 server")
-        yield S3Bucket(proxy, "s3://bucket/prod")
+        yield ProxiedS3Bucket(proxy, "s3://bucket/prod")
 
 
 def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
@@ -117,7 +117,7 @@ def wait_until_backed_up(cluster: Cluster) -> None:
 
 @pytest.mark.timeout(100_000)
 def test_point_in_time_restore_after_member_and_s3_faults(
-    s3_bucket: S3Bucket,
+    s3_bucket: ProxiedS3Bucket,
     tmp_path: Path,
     pytestconfig: pytest.Config,
     etcd37: EtcdBinaries,
@@ -131,7 +131,7 @@ def test_point_in_time_restore_after_member_and_s3_faults(
         factory.cluster(3, backup_to=s3_bucket.url, backup_full=15.0) as cluster,
     ):
         wait_until_backed_up(cluster)
-        oracle = HistoryOracle(cluster.endpoints, seconds / 4)
+        oracle = StateRecordingWorkload(cluster.endpoints, seconds / 4)
         sleep(seconds)
         proxy.delay = 0.5
         sleep(seconds)
@@ -172,11 +172,13 @@ def test_point_in_time_restore_after_member_and_s3_faults(
         )
 
 
-async def assert_archive_matches_oracle(archive: ArchiveFixture, oracle: HistoryOracle) -> None:
-    """Assert that the archive restores randomly chosen revisions to the state that the oracle
-    saw."""
+async def assert_archive_matches_oracle(
+    archive: ArchiveFixture, oracle: StateRecordingWorkload
+) -> None:
+    """Restore the archive at randomly chosen revisions, and assert that each result matches the
+    state that the oracle recorded."""
     backups = await archive.list_backups()
-    first = min(backup.last for backup in backups if backup.kind is BackupKind.FULL)
+    first = min(backup.last for backup in backups if backup.kind is BackupObjectKind.FULL)
     revisions = sorted({revision for revision, *_ in oracle.changes if revision >= first})
     assert len({backup.timeline for backup in backups}) == 1, "the archive has a gap"
     chosen = random.sample(revisions, min(SAMPLED_REVISION_COUNT, len(revisions)))
@@ -235,9 +237,10 @@ def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator
 
 
 def test_etcd_is_backed_up_and_restored(
-    s3_bucket: S3Bucket, tmp_path: Path, etcd37: EtcdBinaries, members: MemberFactory
+    s3_bucket: ProxiedS3Bucket, tmp_path: Path, etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """`kvorumctl backup run` backs up a real etcd, and the backup restores into another etcd."""
+    """`kvorumctl backup run` backs up a real etcd, and the backup can be restored into another
+    etcd."""
     etcd = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS).start()
     with Client(etcd.endpoint) as client:
         client.auth.add_role("reader")
@@ -249,10 +252,10 @@ def test_etcd_is_backed_up_and_restored(
 
     with run_in_background((*command, f"--work-dir={tmp_path / 'waiting'}")):
         wait_for(
-            lambda: any(backup.kind is BackupKind.FULL for backup in list_backups()),
+            lambda: any(backup.kind is BackupObjectKind.FULL for backup in list_backups()),
             "a full backup",
         )
-        oracle = HistoryOracle([etcd.endpoint], 1.0)
+        oracle = StateRecordingWorkload([etcd.endpoint], 1.0)
         threading.Event().wait(10)
         s3_bucket.proxy.is_down = True
         threading.Event().wait(5)
@@ -273,7 +276,7 @@ def test_etcd_is_backed_up_and_restored(
         assert "reader" in client.auth.roles()
 
 
-def test_encrypted_backups_require_private_key(s3_bucket: S3Bucket, tmp_path: Path) -> None:
+def test_encrypted_backups_require_private_key(s3_bucket: ProxiedS3Bucket, tmp_path: Path) -> None:
     """Backups encrypted with a public key can only be read with the private key."""
     import pyrage
 

@@ -123,7 +123,8 @@ class ChaosCluster:
         return statuses
 
     async def find_leader(self) -> ChaosMember | None:
-        """Return the leader that a majority follows, counting the leader itself, or None."""
+        """Return the member that a majority recognizes as leader, or None. The leader itself counts
+        toward the majority."""
         statuses = await self.fetch_raft_statuses()
         by_id = {member_id: name for name, (member_id, _, _) in statuses.items()}
         for member_id, leader, term in statuses.values():
@@ -194,8 +195,9 @@ class ChaosCluster:
     async def fetch_kv_hashes(self, revision: int, seconds: float) -> dict[str, tuple[int, int]]:
         """Wait until all members reach a revision, and return their hashes and compact revisions.
 
-        Hashes are only comparable at equal compact revisions, so this also waits for any compaction
-        in progress. If that wait times out, the latest hashes are returned anyway.
+        Hashes can only be compared if the members have compacted to the same revision, so this also
+        waits for any compaction in progress. If that wait times out, the latest hashes are returned
+        anyway.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds

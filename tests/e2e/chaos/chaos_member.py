@@ -11,7 +11,7 @@ from typing import Any
 
 from kvorum.common.errors import Code
 from kvorum.http2.core import RpcError
-from tests.e2e.chaos.watch_attribution import LifecycleLog, WatchAttribution
+from tests.e2e.chaos.watch_attribution import LifecycleLog, WatchServingMember
 from tests.harness.async_grpc_client import GrpcChannel
 from tests.harness.grpc_client import RpcMethod
 from tests.harness.member_process import MemberProcess
@@ -23,7 +23,8 @@ MAX_LIFECYCLE_EVENTS = 1000
 
 
 class ChaosMember(MemberProcess):
-    """A member that runs in a network namespace or, without one, on the loopback address."""
+    """A member that runs in a network namespace, or on the loopback address if no namespace is
+    given."""
 
     def __init__(
         self,
@@ -118,9 +119,9 @@ class ChaosMember(MemberProcess):
     def _get_log_size(self) -> int:
         return self.log_path.stat().st_size if self.log_path.exists() else 0
 
-    def start_watch_attribution(self) -> WatchAttribution:
+    def start_watch_attribution(self) -> WatchServingMember:
         """Return a record that tracks what happens to this member while it serves a watch."""
-        return WatchAttribution(
+        return WatchServingMember(
             self.name,
             get_etcd_full_version(self.binary),
             is_kvorum_binary(self.binary),

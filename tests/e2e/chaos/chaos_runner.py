@@ -53,7 +53,8 @@ class RoundReport:
 
 
 class ChaosRunner:
-    """Runs rounds on one cluster. Each round starts idle, with the data of the previous round."""
+    """Runs test rounds on one cluster. At the start of each round, the cluster is idle and still
+    holds the data from the previous round."""
 
     def __init__(
         self,
@@ -216,7 +217,7 @@ class ChaosRunner:
         )
 
     async def _run_fault_and_time_recovery(self, nemesis: Nemesis, report: RoundReport) -> None:
-        """Inject and heal one fault, and record how long the cluster takes to have a leader
+        """Inject and heal one fault, and record how long it takes until the cluster has a leader
         again."""
         name = await nemesis.run_next_fault()
         elapsed = await self.cluster.wait_for_leader(30.0)
@@ -224,8 +225,8 @@ class ChaosRunner:
         nemesis.log_event(f"leader available after {elapsed:.2f} s")
 
     def _check_recovery_times(self, report: RoundReport) -> None:
-        """Report slow recoveries. Allow one split vote per round, which adds an election
-        timeout."""
+        """Report slow recoveries. One recovery per round is allowed to take an extra election
+        timeout, to account for a split vote."""
         slow = [
             recovery
             for recovery in report.recovery_times

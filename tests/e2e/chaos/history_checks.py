@@ -86,10 +86,12 @@ def find_history_violations(
 
 
 def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
-    """Return the events of each revision that a watch on all keys received in full.
+    """Return the events of every revision that is known to be complete, because a watch on all keys
+    received the entire revision.
 
-    After many rounds, hundreds of requests have an unknown outcome. Without complete revisions, the
-    checker could attribute an event to a request whose other writes never happened.
+    After many rounds, hundreds of requests have an unknown outcome. Unless the checker knows all of
+    a revision's events, it could attribute one of them to a request whose other writes never
+    happened.
     """
     return group_events_by_revision(
         [
@@ -111,8 +113,8 @@ def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event,
 
 
 def remove_tolerated_duplicates(watcher: ResumingWatcher, watch: Watch) -> Watch:
-    """Return the watch without the duplicate events caused by a known bug in its member's
-    release."""
+    """Return the watch with duplicate events removed, if they were caused by a known bug in the
+    etcd release that served the watch."""
     attribution = watcher.attributions.get(watch.name)
     return (
         remove_resent_events(watch, attribution.count_allowed_resends()) if attribution else watch

@@ -23,7 +23,8 @@ async def restart_with_binary(cluster: ChaosCluster, member: ChaosMember, binary
 
 
 async def replace_member(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
-    """Remove a member, and add a new one at its address that runs ``binary`` with no data."""
+    """Remove a member, and add a new one at the same address. The new member runs ``binary`` and
+    starts with no data."""
     other = next(peer for peer in cluster.serving_members if peer is not member)
     await call_until_success(other, MEMBER_REMOVE, ID=cluster.member_ids[member.name])
     await asyncio.to_thread(member.wait_exit)

@@ -67,7 +67,8 @@ class Nemesis:
         self.event_log.append(f"{now:.2f} {text}")
 
     async def run_next_fault(self) -> str:
-        """Inject and heal one fault, and return its name. All faults run before any repeats."""
+        """Inject and heal one fault, and return its name. No fault is repeated until all of them
+        have run."""
         if not self._remaining_faults:
             self._remaining_faults = sorted(self.faults)
             self.rng.shuffle(self._remaining_faults)
@@ -179,13 +180,14 @@ async def pause_members_briefly(nemesis: Nemesis) -> None:
 
 
 async def panic_at_failpoint(nemesis: Nemesis) -> None:
-    """Make a random member panic if it reaches a random failpoint."""
+    """Set a random failpoint on a random member, so that the member panics if it gets there."""
     victim = nemesis.rng.choice(nemesis.cluster.all_members)
     failpoint = nemesis.rng.choice(PANIC_FAILPOINTS)
     if await asyncio.to_thread(victim.set_failpoint, failpoint, "panic"):
         nemesis.log_event(f"{victim.name} will panic at {failpoint}")
         await nemesis.wait_fault_duration(0.5)
-        # A member that does not respond may be exiting, and must then be started again.
+        # An unresponsive member might be in the middle of exiting. Wait until it either responds or
+        # exits, so that it is restarted if necessary.
         while victim.running:
             if await asyncio.to_thread(victim.set_failpoint, failpoint, "off"):
                 return
@@ -269,7 +271,8 @@ async def drop_traffic_to_follower(nemesis: Nemesis) -> None:
 
 
 async def create_bridge_partition(nemesis: Nemesis) -> None:
-    """Partition the cluster so that all members can only reach one bridge member."""
+    """Partition the cluster so that one member acts as a bridge: the others can reach it, but not
+    each other."""
     first, *rest = nemesis.get_member_numbers()
     middle = nemesis.rng.choice([first, *rest])
     sides = [number for number in [first, *rest] if number != middle]

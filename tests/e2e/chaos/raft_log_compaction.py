@@ -31,8 +31,9 @@ async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSetti
 def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) -> int:
     """Return an index up to which the member's Raft log has certainly been compacted.
 
-    etcd 3.5 compacts in the background, possibly after later snapshots, and logs the index. Newer
-    etcd releases and Kvorum compact before they take the next snapshot.
+    etcd 3.5 compacts in the background and may take further snapshots in the meantime, so the index
+    is read from its log output. Newer etcd releases and Kvorum finish compacting before they take
+    the next snapshot.
     """
     if has_catchup_entries_flag(member.binary):
         return get_last_snapshot_indexes(member)[-2] - settings.catchup_entries

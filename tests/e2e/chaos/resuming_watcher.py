@@ -19,11 +19,12 @@ from sim.workload import (
     record_watch_response,
 )
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.e2e.chaos.watch_attribution import WatchAttribution
+from tests.e2e.chaos.watch_attribution import WatchServingMember
 from tests.e2e.chaos.workload_clients import RETRY_DELAY_SECONDS, MemberChannelPool
 
 IDLE_TIMEOUT_SECONDS: Final = 3.0
-"""A watcher leaves a stream that is silent this long. It requests progress halfway through."""
+"""A watcher abandons its stream after receiving nothing for this long. After half this time, it
+requests a progress notification."""
 
 BROADCAST_WATCH_ID: Final = -1
 """The watch ID of a progress notification that applies to all watches on a stream."""
@@ -50,7 +51,7 @@ class ResumingWatcher:
         self.name = name
         self.stopped = False
         self.watches = [Watch(key, end, start, prev=prev, name=f"{name} #0")]
-        self.attributions: dict[str, WatchAttribution] = {}
+        self.attributions: dict[str, WatchServingMember] = {}
         self.errors: list[str] = []
         self._rng = rng
         self._pool = MemberChannelPool(members, rng)

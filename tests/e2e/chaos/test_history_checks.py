@@ -24,7 +24,7 @@ from kvorum.testing.kv_model import KeyspaceState
 from kvorum.testing.watch_guarantees import Response, Watch
 from tests.e2e.chaos.history_checks import find_history_violations, group_events_by_revision
 from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID, ResumingWatcher
-from tests.e2e.chaos.watch_attribution import EtcdVersion, WatchAttribution
+from tests.e2e.chaos.watch_attribution import EtcdVersion, WatchServingMember
 from tests.e2e.chaos.workload_clients import OperationHistory
 
 
@@ -33,7 +33,8 @@ def make_key_value(number: int) -> KeyValue:
 
 
 def make_history(count: int) -> OperationHistory:
-    """Return a history of ``count`` puts to one key, from revision 2, each followed by a read."""
+    """Return a history in which one key is written ``count`` times and read after each write. The
+    first write has revision 2."""
     history = OperationHistory()
     for number in range(1, count + 1):
         revision, start = number + 1, float(2 * number)
@@ -93,7 +94,7 @@ def test_each_kind_of_violation_is_detected() -> None:
 
 def make_watch_attribution(
     log: Path, release: EtcdVersion, *, is_kvorum: bool = False, snapshots: int = 1
-) -> WatchAttribution:
+) -> WatchServingMember:
     """Return a record of a member that installed ``snapshots`` snapshots during a watch.
 
     The member's log also shows one snapshot before the watch and one after it.
@@ -102,13 +103,14 @@ def make_watch_attribution(
     log.write_bytes(line * (snapshots + 2))
     size = len(line)
     lifecycle = deque([(1.0, "starts"), (2.5, "is paused"), (9.0, "is resumed")])
-    return WatchAttribution(
+    return WatchServingMember(
         "b", release, is_kvorum, log, lifecycle, 2.0, size, 3.0, size * (snapshots + 1)
     )
 
 
-def check_attributed_watch(attribution: WatchAttribution, numbers: list[int]) -> str:
-    """Return the violations of a watch that received the given puts from the given member."""
+def check_attributed_watch(attribution: WatchServingMember, numbers: list[int]) -> str:
+    """Check a watch that received the given puts from the given member, and return the violations
+    found."""
 
     async def run_checks() -> str:
         watcher = make_watcher(numbers)

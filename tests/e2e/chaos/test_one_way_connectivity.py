@@ -1,7 +1,8 @@
 """Tests a member that accepts peer connections but cannot open any.
 
-This happens behind a one-way firewall, or if peers reject its certificate. The streams that the
-peers open carry messages in both directions, so the member can still serve requests.
+This happens if the member is behind a one-way firewall, or if its peers reject its certificate. The
+streams that the peers open carry messages in both directions, so the member can still serve
+requests.
 """
 
 from __future__ import annotations

@@ -17,14 +17,16 @@ LifecycleLog = deque[tuple[float, str]]
 """The actions taken on a member, with monotonic timestamps."""
 
 DUPLICATE_EVENTS_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
-"""Up to etcd 3.5.7, a member that installs a snapshot resends to its synced watchers all events
-since they were created or last caught up, because only unsynced watchers track their progress.
-3.5.8 fixed this ("etcd might send duplicated events to watch clients", "Watch response traveling
-back in time when reconnecting member downloads snapshot from the leader").
+"""The first etcd release that does not send duplicate watch events after installing a snapshot.
 
-etcd 3.5 leaders rarely trigger the bug, because they keep 5,000 entries for slow followers. Kvorum
-and etcd 3.6 leaders do if configured to keep fewer. ``tests/interop/test_old_etcd_watch_bugs.py``
-reproduces the bug.
+Up to etcd 3.5.7, only unsynced watchers track their progress. When a member installs a snapshot,
+each synced watcher therefore receives a second copy of every event since it was created or last
+caught up. 3.5.8 fixed this ("etcd might send duplicated events to watch clients", "Watch response
+traveling back in time when reconnecting member downloads snapshot from the leader").
+
+etcd 3.5 leaders rarely trigger the bug, because they keep 5,000 entries for slow followers and
+seldom need to send a snapshot. Kvorum and etcd 3.6 leaders trigger it if they are configured to
+keep fewer entries. ``tests/interop/test_old_etcd_watch_bugs.py`` reproduces the bug.
 """
 
 PROGRESS_ORDER_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
@@ -37,7 +39,7 @@ MAX_REPORTED_EVENTS: Final = 6
 
 
 @dataclass(slots=True)
-class WatchAttribution:
+class WatchServingMember:
     """The member that served a watch from ``started_at`` until ``ended_at``.
 
     ``log_start`` and ``log_end`` are the sizes of the member's log file at those times.
@@ -89,10 +91,10 @@ class WatchAttribution:
 
 
 def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
-    """Return the watch without the duplicate events from up to ``max_resends`` resends.
+    """Return the watch with resent events removed, allowing for at most ``max_resends`` resends.
 
-    A resend repeats consecutive earlier events in their original order. Duplicates that exceed the
-    limit, are reordered or have changed are kept, so that the checker reports them.
+    A resend repeats consecutive earlier events in their original order. A duplicate is left for the
+    checker to report if it exceeds the limit, is out of order, or differs from the original event.
     """
     if not max_resends:
         return watch

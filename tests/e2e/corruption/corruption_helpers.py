@@ -82,7 +82,7 @@ def overwrite_database_bytes(member: MemberProcess, offset: int, data: bytes) ->
 
 
 def start_member_with_lost_record(member: MemberProcess, number: int) -> MemberProcess:
-    """Start a single member with a corrupt record that it cannot recover from anywhere."""
+    """Start a single-member cluster that has a corrupt record and no way to recover it."""
     start_populated_cluster([member])
     flush_key_index(member)
     member.stop()
@@ -109,7 +109,7 @@ def assert_same_data(members: list[MemberProcess], count: int = KEY_COUNT) -> No
 
 
 def _fetch_kv_hash(member: MemberProcess, count: int) -> int | None:
-    """Return the hash of a member's keys, or None while it restarts to replace a file."""
+    """Return the hash of a member's keys, or None if the member is restarting to replace a file."""
     try:
         assert len(call_member(member, RANGE, key=b"k", range_end=b"l").kvs) == count
         return int(call_member(member, HASH_KV).hash)
@@ -120,7 +120,7 @@ def _fetch_kv_hash(member: MemberProcess, count: int) -> int | None:
 
 
 def get_doctor_findings(members: list[MemberProcess]) -> list[tuple[str, str]]:
-    """Return the rule and the member of each problem that doctor reports."""
+    """Return the rule name and the affected member for each problem that ``doctor`` reports."""
     endpoints = ",".join(member.endpoint for member in members)
     result = run_cli_tool(["kvorumctl", f"--endpoints={endpoints}", "doctor", "-w", "json"], {})
     return [

@@ -1,5 +1,5 @@
-"""Tests that members repair corrupt or lost data from peers, and that a single member reports data
-it cannot recover."""
+"""Tests that members use their peers to repair corrupt or lost data, and that a member without
+peers reports any data that it cannot recover."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from kvorum.client import Client as KvorumClient
-from kvorum.common.errors import Code, CorruptRecord, CorruptResponseValue
+from kvorum.common.errors import AppliedButResponseCorrupt, Code, CorruptRecord
 from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_rev_key
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from tests.e2e.corruption.corruption_helpers import (
@@ -50,7 +50,8 @@ from tests.harness.wal_corruption import WalSegmentEditor
 
 def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProcess]) -> None:
     victim = three_members[2]
-    # Records newer than the key index are read at startup, and older ones on demand.
+    # Records written since the key index was last flushed are read at startup. Older records are
+    # read on demand.
     victim.stop()
     assert flip_bit_in_database(victim, make_value(7))
     assert flip_bit_in_database(victim, make_value(30))
@@ -191,7 +192,8 @@ def truncate_wal_and_delete_database(member: MemberProcess) -> None:
 
 
 def empty_wal_and_delete_database(member: MemberProcess) -> None:
-    """Remove all entries and the database, which looks like an interrupted first startup."""
+    """Remove all WAL entries and delete the database, so that the member appears to have been
+    interrupted during its first startup."""
     log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
     log.truncate(log.get_entry_frames()[0].start)
     member.database_path().unlink()
@@ -216,7 +218,8 @@ def test_fetched_database_covers_lost_wal_entries(
 def test_member_with_lost_wal_rejoins(
     three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
-    """The member gets a new ID, because it may have forgotten votes and acknowledged entries."""
+    """The member gets a new ID, because it may have forgotten how it voted and which entries it
+    acknowledged."""
     victim = three_members[2]
     with GrpcClient(three_members[0].endpoint) as client:
         old_ids = {member.ID for member in client.call(MEMBER_LIST).members}
@@ -252,7 +255,7 @@ def test_single_member_reports_lost_record_and_serves_other_keys(
         assert fails_with_data_loss(client, RANGE, key=b"k007")
         # Other keys are still served, and a put is applied even if its prev_kv is lost.
         assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == KEY_COUNT - 8
-        with pytest.raises(RpcFailedError, match=CorruptResponseValue.message):
+        with pytest.raises(RpcFailedError, match=AppliedButResponseCorrupt.message):
             client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
         assert client.call(RANGE, key=b"k007").kvs[0].value == b"new"
         assert client.call(DELETE_RANGE, key=b"k", range_end=b"l").deleted == KEY_COUNT
@@ -326,7 +329,7 @@ def test_record_with_corrupt_revision_is_repaired(
     DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
     flush_key_index(victim.start())
     with victim.database_path().open("r+b") as file:
-        # In LMDB, the length of a key directly precedes it.
+        # LMDB stores the length of a key immediately before the key.
         node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + encode_rev_key(30, 0)
         changed = length.to_bytes(2, sys.byteorder) + encode_rev_key(revision, 0)
         for match in re.finditer(re.escape(node), file.read()):

@@ -1,5 +1,5 @@
-"""A corrupt page header hides rows without failing a checksum. Snapshots, backups and reads must
-not silently omit these rows."""
+"""Tests that snapshots, backups and reads never silently omit rows because of a corrupt page
+header. Such a header can hide rows without causing a checksum error."""
 
 from __future__ import annotations
 

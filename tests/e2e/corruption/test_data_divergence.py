@@ -124,7 +124,8 @@ def test_member_that_skips_write_stops_within_ten_seconds(
 
 
 def make_two_branch_txn(number: int) -> dict[str, Any]:
-    """Return a transaction that writes one key in either branch, so that revisions stay equal."""
+    """Return a transaction that writes one key in each branch, so that members reach the same
+    revision even if they take different branches."""
     wrong_put = pb.RequestOp(request_put=pb.PutRequest(key=make_key(number), value=b"wrong"))
     return make_cas_txn(number, b"right") | {"failure": [wrong_put]}
 
@@ -141,8 +142,8 @@ def test_entries_applied_during_catch_up_are_compared(three_members: list[Member
 
 
 def test_leader_with_disputed_data_sends_no_snapshot(members: MemberFactory, kvorum: Path) -> None:
-    """A snapshot would give the wrong data a majority, and the intact database would be
-    replaced."""
+    """If the leader sent a snapshot, two of the three members would have the wrong data. They would
+    then outvote the third, whose correct database would be replaced."""
     cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
     flags = "--snapshot-count=20", "--snapshot-catchup-entries=5"
     diverged, intact, lagging = start_populated_cluster(cluster, *flags)
@@ -209,7 +210,8 @@ def test_unresolved_divergence_persists_after_restart(members: MemberFactory, kv
 def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """Each member inherits a member list in which different client URLs are missing."""
+    """Each member inherits its member list from etcd, and each of these lists lacks different
+    client URLs."""
     cluster = start_populated_cluster(
         [members(etcd35.etcd, name=f"m{number}") for number in range(3)]
     )
@@ -233,9 +235,11 @@ def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
 def test_rollback_of_majority_is_detected(
     three_members: list[MemberProcess], later_writes: int, repeats_term: bool
 ) -> None:
-    """A rollback cannot be detected while the only member with the lost writes is down.
+    """The rollback is detected when the only member that still has the lost writes comes back. It
+    cannot be detected while that member is down.
 
-    If the rollback also erases an election, the next leader reuses the term of the lost writes.
+    If the rollback also erases an election, the next leader reuses the term in which the lost
+    writes were made.
     """
     rolled_back, up_to_date, lagging = sort_leader_first(three_members)
     lagging.stop()  # stop it first, so that it misses any election caused by the pause
@@ -259,8 +263,8 @@ def test_rollback_of_majority_is_detected(
         lambda: DataDirManifest(lagging.data_dir / "member").data.forked_from,
         "a record of the fork",
     )
-    # The leader's entries differ from those that `up_to_date` acknowledged, which looks like a lost
-    # log.
+    # The leader's entries differ from those that `up_to_date` acknowledged, so `up_to_date` appears
+    # to have lost its log. It must keep its files nevertheless.
     up_to_date.stop()
     up_to_date.clear_log()
     up_to_date.spawn()

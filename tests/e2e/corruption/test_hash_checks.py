@@ -87,7 +87,8 @@ async def test_initial_check_stops_diverged_member(tmp_path: Path) -> None:
 
 @async_test
 async def test_initial_check_passes_for_consistent_members(tmp_path: Path) -> None:
-    """Members may restart separately or together, lag behind, or have missed a compaction."""
+    """The check passes whether members restart separately or together, and even if one lags behind
+    or has missed a compaction."""
     async with run_populated_cluster(tmp_path) as cluster:
         for name in "abc":
             cluster.update_config(name, feature_gates=INITIAL_CHECK_GATES)
@@ -139,7 +140,8 @@ async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
 
 @async_test
 async def test_periodic_check_reports_minority_even_if_majority_is_corrupt(tmp_path: Path) -> None:
-    """Two members have the same corruption, so the third is reported, whichever is the leader."""
+    """Two members have the same corruption, so the third is reported, regardless of which member is
+    the leader."""
     async with run_populated_cluster(tmp_path) as cluster:
         await cluster.stop(*"abc")
         for name in "ab":

@@ -1,4 +1,5 @@
-"""Files from before a restore have the same IDs as the restored files, but a different history."""
+"""Tests that files left over from before a restore are detected. They have the same IDs as the
+restored files, but a different history."""
 
 from __future__ import annotations
 
@@ -87,7 +88,8 @@ def test_member_with_pre_restore_data_dir_is_rejected(three_members: list[Member
 def test_single_pre_restore_file_is_rejected(
     members: MemberFactory, kvorum: Path, file: str, later_writes: int
 ) -> None:
-    """In both cases, the WAL is ahead of the database, as it would be after a crash."""
+    """Whether the old file is the WAL or the database, the WAL ends up ahead of the database, just
+    as it would after an ordinary crash."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     member.start()
@@ -103,7 +105,8 @@ def test_single_pre_restore_file_is_rejected(
 
 
 def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvorum: Path) -> None:
-    """This also happens if the operator restores without passing the member's --wal-dir."""
+    """An old WAL is also left in place if the operator restores a backup without passing the
+    member's --wal-dir."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     [log] = member.wal_files()
@@ -116,7 +119,8 @@ def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvo
 def test_pre_restore_wal_is_not_used_with_fetched_database(
     three_members: list[MemberProcess], can_rebuild: bool
 ) -> None:
-    """The old log is longer and has a higher term, so its member would win an election."""
+    """The log from before the restore is longer and has a higher term, so a member with that log
+    would normally win an election."""
     advance_raft_term(three_members)
     back_up_and_restore_cluster(three_members, 10)
     start_members(three_members)
@@ -151,7 +155,8 @@ def test_pre_restore_manifest_does_not_allow_rebuild(members: MemberFactory, kvo
 def test_pre_restore_database_is_not_mistaken_for_truncated_wal(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    """The advice for a truncated WAL would undo the restore while claiming to lose only 100 ms."""
+    """The member must not print the advice for a truncated WAL. That advice says that only 100 ms
+    of writes will be lost, but following it here would undo the restore."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     call_member(member.start(), PUT, key=b"later")

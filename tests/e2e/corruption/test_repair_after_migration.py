@@ -1,5 +1,5 @@
-"""Tests repairs of members that were migrated from etcd, or are being downgraded to return to
-it."""
+"""Tests repairs of members that were migrated from etcd, or that are being downgraded in
+preparation for a move back to etcd."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from tests.harness.server_binaries import EtcdBinaries
 
 
 def restore_only_database_into_etcd(source: MemberProcess, member: MemberProcess) -> None:
-    """Give etcd a restored database with a new WAL, which, unlike a restored WAL, looks
-    complete."""
+    """Give an etcd member a restored database and a newly created WAL. Unlike the WAL that a
+    restore creates, this one appears to contain the entire history."""
     backup = str(source.directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
@@ -97,7 +97,8 @@ def create_key_if_missing(member: MemberProcess, content: bytes) -> None:
 def test_rebuild_with_correct_revision_but_wrong_values_is_rolled_back(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries, is_overwritten: bool
 ) -> None:
-    """The replay lacks the key from the backup, so a transaction that had failed now creates it."""
+    """The key came from the backup, so it is missing when the WAL is replayed. A create-if-missing
+    transaction that originally failed therefore succeeds, and writes the wrong value."""
     source, member = members(kvorum).start(), members(etcd35.etcd)
     create_key_if_missing(source, b"original")
     restore_only_database_into_etcd(source, member)
@@ -143,7 +144,8 @@ def test_member_is_replaced_during_downgrade(three_members: list[MemberProcess])
 def test_wal_ending_before_migration_is_not_replayed(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """A wrong rebuild would only be detected after new writes had reached the migration's index."""
+    """If the database were rebuilt from this WAL, the missing data would go unnoticed until new
+    writes reached the log index at which the member was migrated."""
     member = members(etcd35.etcd).start()
     older = member.wal_files()[0].read_bytes()
     with GrpcClient(member.endpoint) as client:

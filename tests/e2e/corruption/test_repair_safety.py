@@ -1,5 +1,5 @@
-"""Regression tests for combinations of corruption and other events in which a repair lost data or
-members."""
+"""Regression tests for repairs that used to lose data or members when corruption coincided with
+another event."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair import scrub_subprocess
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_rejoin
+from kvorum.member.server.repair.rejoin import PeerReportedMembership, prepare_to_rejoin
 from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
 from kvorum.pb import etcdserverpb as pb
 from tests.e2e.corruption.corruption_helpers import (
@@ -347,7 +347,8 @@ def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberPr
 def test_stale_index_does_not_resurrect_deleted_key(
     members: MemberFactory, kvorum: Path, has_log: bool
 ) -> None:
-    """With an older row in the index, a compaction deletes the tombstone and keeps the put."""
+    """A compaction that trusted an outdated index row would delete the key's tombstone but keep its
+    last put, bringing the key back."""
     [member] = start_populated_cluster([members(kvorum)], "--self-check-interval=0")
     index = member.database_path().with_name("index.mdb")
 
@@ -423,7 +424,7 @@ def test_rolled_back_leader_does_not_lose_committed_entries(
         member.initial_cluster = format_initial_cluster(cluster)
     start_members(cluster[:2])
     leader, lagging = sort_leader_first(cluster[:2])
-    # The member that will have the writes must not win an election by chance.
+    # Prevent `up_to_date`, which will hold the latest writes, from winning an election by chance.
     up_to_date = cluster[2]
     up_to_date.flags.append("--election-timeout=5000")
     with GrpcClient(up_to_date.start().endpoint) as client:
@@ -719,7 +720,7 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    assert_same_data([first.start()])  # stopping its peers lets it start alone, as advised
+    assert_same_data([first.start()])  # as advised, it can start once its peer is down
 
 
 def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
@@ -804,5 +805,7 @@ def test_interrupted_rejoin_keeps_original_files(tmp_path: Path) -> None:
         (tmp_path / "member" / "wal").mkdir(parents=True)
         (tmp_path / "member" / "wal" / f"{0:016x}-{0:016x}.wal").touch()
         (tmp_path / "member" / "file").write_text(content)
-        prepare_to_rejoin(config, ClusterView(other.peer_urls[0], 7, [local, other], local))
+        prepare_to_rejoin(
+            config, PeerReportedMembership(other.peer_urls[0], 7, [local, other], local)
+        )
     assert (tmp_path / "member.damaged" / "file").read_text() == "original"

@@ -1,4 +1,5 @@
-"""A member must detect that its WAL was rolled back, even if the usual evidence is missing."""
+"""Tests that a member detects a rollback of its WAL, even if the usual evidence, such as a newer
+database, is missing."""
 
 from __future__ import annotations
 
@@ -138,7 +139,8 @@ def test_rollback_is_detected_through_peer_with_changed_url(
     id, up_to_date.peer_port = call_member(up_to_date, STATUS).header.member_id, free_port()
     call_member(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[up_to_date.peer_url])
     up_to_date.stop()
-    # Keep this member from campaigning, so that it only reveals its URL by opening a stream.
+    # Keep this member from campaigning, so that its peers can learn its new URL only from the
+    # streams that it opens.
     up_to_date.flags.append("--election-timeout=50000")
     up_to_date.start()
     call_member(sort_leader_first([rolled_back, up_to_date])[0], MOVE_LEADER, targetID=id)

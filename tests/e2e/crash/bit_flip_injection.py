@@ -30,7 +30,7 @@ KEY_COUNT = 200
 FLIP_RANGE_BYTES = 4 << 20
 """Bits are only flipped near the start of a file, because most of a WAL segment is unused."""
 MAX_START_ATTEMPTS = 8
-"""Each startup may fail on a different corrupt file."""
+"""Several attempts may be needed, because each one can fail on a different corrupt file."""
 
 
 class WorkloadThread(threading.Thread):
@@ -192,7 +192,8 @@ def run_bit_flip_rounds(
     seed: int,
     file_glob: str = "*",
 ) -> WorkloadThread:
-    """In each round, pick a member with ``choose_victim`` and flip bits in its matching files."""
+    """In each round, pick a member with ``choose_victim``, and flip bits in those of its files that
+    match ``file_glob``."""
     rng = random.Random(seed)
     workload = WorkloadThread(members, random.Random(seed + 1))
     workload.start()

@@ -22,7 +22,7 @@ from tests.e2e.crash.history_checks import LeaseStatus, StoreModel
 from tests.e2e.crash.workload import (
     ClientState,
     WatchRecorder,
-    WorkloadEpoch,
+    WorkloadBetweenCrashes,
     convert_key_value,
     make_client_states,
     make_watch_histories,
@@ -35,7 +35,7 @@ ACK_TIMEOUT_SECONDS = 20.0
 MAX_ACKS_BEFORE_KILL = 250
 """The tests lower ``--snapshot-count`` so that some snapshots are taken during these writes."""
 
-CrashFunction = Callable[[WorkloadEpoch], None]
+CrashFunction = Callable[[WorkloadBetweenCrashes], None]
 
 
 class CrashRunner:
@@ -64,7 +64,7 @@ class CrashRunner:
             self.member.start()
         recorder = HistoryRecorder()
         recorder.compact_requested = self.compact_requested
-        epoch = WorkloadEpoch(self.member.endpoint, recorder, self.model.revision)
+        epoch = WorkloadBetweenCrashes(self.member.endpoint, recorder, self.model.revision)
         epoch.start(self.client_states, self.watches)
         try:
             crash(epoch)
@@ -164,7 +164,7 @@ class CrashRunner:
         self.last_hash = (reply.hash, self.compacted, reply.header.revision)
         return violations
 
-    def kill_at_random_time(self, epoch: WorkloadEpoch) -> None:
+    def kill_at_random_time(self, epoch: WorkloadBetweenCrashes) -> None:
         """Send SIGKILL after a random number of acknowledged writes plus a short random delay.
 
         Without the delay, the kill would always directly follow a response, and thus an fsync.
@@ -175,8 +175,8 @@ class CrashRunner:
         self.member.kill()
 
     def kill_while_starting(self) -> None:
-        """Kill the server at a random time during or just after startup, then restart and check
-        it."""
+        """Kill the server at a random time during or just after startup, then restart it and check
+        its data."""
         self.member.stop()
         self.member.spawn()
         assert self.member.process is not None

@@ -59,8 +59,8 @@ class StoreModel:
 
 
 def replay_events(model: StoreModel, events: Sequence[StoreEvent]) -> list[str]:
-    """Apply new events to the model. Report revision gaps, and wrong versions or create
-    revisions."""
+    """Apply new events to the model. Report any gap in the revisions, and any event with a wrong
+    ``version`` or ``create_revision``."""
     violations = []
     for event in events:
         if event.revision not in (model.revision, model.revision + 1):
@@ -181,7 +181,8 @@ def _compare_write_to_events(
 
 
 def check_real_time_order(ops: Iterable[WriteOp]) -> list[str]:
-    """Check that a write that finished before another one started has the lower revision."""
+    """Check that if one write finished before another started, the first write has the lower
+    revision."""
     applied = [op for op in ops if op.revision]
     by_return_time = sorted(applied, key=lambda op: op.returned)
     violations = []

@@ -19,9 +19,9 @@ _KIND_WRITE, _KIND_SYNC = 1, 2
 
 
 @dataclass(frozen=True, slots=True)
-class JournaledWrite:
-    """A file write and the data that it overwrote, which is shorter if the write extended the
-    file."""
+class FileWriteUndoRecord:
+    """A write to a file, and the data that it overwrote. If the write extended the file, the old
+    data is shorter than the new data."""
 
     sequence: int
     offset: int
@@ -29,10 +29,10 @@ class JournaledWrite:
     old_data: bytes
 
 
-def read_unsynced_writes(journal: Path) -> dict[int, list[JournaledWrite]]:
+def read_unsynced_writes(journal: Path) -> dict[int, list[FileWriteUndoRecord]]:
     """Return the writes not covered by an fsync, in order and grouped by inode."""
     content = journal.read_bytes()
-    writes: dict[int, list[JournaledWrite]] = defaultdict(list)
+    writes: dict[int, list[FileWriteUndoRecord]] = defaultdict(list)
     position = 0
     while position + _RECORD_HEADER.size <= len(content):
         sequence, inode, kind, offset, old_length, length = _RECORD_HEADER.unpack_from(
@@ -46,7 +46,7 @@ def read_unsynced_writes(journal: Path) -> dict[int, list[JournaledWrite]]:
         old_data = content[position : position + old_length]
         if len(old_data) < old_length:
             break  # the server was killed while journaling, before the actual write
-        writes[inode].append(JournaledWrite(sequence, offset, length, old_data))
+        writes[inode].append(FileWriteUndoRecord(sequence, offset, length, old_data))
         position += old_length
     return writes
 
@@ -66,7 +66,7 @@ def simulate_power_loss(journal: Path, directory: Path, rng: random.Random) -> i
     return reverted
 
 
-def _revert_write(path: Path, write: JournaledWrite) -> None:
+def _revert_write(path: Path, write: FileWriteUndoRecord) -> None:
     """Restore the overwritten bytes, and zero any bytes beyond the file's previous end."""
     size = path.stat().st_size
     data = write.old_data.ljust(min(write.length, max(0, size - write.offset)), b"\0")

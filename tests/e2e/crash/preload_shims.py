@@ -17,8 +17,8 @@ WAL_SYNC_MODES: Final = {
     "aio-rejected": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EINVAL)},
     "aio-missing": {"REFUSE_SHIM_CALL": "io_setup", "REFUSE_SHIM_ERRNO": str(errno.ENOSYS)},
 }
-"""The environment for each way of syncing the WAL: kernel AIO, or a thread after one of three AIO
-errors."""
+"""The environment variables that select each way of syncing the WAL. The first mode uses kernel
+AIO. Each of the others injects a different AIO error, so that the server falls back to a thread."""
 
 
 def build_shims(directory: Path, *names: str) -> str:

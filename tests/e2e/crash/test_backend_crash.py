@@ -22,7 +22,7 @@ FAILPOINT_EXIT_CODE = 2
 PATCH_EXIT_CODE = 7
 
 
-class ChildProcessWriter:
+class ChildProcessBackendWriter:
     """Writes to a backend in the child process, and reports each completed commit to the parent."""
 
     def __init__(self, path: Path, pipe: int) -> None:
@@ -46,7 +46,7 @@ class ChildProcessWriter:
 
 
 def run_child_until_crash(
-    path: Path, script: Callable[[ChildProcessWriter], Awaitable[None]], exit_code: int
+    path: Path, script: Callable[[ChildProcessBackendWriter], Awaitable[None]], exit_code: int
 ) -> int:
     """Run ``script`` in a child process that must crash. Return the last index reported as
     committed."""
@@ -57,7 +57,7 @@ def run_child_until_crash(
             os.close(read_fd)
             devnull = os.open(os.devnull, os.O_WRONLY)
             os.dup2(devnull, 2)
-            asyncio.run(script(ChildProcessWriter(path, write_fd)))  # type: ignore[arg-type]
+            asyncio.run(script(ChildProcessBackendWriter(path, write_fd)))  # type: ignore[arg-type]
         finally:
             os._exit(99)  # the script should have crashed
     os.close(write_fd)
@@ -71,7 +71,8 @@ def run_child_until_crash(
 def check_recovered_database(path: Path, reported: int, *, allow_later: bool = False) -> int:
     """Check that the records and the index come from the same commit, and return the index.
 
-    That must be the last reported commit or, with ``allow_later``, possibly a later one.
+    The commit must be the last one that the child reported. With ``allow_later``, a later commit is
+    also accepted.
     """
     backend = Backend(path / "kvorum.mdb")
     index = int(backend.get("meta", b"index") or b"0")
@@ -89,7 +90,7 @@ def check_recovered_database(path: Path, reported: int, *, allow_later: bool = F
 def test_database_survives_crash_at_commit_failpoint(
     tmp_path: Path, name: str, commits: int
 ) -> None:
-    async def run_in_child(child: ChildProcessWriter) -> None:
+    async def run_in_child(child: ChildProcessBackendWriter) -> None:
         failpoint.enable(name, f"{commits}*off->panic" if commits else "panic")
         backend = child.open_backend()
         for _ in range(10):
@@ -108,7 +109,7 @@ def exit_now(*_: object) -> None:
 
 @pytest.mark.parametrize("name", ["defragBeforeCopy", "defragBeforeRename"])
 def test_database_survives_crash_at_defrag_failpoint(tmp_path: Path, name: str) -> None:
-    async def run_in_child(child: ChildProcessWriter) -> None:
+    async def run_in_child(child: ChildProcessBackendWriter) -> None:
         backend = child.open_backend()
         child.write_records(backend)
         await child.commit_and_report(backend)
@@ -128,7 +129,7 @@ def test_database_survives_crash_at_defrag_failpoint(tmp_path: Path, name: str) 
 
 @pytest.mark.parametrize("step", ["copied", "opened", "renamed", "renamed both", "after"])
 def test_database_survives_crash_at_each_defrag_step(tmp_path: Path, step: str) -> None:
-    async def run_in_child(child: ChildProcessWriter) -> None:
+    async def run_in_child(child: ChildProcessBackendWriter) -> None:
         backend = child.open_backend()
         child.write_records(backend)
         await child.commit_and_report(backend)
@@ -170,7 +171,7 @@ def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> 
         directory = tmp_path / str(commits)
         directory.mkdir()
 
-        async def run_in_child(child: ChildProcessWriter, commits: int = commits) -> None:
+        async def run_in_child(child: ChildProcessBackendWriter, commits: int = commits) -> None:
             backend = child.open_backend()
             defrag_task: asyncio.Task[None] | None = None
             while True:
@@ -190,7 +191,8 @@ def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> 
 async def test_defrag_fsyncs_copy_before_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This order only matters after a power loss, so killing a process cannot test it."""
+    """The order of the fsync and the rename only matters after a power loss. Killing a process
+    would not reveal a mistake, so this test records the calls instead."""
     order: list[str] = []
     fsync, rename, sync = os.fsync, Path.rename, database_module.fsync_directory
 

@@ -1,5 +1,5 @@
-"""Tests that full, failing, read-only, locked or corrupt storage causes a clear error and no data
-loss."""
+"""Tests that the server reports a clear error and loses no data when its storage is full, failing,
+read-only, locked or corrupt."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ class AckTrackingWriter:
 
 
 def assert_exits_with_fatal_error(member: MemberProcess, *phrases: str) -> None:
-    """Assert that the member exits with an error that contains one of ``phrases``, and no
-    traceback."""
+    """Assert that the member exits with an error that contains one of ``phrases``, and that it
+    prints no traceback."""
     code = member.wait_exit(timeout=EXIT_TIMEOUT_SECONDS)
     log = member.log_text()
     assert code not in (0, None), log
@@ -235,9 +235,10 @@ def test_failed_fsync_stops_server_without_data_loss(
     match: str,
     sync_mode: str,
 ) -> None:
-    """After a failed fsync, the state of the disk is unknown, so no more writes may be
-    acknowledged."""
-    # Go programs call the kernel without the C library, so the shim cannot reach them.
+    """After a failed fsync, the state of the disk is unknown, so the server must not acknowledge
+    any more writes."""
+    # Go programs bypass the C library when they make system calls, so the shim cannot intercept
+    # those calls.
     require_prerequisite(
         is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
     )

@@ -1,5 +1,5 @@
-"""Panics the server at each failpoint under load, and checks that no write is lost or partially
-applied."""
+"""Makes the server panic at each failpoint under load, and checks that no write is lost or
+partially applied."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.e2e.crash.crash_runner import CrashRunner
 from tests.e2e.crash.workload import (
     ClientState,
     ClientWorker,
-    WorkloadEpoch,
+    WorkloadBetweenCrashes,
     compact_old_revisions,
     make_client_states,
 )
@@ -106,7 +106,7 @@ def test_panic_under_load_loses_no_data(
     # Start the compactor only after setting the failpoint, or there may be nothing left to compact.
     compactor = runner.client_states.pop("compact1", None)
 
-    def panic_at_failpoint(epoch: WorkloadEpoch) -> None:
+    def panic_at_failpoint(epoch: WorkloadBetweenCrashes) -> None:
         assert epoch.recorder.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
         failpoints.set(name, "panic")
         if compactor is not None:

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.crash.crash_runner import CrashRunner
 from tests.e2e.crash.power_loss import simulate_power_loss
 from tests.e2e.crash.preload_shims import WAL_SYNC_MODES, build_shims
-from tests.e2e.crash.workload import WorkloadEpoch
+from tests.e2e.crash.workload import WorkloadBetweenCrashes
 from tests.harness.grpc_client import RpcFailedError
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.prerequisites import require_prerequisite
@@ -22,7 +22,8 @@ from tests.harness.server_binaries import is_kvorum_binary
 
 DEFAULT_CRASH_CYCLES = 2
 MAX_EXTRA_CYCLES = 30
-"""A power loss may happen to revert no writes, so extra cycles run until one does."""
+"""By chance, a simulated power loss might not revert any writes. The test runs up to this many
+extra cycles until a write is reverted."""
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=200"]
 
 
@@ -48,7 +49,7 @@ class PowerLossSimulator:
         self.rng = random.Random(seed)
         self.reverted_writes = 0
 
-    def __call__(self, epoch: WorkloadEpoch) -> None:
+    def __call__(self, epoch: WorkloadBetweenCrashes) -> None:
         self.runner.kill_at_random_time(epoch)
         self.reverted_writes += simulate_power_loss(
             self.journal, self.runner.member.data_dir, self.rng

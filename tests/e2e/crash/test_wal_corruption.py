@@ -48,7 +48,7 @@ WAL_ONLY_FLAGS = [*MEMBER_FLAGS, "--backend-batch-interval=1h", "--backend-batch
 
 
 @dataclass(slots=True)
-class DataDirTemplate:
+class CrashedDataDirTemplate:
     """A killed server's directory, which tests copy, and the events that it contains."""
 
     binary: Path
@@ -57,7 +57,7 @@ class DataDirTemplate:
 
 
 @dataclass(slots=True)
-class StartupResult:
+class CorruptWalStartupResult:
     """The result of starting a server with a corrupt WAL."""
 
     state: str  # serves, refuses or hangs
@@ -69,13 +69,13 @@ class StartupResult:
 
 def make_data_dir_template(
     members: MemberFactory, binary: Path, flags: list[str]
-) -> DataDirTemplate:
+) -> CrashedDataDirTemplate:
     member = members(binary, flags=flags).start()
     with GrpcClient(member.endpoint) as client:
         revision = write_mixed_requests(client, WRITE_COUNT)
     events = read_event_log(member.endpoint, revision)
     member.kill()
-    return DataDirTemplate(binary, member.directory, events)
+    return CrashedDataDirTemplate(binary, member.directory, events)
 
 
 def write_mixed_requests(client: GrpcClient, count: int) -> int:
@@ -108,9 +108,9 @@ class DataDirTemplateCache:
 
     def __init__(self, members: MemberFactory) -> None:
         self._members = members
-        self._templates: dict[tuple[Path, bool], DataDirTemplate] = {}
+        self._templates: dict[tuple[Path, bool], CrashedDataDirTemplate] = {}
 
-    def get(self, binary: Path, *, wal_only: bool) -> DataDirTemplate:
+    def get(self, binary: Path, *, wal_only: bool) -> CrashedDataDirTemplate:
         key = (binary, wal_only)
         if key not in self._templates:
             flags = WAL_ONLY_FLAGS if wal_only else MEMBER_FLAGS
@@ -124,7 +124,7 @@ def data_dir_templates(module_members: MemberFactory) -> DataDirTemplateCache:
 
 
 def make_member_with_corrupt_wal(
-    members: MemberFactory, template: DataDirTemplate, corruption: WalCorruption, seed: int
+    members: MemberFactory, template: CrashedDataDirTemplate, corruption: WalCorruption, seed: int
 ) -> MemberProcess:
     """Return a member whose data directory is a copy of the template with a corrupt WAL."""
     member = members(template.binary, flags=MEMBER_FLAGS)
@@ -133,25 +133,29 @@ def make_member_with_corrupt_wal(
     return member
 
 
-def start_and_check_member(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
+def start_and_check_member(
+    member: MemberProcess, template: CrashedDataDirTemplate
+) -> CorruptWalStartupResult:
     try:
         member.start(timeout=12.0)
     except MemberExitedError:
-        return StartupResult("refuses", member.log_text(), member.exit_code)
+        return CorruptWalStartupResult("refuses", member.log_text(), member.exit_code)
     except WaitTimeoutError:
         member.kill()
-        return StartupResult(
+        return CorruptWalStartupResult(
             "hangs", member.log_text(), violation="the server neither started nor exited"
         )
     return check_served_history(member, template)
 
 
-def check_served_history(member: MemberProcess, template: DataDirTemplate) -> StartupResult:
+def check_served_history(
+    member: MemberProcess, template: CrashedDataDirTemplate
+) -> CorruptWalStartupResult:
     """Check that the member serves a prefix of the original history and persists new writes."""
     with GrpcClient(member.endpoint) as client:
         revision = client.call(RANGE, key=b"x").header.revision
     events = read_event_log(member.endpoint, revision)
-    result = StartupResult("serves", member.log_text(), event_count=len(events))
+    result = CorruptWalStartupResult("serves", member.log_text(), event_count=len(events))
     if events != template.events[: len(events)]:
         result.violation = "the server has a different history"
         return result
@@ -170,8 +174,9 @@ def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEv
             if not reply.ok:
                 return f"the server rejected a write: {reply.code} {reply.details}"
         if member.binary.name == "etcd":
-            # Before 3.5.5, a single member may acknowledge its last entry before it is in the log
-            # (etcd#14370). Let that be an entry that changes nothing.
+            # Before etcd 3.5.5, a single member could acknowledge its last entry before writing it
+            # to the log (etcd#14370). Finish with a no-op request, so that losing the last entry is
+            # harmless.
             client.call(DELETE_RANGE, key=b"missing")
     member.kill()
     try:
@@ -222,15 +227,18 @@ def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
     check_startup_result(kvorum_result, corruption, data_dir_templates.get(kvorum, wal_only=True))
 
 
-def get_allowed_startup_states(etcd_result: StartupResult, corruption: WalCorruption) -> set[str]:
-    """Return the states allowed for Kvorum: the same as etcd's, but refusing where etcd hangs."""
+def get_allowed_startup_states(
+    etcd_result: CorruptWalStartupResult, corruption: WalCorruption
+) -> set[str]:
+    """Return the startup states allowed for Kvorum. It must behave like etcd, except that it must
+    refuse to start in cases where etcd hangs."""
     if corruption.name == "junk length word":
         return {"serves", "refuses"}  # etcd 3.6+ treats a length past EOF as a torn write
     return {"refuses"} if etcd_result.state == "hangs" else {etcd_result.state}
 
 
 def check_startup_result(
-    result: StartupResult, corruption: WalCorruption, template: DataDirTemplate
+    result: CorruptWalStartupResult, corruption: WalCorruption, template: CrashedDataDirTemplate
 ) -> None:
     if result.state == "serves":
         if corruption.preserves_data:
@@ -241,7 +249,7 @@ def check_startup_result(
     assert "Traceback" not in result.log, result.log
 
 
-def describe_startup_result(result: StartupResult) -> str:
+def describe_startup_result(result: CorruptWalStartupResult) -> str:
     if result.state == "serves":
         return f"serves {result.event_count} events {result.violation}"
     lines = result.log.strip().splitlines() or [""]
@@ -274,11 +282,12 @@ def test_wal_older_than_database_is_never_trusted(
 def test_history_check_detects_wrong_history(
     members: MemberFactory, data_dir_templates: DataDirTemplateCache, etcd35: EtcdBinaries
 ) -> None:
-    """An intact server fails the check if the expected history is altered."""
+    """Tests the check itself: if the expected history is altered, the check fails even though the
+    server's WAL is not corrupt."""
     template = data_dir_templates.get(etcd35.etcd, wal_only=True)
     wrong_events = list(template.events)
     wrong_events[20] = wrong_events[20]._replace(value=b"never written")
-    wrong_template = DataDirTemplate(template.binary, template.directory, wrong_events)
+    wrong_template = CrashedDataDirTemplate(template.binary, template.directory, wrong_events)
     noop = WalCorruption("nothing", lambda log: None, preserves_data=True)
     result = start_and_check_member(
         make_member_with_corrupt_wal(members, template, noop, 1), wrong_template

@@ -78,7 +78,10 @@ class ClientWorker:
     """A client thread. Runs until its epoch stops or a request gets no response."""
 
     def __init__(
-        self, epoch: WorkloadEpoch, state: ClientState, action: Callable[[ClientWorker], bool]
+        self,
+        epoch: WorkloadBetweenCrashes,
+        state: ClientState,
+        action: Callable[[ClientWorker], bool],
     ) -> None:
         self.epoch = epoch
         self.state = state
@@ -118,7 +121,7 @@ class ClientWorker:
 
 
 @dataclass(slots=True)
-class WorkloadEpoch:
+class WorkloadBetweenCrashes:
     """The clients and watchers that run between two server crashes."""
 
     endpoint: str
@@ -243,8 +246,8 @@ def read_random_key(worker: ClientWorker) -> bool:
 
 
 def compact_old_revisions(worker: ClientWorker) -> bool:
-    """Wait for more writes, then compact revisions from earlier epochs, which all watches have
-    seen."""
+    """Wait for more writes, then compact. Only revisions from earlier epochs are compacted, because
+    all watches have already received them."""
     epoch, recorder = worker.epoch, worker.epoch.recorder
     if not recorder.wait_for_acks(recorder.ack_count + 100, 0.5):
         return not epoch.stop_event.is_set()

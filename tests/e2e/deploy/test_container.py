@@ -173,8 +173,8 @@ def test_build_context_matches_copied_files() -> None:
 
 @pytest.fixture(scope="module")
 def image(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Run the build stage on the host, without compiling. Return the environment variables that
-    make `run_container` use the resulting image."""
+    """Run the Containerfile's build stage on the host, skipping the compilation step. Return the
+    environment variables that make `run_container` use the resulting image."""
     skip_unless(pytestconfig.getoption("long"), "requires --long")
     skip_unless(os.geteuid() == 0 and bool(shutil.which("dpkg-query")), "requires root on Debian")
     directory = tmp_path_factory.mktemp("image")
@@ -280,4 +280,4 @@ def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> N
             )
             exec_in_container(
                 second, image, "sleep", "0"
-            )  # the script hides the errors of its last loop
+            )  # the script's promotion loop needs `sleep`, but would not report it missing

@@ -13,8 +13,8 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from kvorum.common.metrics.definitions import BackupMetrics, MemberMetrics
-from kvorum.member.api.http.metrics import build_process_metrics
+from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
+from kvorum.member.api.http.prometheus_exposition import build_process_metrics
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.user_project import ROOT
 
@@ -93,7 +93,7 @@ def test_member_exports_all_queried_metrics(consumer: str, exported_metrics: set
 def exported_metrics() -> set[str]:
     """The names of all metrics that a member exports, including those with no samples yet."""
     names = set()
-    member_registry = MemberMetrics(extensive=True).registry
+    member_registry = MemberMetricGroups(extensive=True).registry
     BackupMetrics(member_registry)
     for registry in (member_registry, build_process_metrics()):
         for family in registry:

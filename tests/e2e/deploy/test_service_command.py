@@ -1,5 +1,5 @@
-"""Check the unit that `kvorum service` writes with systemd-analyze, and check that a member stays
-within its restrictions.
+"""Use systemd-analyze to check the unit file written by `kvorum service`, and check that a member
+stays within the unit's restrictions.
 
 test_systemd.py runs the unit under a real systemd.
 """
@@ -142,7 +142,7 @@ def test_exec_start_arguments_are_escaped() -> None:
     assert line == " ".join(['"/k%%$"', *ESCAPED_ARGS.values()])
 
 
-class InstalledFiles:
+class InstalledServiceFiles:
     """The files that `kvorum service install` writes."""
 
     def __init__(self, directory: Path) -> None:
@@ -154,9 +154,9 @@ class InstalledFiles:
 
 
 @pytest.fixture
-def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledFiles:
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledServiceFiles:
     """Make `kvorum service install` write to a temporary directory without calling systemctl."""
-    files = InstalledFiles(tmp_path)
+    files = InstalledServiceFiles(tmp_path)
     monkeypatch.setattr(systemd_install, "UNIT_PATH", files.unit)
     fake_subprocess = SimpleNamespace(
         run=lambda *_, **__: None, CalledProcessError=subprocess.CalledProcessError
@@ -171,7 +171,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledFiles
 
 
 def test_install_uses_member_from_current_environment(
-    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    installed: InstalledServiceFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member_dir = tmp_path / "my %home"
     (member_dir / "data").mkdir(parents=True)
@@ -202,13 +202,13 @@ def test_install_uses_member_from_current_environment(
 
 
 def test_install_preserves_relative_paths_and_variables(
-    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    installed: InstalledServiceFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ETCD_DATA_DIR", "member-1")
     assert systemd_install.main(["install", "--name=n1"]) == 0
     assert installed.get_directive_values("WorkingDirectory") == [f"-{tmp_path}"]
-    # To create the data directory.
+    # The service needs write access to the parent directory to create the data directory.
     assert installed.get_directive_values("ReadWritePaths") == [str(tmp_path)]
     assert installed.get_directive_values("AssertPathExists") == []
     assert installed.secrets.read_text() == 'ETCD_DATA_DIR="member-1"\n'
@@ -223,7 +223,7 @@ def test_install_preserves_relative_paths_and_variables(
 
 
 def test_install_checks_that_configured_files_are_readable(
-    installed: InstalledFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    installed: InstalledServiceFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Files under /var/lib/kvorum are exempt, because the service's user owns them."""
     shared = tmp_path / "shared"
@@ -262,7 +262,7 @@ def test_up_does_not_bootstrap_when_logging_to_journal(tmp_path: Path) -> None:
 
 
 def test_install_rejects_invalid_flags(
-    installed: InstalledFiles, capsys: pytest.CaptureFixture[str]
+    installed: InstalledServiceFiles, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert systemd_install.main(["install", "--no-such-flag"]) == 1
     assert "no-such-flag" in capsys.readouterr().err

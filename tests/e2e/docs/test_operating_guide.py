@@ -1,5 +1,5 @@
-"""Run the commands in docs/operating.md as one scenario. Only their addresses and directories are
-replaced, with local ones."""
+"""Run the commands in docs/operating.md as one scenario. The commands are unchanged, except that
+they use local addresses and directories."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ class LoopbackHosts:
         return command.replace(ADDRESS_PREFIX, self._network).replace(PATH_PREFIX, f"{host_dir}/")
 
     def adapt_for_host(self, command: str, number: int) -> str:
-        """Rewrite a command for n1 to use another host's name and address."""
+        """Rewrite a command that the guide shows for host n1, so that it uses another host's name
+        and address."""
         args = shlex.split(command)
         for index, arg in enumerate(args):
             if args[index - 1] != "--initial-cluster":
@@ -157,7 +158,8 @@ def test_operating_guide_commands_work(hosts: LoopbackHosts) -> None:
 
 
 def parse_member_id(text: str) -> str:
-    """Return the ID in a line of ``member add`` or ``member list``. It has no leading zeros."""
+    """Return the member ID from a line of ``member add`` or ``member list`` output. IDs are printed
+    without leading zeros."""
     match = re.match(r"(?:Member +)?([0-9a-f]+)[, ]", text)
     assert match, text
     return match[1]

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from kvorum import Client
 from kvorum.client.errors import Error
-from tests.e2e.doctor.clusters import MachineCluster
+from tests.e2e.doctor.clusters import EmulatedMachineCluster
 from tests.e2e.doctor.emulated_machines import EmulatedMachine
 from tests.harness.polling import wait_for
 
@@ -19,7 +19,7 @@ REQUEST_TIMEOUT_SECONDS: Final = 3.0
 """Seconds after which a request counts as failed."""
 
 
-class BackgroundWorker:
+class PeriodicClientThread:
     """Calls ``step`` repeatedly in a thread, ``interval`` seconds apart, and ignores client
     errors."""
 
@@ -39,7 +39,7 @@ class BackgroundWorker:
         self._stopped.set()
 
 
-def start_background_load(cluster: MachineCluster) -> list[BackgroundWorker]:
+def start_background_load(cluster: EmulatedMachineCluster) -> list[PeriodicClientThread]:
     """Start clients that send about 200 requests per second. They also delete many keys at once,
     take locks and write large values, none of which ``doctor`` should report as a problem."""
     counter = count()
@@ -55,14 +55,14 @@ def start_background_load(cluster: MachineCluster) -> list[BackgroundWorker]:
             db.put("/app/sessions/1", "x" * 1_400_000)
 
     return [
-        BackgroundWorker(
+        PeriodicClientThread(
             cluster.client(machine, timeout=REQUEST_TIMEOUT_SECONDS), send_requests, 0.025
         )
         for machine in cluster.machines
     ]
 
 
-class WriteAttempt(NamedTuple):
+class WriteProbeResult(NamedTuple):
     """A write, followed by a read of the same key."""
 
     machine: EmulatedMachine
@@ -70,14 +70,14 @@ class WriteAttempt(NamedTuple):
     succeeded: bool
 
 
-class AvailabilityOracle:
+class WriteAvailabilityProber:
     """Writes and reads through each member, five times a second."""
 
-    def __init__(self, cluster: MachineCluster) -> None:
-        self._attempts: list[WriteAttempt] = []
+    def __init__(self, cluster: EmulatedMachineCluster) -> None:
+        self._attempts: list[WriteProbeResult] = []
         self._machines = list(cluster.machines)
         self._workers = [
-            BackgroundWorker(
+            PeriodicClientThread(
                 cluster.client(machine, timeout=REQUEST_TIMEOUT_SECONDS),
                 lambda db, machine=machine: self._probe_member(db, machine),
                 0.2,
@@ -93,13 +93,13 @@ class AvailabilityOracle:
                 db.get(f"/oracle/{machine.name}", default="").raw == str(started_at).encode()
             )
         finally:
-            self._attempts.append(WriteAttempt(machine, started_at, succeeded))
+            self._attempts.append(WriteProbeResult(machine, started_at, succeeded))
 
     def can_write(self, since: float, through: list[EmulatedMachine] | None = None) -> bool:
-        """Return whether any write that started after ``since`` succeeded.
+        """Return whether there was a successful write that started after ``since``.
 
-        Only the machines in ``through`` count, or all by default. Blocks until a write has
-        succeeded on one of them, or has failed on all of them.
+        If ``through`` is given, only writes sent to those machines count. Blocks until a write has
+        succeeded on one machine, or writes have failed on all of them.
         """
         machines = through or self._machines
 

@@ -23,7 +23,7 @@ MEMBER_DIR: Final = "/var/lib/kvorum"
 Settings = dict[str, object]
 
 
-class MachineCluster(ABC):
+class EmulatedMachineCluster(ABC):
     """A cluster on emulated machines. ``machines`` lists those that are powered on and should be
     running a member."""
 
@@ -109,7 +109,7 @@ class MachineCluster(ABC):
         if len(members) != 3 or any(member.learner for member in members):
             return f"the members are {[member.name or 'unstarted' for member in members]}"
         for member in members:
-            machine = self.find_machine(member)
+            machine = self.find_machine_of_member(member)
             if machine is None:
                 return f"no machine has the addresses of {member.name}"
             try:
@@ -120,7 +120,7 @@ class MachineCluster(ABC):
                 return f"{member.name}: {error}"
         return ""
 
-    def find_machine(self, member: Member) -> EmulatedMachine | None:
+    def find_machine_of_member(self, member: Member) -> EmulatedMachine | None:
         """Return the machine that has both of a member's addresses."""
         for machine in self.machines:
             url_lists = (member.peer_urls, member.client_urls)
@@ -147,7 +147,7 @@ class MachineCluster(ABC):
         self.network.close()
 
 
-class KvorumUpCluster(MachineCluster):
+class KvorumUpCluster(EmulatedMachineCluster):
     """A cluster created by ``kvorum up``, with TLS and authentication. The members run in
     terminals."""
 
@@ -193,7 +193,7 @@ def _wait_for_join_command(up: TerminalCommand) -> str:
     return wait_for(find_join_command, "join command", timeout=100)[1]
 
 
-class EtcdFlagsCluster(MachineCluster):
+class EtcdFlagsCluster(EmulatedMachineCluster):
     """A cluster started with etcd's flags, without TLS. The members run as the ``kvorum`` service,
     and back up to ``archive``."""
 

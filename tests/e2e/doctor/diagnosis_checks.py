@@ -9,14 +9,15 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, Final
 
-from tests.e2e.doctor.availability_oracle import AvailabilityOracle
-from tests.e2e.doctor.clusters import MachineCluster
+from tests.e2e.doctor.availability_oracle import WriteAvailabilityProber
+from tests.e2e.doctor.clusters import EmulatedMachineCluster
 from tests.e2e.doctor.emulated_machines import EmulatedMachine, TerminalCommand
-from tests.e2e.doctor.fault_scenarios import InjectedFault
+from tests.e2e.doctor.fault_scenarios import ExpectedFaultDiagnosis
 from tests.harness.polling import wait_for
 
 DETECTION_TIMEOUT_SECONDS: Final = 15.0
-"""How long ``doctor`` has to identify the culprit. Some rules first need to collect statistics."""
+"""The time allowed for ``doctor`` to identify the faulty member. Some rules first need to collect
+statistics."""
 _BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
 _SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
 """Rules that also fire for healthy members that are affected by another member's fault."""
@@ -67,7 +68,7 @@ class Diagnosis:
             [f"on {self.machine}: {self.summary}", *map(_format_finding, self.findings)]
         )
 
-    def get_matching_findings(self, fault: InjectedFault) -> list[str]:
+    def get_matching_findings(self, fault: ExpectedFaultDiagnosis) -> list[str]:
         """Return the findings that describe the fault."""
         return [
             text
@@ -75,7 +76,9 @@ class Diagnosis:
             if re.search(fault.finding_pattern, text)
         ]
 
-    def identifies_culprits(self, fault: InjectedFault, machines: list[EmulatedMachine]) -> bool:
+    def identifies_culprits(
+        self, fault: ExpectedFaultDiagnosis, machines: list[EmulatedMachine]
+    ) -> bool:
         """Return whether the expected findings name all culprits, and no other member is blamed."""
         text = " ".join(self.get_matching_findings(fault)).replace(
             "This machine", self.machine.name
@@ -105,15 +108,16 @@ def run_doctor(*machines: EmulatedMachine) -> list[Diagnosis]:
 
 
 def check_diagnosis(
-    cluster: MachineCluster,
-    fault: InjectedFault,
-    oracle: AvailabilityOracle,
+    cluster: EmulatedMachineCluster,
+    fault: ExpectedFaultDiagnosis,
+    oracle: WriteAvailabilityProber,
     result: ScenarioResult,
 ) -> None:
     """Run ``doctor`` until it identifies the culprit on all machines. Every run must report
     correctly whether writes work."""
     started_at = monotonic()
-    # Wait out any election, during which the diagnosis could be stale before it is printed.
+    # Wait for any election to finish. During an election, a diagnosis could be out of date by the
+    # time it is printed.
     wait_for(lambda: oracle.can_write(monotonic()) == fault.writes_work, "effect on writes")
     deadline = monotonic() + DETECTION_TIMEOUT_SECONDS
     while True:

@@ -23,7 +23,7 @@ from typing import Final
 
 TEST_DIR: Final = Path(__file__).parent
 FAILPOINT_PORT: Final = 22381
-"""The port on which members accept failpoints."""
+"""The port on which a member accepts requests to set failpoints."""
 
 _NAMESPACE_FLAGS: Final = ("--net", "--mount", "--uts", "--pid", "--cgroup")
 _BOOT_SCRIPT: Final = """
@@ -41,8 +41,8 @@ ip link set lo up
 echo booted
 exec env --ignore-signal=CHLD cat
 """
-"""Sets up a machine without DNS. PID 1 reaps orphans by ignoring SIGCHLD, and exits when its stdin
-is closed."""
+"""The script that sets up a machine. The machine has no DNS. Its PID 1 reaps orphans by ignoring
+SIGCHLD, and exits when its stdin is closed."""
 _network_serials = itertools.count()
 
 
@@ -189,8 +189,8 @@ class EmulatedMachine:
 
     def power_off(self) -> None:
         """Kill all processes, and discard the disk."""
-        # Take the link down first. Lingering sockets keep the network namespace alive, so it would
-        # refuse connections instead of being unreachable.
+        # Take the link down first. Lingering sockets keep the network namespace alive, so the
+        # machine would otherwise refuse connections instead of being unreachable.
         if self.address and self._unshare_process.poll() is None:
             self.start("ip link set eth0 down").wait()
         self._unshare_process.communicate()

@@ -19,8 +19,13 @@ from kvorum.cli.up.member_dir import MemberDir, write_private_file
 from kvorum.client import rpc_methods
 from kvorum.client.errors import Error
 from kvorum.pb import etcdserverpb as pb
-from tests.e2e.doctor.availability_oracle import BackgroundWorker
-from tests.e2e.doctor.clusters import MEMBER_DIR, EtcdFlagsCluster, KvorumUpCluster, MachineCluster
+from tests.e2e.doctor.availability_oracle import PeriodicClientThread
+from tests.e2e.doctor.clusters import (
+    MEMBER_DIR,
+    EmulatedMachineCluster,
+    EtcdFlagsCluster,
+    KvorumUpCluster,
+)
 from tests.e2e.doctor.emulated_machines import FAILPOINT_PORT, EmulatedMachine
 from tests.harness.polling import wait_for
 from tests.harness.random_seeds import make_rng
@@ -38,7 +43,7 @@ class ManualFix(NamedTuple):
     apply: Callable[[], object]
 
 
-class InjectedFault(NamedTuple):
+class ExpectedFaultDiagnosis(NamedTuple):
     """Describes an injected fault, for comparison with the diagnosis from ``doctor``."""
 
     culprits: Sequence[EmulatedMachine]
@@ -53,19 +58,20 @@ class InjectedFault(NamedTuple):
     lost: EmulatedMachine | None = None
     """A machine that will never run again."""
     condition: str = ""
-    """A fact that the operator knows. Advice whose "If" clause matches it is followed."""
+    """Something that the operator knows about the fault. The operator follows conditional advice
+    only if its "If" clause matches this."""
 
 
 class ScenarioContext:
     """A healthy cluster, and the cleanup callbacks to run after the scenario."""
 
-    def __init__(self, cluster: MachineCluster, cleanup: ExitStack) -> None:
+    def __init__(self, cluster: EmulatedMachineCluster, cleanup: ExitStack) -> None:
         self.cluster = cluster
         self.cleanup = cleanup
         self._wait_until_healthy()
 
     def _wait_until_healthy(self) -> None:
-        """Wait until ``doctor`` agrees on all machines that the cluster is healthy."""
+        """Wait until ``doctor`` reports a healthy cluster on every machine."""
 
         def is_healthy() -> bool:
             commands = [machine.start("kvorumctl doctor") for machine in self.cluster.machines]
@@ -82,8 +88,8 @@ class ScenarioContext:
 
 
 class FaultScenario(NamedTuple):
-    inject: Callable[[ScenarioContext], InjectedFault]
-    cluster_type: type[MachineCluster]
+    inject: Callable[[ScenarioContext], ExpectedFaultDiagnosis]
+    cluster_type: type[EmulatedMachineCluster]
     under_load: bool
 
     @property
@@ -95,8 +101,8 @@ SCENARIOS: Final[list[FaultScenario]] = []
 
 
 def register_scenario(
-    cluster_type: type[MachineCluster], *, under_load: bool = False
-) -> Callable[[Callable[[ScenarioContext], InjectedFault]], None]:
+    cluster_type: type[EmulatedMachineCluster], *, under_load: bool = False
+) -> Callable[[Callable[[ScenarioContext], ExpectedFaultDiagnosis]], None]:
     return lambda inject: SCENARIOS.append(FaultScenario(inject, cluster_type, under_load))
 
 
@@ -104,49 +110,51 @@ def register_scenario(
 
 
 @register_scenario(KvorumUpCluster)
-def kill_follower(context: ScenarioContext) -> InjectedFault:
+def kill_follower(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Kill a follower."""
     context.cluster.kill(context.follower)
-    return InjectedFault([context.follower], DOWN_PATTERN)
+    return ExpectedFaultDiagnosis([context.follower], DOWN_PATTERN)
 
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
-def kill_leader(context: ScenarioContext) -> InjectedFault:
+def kill_leader(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Kill the leader."""
     context.cluster.kill(context.leader)
-    return InjectedFault([context.leader], DOWN_PATTERN)
+    return ExpectedFaultDiagnosis([context.leader], DOWN_PATTERN)
 
 
 @register_scenario(EtcdFlagsCluster)
-def freeze_follower(context: ScenarioContext) -> InjectedFault:
+def freeze_follower(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Freeze a follower."""
     context.follower.signal_member(signal.SIGSTOP)
-    return InjectedFault([context.follower], DOWN_PATTERN)
+    return ExpectedFaultDiagnosis([context.follower], DOWN_PATTERN)
 
 
 @register_scenario(KvorumUpCluster)
-def freeze_leader(context: ScenarioContext) -> InjectedFault:
+def freeze_leader(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Freeze the leader."""
     context.leader.signal_member(signal.SIGSTOP)
-    return InjectedFault([context.leader], DOWN_PATTERN)
+    return ExpectedFaultDiagnosis([context.leader], DOWN_PATTERN)
 
 
 @register_scenario(KvorumUpCluster)
-def kill_majority(context: ScenarioContext) -> InjectedFault:
+def kill_majority(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Kill the leader and a follower."""
     context.cluster.kill(context.leader, context.follower)
-    return InjectedFault([context.leader, context.follower], DOWN_PATTERN, writes_work=False)
+    return ExpectedFaultDiagnosis(
+        [context.leader, context.follower], DOWN_PATTERN, writes_work=False
+    )
 
 
 @register_scenario(EtcdFlagsCluster)
-def kill_all_members(context: ScenarioContext) -> InjectedFault:
+def kill_all_members(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Kill all members."""
     context.cluster.kill(*context.cluster.machines)
-    return InjectedFault(list(context.cluster.machines), DOWN_PATTERN, writes_work=False)
+    return ExpectedFaultDiagnosis(list(context.cluster.machines), DOWN_PATTERN, writes_work=False)
 
 
 @register_scenario(EtcdFlagsCluster)
-def overload_followers(context: ScenarioContext) -> InjectedFault:
+def overload_followers(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Let both followers run only 10% of the time."""
     context.override_settings({"election-timeout": 5000}, {"election-timeout": 1000})
     followers, stopped = [context.follower, context.other], threading.Event()
@@ -165,7 +173,7 @@ def overload_followers(context: ScenarioContext) -> InjectedFault:
     thread = threading.Thread(target=throttle_followers, daemon=True)
     thread.start()
     context.cleanup.callback(stop_throttling)
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         followers,
         f"slow|overload|{DOWN_PATTERN}",
         manual_fix=ManualFix("stop the competing load", stop_throttling),
@@ -173,7 +181,7 @@ def overload_followers(context: ScenarioContext) -> InjectedFault:
 
 
 @register_scenario(KvorumUpCluster)
-def occupy_peer_port(context: ScenarioContext) -> InjectedFault:
+def occupy_peer_port(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Let another process take a member's peer port during a restart."""
     machine = context.follower
     context.cluster.kill(machine, signum=signal.SIGTERM)
@@ -182,7 +190,7 @@ def occupy_peer_port(context: ScenarioContext) -> InjectedFault:
     machine.start("kvorum up").wait()
     pid = other_server.output.split()[0]
     stop = ManualFix("stop the other process", lambda: machine.start(f"kill {pid}").wait())
-    return InjectedFault([machine], "2380.* in use", manual_fix=stop)
+    return ExpectedFaultDiagnosis([machine], "2380.* in use", manual_fix=stop)
 
 
 # Network faults
@@ -195,50 +203,50 @@ def _make_firewall_fix(*machines: EmulatedMachine) -> ManualFix:
 
 
 @register_scenario(KvorumUpCluster, under_load=True)
-def isolate_follower(context: ScenarioContext) -> InjectedFault:
+def isolate_follower(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Cut off a follower's machine from the other machines."""
     machine, others = context.follower, (context.leader, context.other)
     machine.block_traffic(*(f"ip saddr {other.address}" for other in others))
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [machine], PARTITION_PATTERN, manual_fix=_make_firewall_fix(machine), isolated=machine
     )
 
 
 @register_scenario(EtcdFlagsCluster)
-def isolate_leader(context: ScenarioContext) -> InjectedFault:
+def isolate_leader(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Block the leader's peer traffic, but not its client traffic."""
     context.leader.block_traffic("tcp dport 2380", "tcp sport 2380")
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [context.leader], PARTITION_PATTERN, manual_fix=_make_firewall_fix(context.leader)
     )
 
 
 @register_scenario(EtcdFlagsCluster)
-def block_peer_ports(context: ScenarioContext) -> InjectedFault:
+def block_peer_ports(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Block the peer port on all machines."""
     machines = list(context.cluster.machines)
     for machine in machines:
         machine.block_traffic("tcp dport 2380")
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         machines, PARTITION_PATTERN, writes_work=False, manual_fix=_make_firewall_fix(*machines)
     )
 
 
 @register_scenario(KvorumUpCluster)
-def block_link_one_way(context: ScenarioContext) -> InjectedFault:
+def block_link_one_way(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Block connections between the followers in one direction only."""
     context.other.block_traffic(f"ip saddr {context.follower.address} tcp dport {{ 2379, 2380 }}")
     link = f"{context.follower.name} cannot (reach|connect to) {context.other.name}"
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [context.follower, context.other], link, manual_fix=_make_firewall_fix(context.other)
     )
 
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
-def cut_leader_follower_link(context: ScenarioContext) -> InjectedFault:
+def cut_leader_follower_link(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Block all traffic between the leader and one follower."""
     context.follower.block_traffic(f"ip saddr {context.leader.address}")
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [context.leader, context.follower],
         PARTITION_PATTERN,
         manual_fix=_make_firewall_fix(context.follower),
@@ -246,27 +254,27 @@ def cut_leader_follower_link(context: ScenarioContext) -> InjectedFault:
 
 
 @register_scenario(KvorumUpCluster)
-def change_follower_address(context: ScenarioContext) -> InjectedFault:
+def change_follower_address(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Reboot a follower's machine with a different address."""
     machine = context.follower
     context.cluster.kill(machine)
     net, _, host = machine.address.rpartition(".")
     machine.set_address(f"{net}.{int(host) + 100}")
-    return InjectedFault([machine], f"address|{DOWN_PATTERN}|{PARTITION_PATTERN}")
+    return ExpectedFaultDiagnosis([machine], f"address|{DOWN_PATTERN}|{PARTITION_PATTERN}")
 
 
 @register_scenario(EtcdFlagsCluster)
-def flood_with_reads(context: ScenarioContext) -> InjectedFault:
+def flood_with_reads(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Read a 1 MB value as fast as possible."""
     # Floods are detected by comparison with earlier traffic, so this scenario must not run right
     # after a restart.
     db = context.cluster.client(context.follower)
     db.put("/app/config", "x" * 1_000_000)
     worker = context.cleanup.enter_context(
-        closing(BackgroundWorker(db, lambda db: db.get("/app/config")))
+        closing(PeriodicClientThread(db, lambda db: db.get("/app/config")))
     )
     client = f"{context.cluster.network.subnet}.254"
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [], f"{client} is flooding", manual_fix=ManualFix("stop the client", worker.close)
     )
 
@@ -275,23 +283,23 @@ def flood_with_reads(context: ScenarioContext) -> InjectedFault:
 
 
 @register_scenario(EtcdFlagsCluster)
-def set_clock_ahead(context: ScenarioContext) -> InjectedFault:
+def set_clock_ahead(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Set a follower's clock 40 s ahead."""
     context.follower.set_clock_offset(40)
-    return InjectedFault([context.follower], "clock is wrong")
+    return ExpectedFaultDiagnosis([context.follower], "clock is wrong")
 
 
 @register_scenario(KvorumUpCluster)
-def set_clock_hours_behind(context: ScenarioContext) -> InjectedFault:
+def set_clock_hours_behind(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Restart a follower with its clock 5 h behind, so that no certificate is valid yet."""
     context.cluster.kill(context.follower)
     context.follower.set_clock_offset(-5 * 3600)
     context.cluster.start(context.follower)
-    return InjectedFault([context.follower], "clock is.* wrong", isolated=context.follower)
+    return ExpectedFaultDiagnosis([context.follower], "clock is.* wrong", isolated=context.follower)
 
 
 @register_scenario(KvorumUpCluster)
-def expire_certificate(context: ScenarioContext) -> InjectedFault:
+def expire_certificate(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Give a follower a certificate that expired yesterday."""
     machine = context.follower
     member_dir = MemberDir(str(machine.get_host_path(MEMBER_DIR)))
@@ -304,7 +312,7 @@ def expire_certificate(context: ScenarioContext) -> InjectedFault:
             member_dir.cert_file,
             ca.issue_member_certificate(load_ca(member_dir), machine.name, hosts),
         )
-    return InjectedFault([machine], "certificate.* expired")
+    return ExpectedFaultDiagnosis([machine], "certificate.* expired")
 
 
 # Quota and disk space
@@ -314,26 +322,26 @@ _DEFAULT_QUOTA: Final = {"quota-backend-bytes": 256 << 20}
 
 
 @register_scenario(KvorumUpCluster)
-def fill_database(context: ScenarioContext) -> InjectedFault:
+def fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Fill the quota with the history of a few keys."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db, suppress(Error):
         for number in range(1000):
             db.put(f"/app/carts/{number % 4}", "x" * 250_000)
-    return InjectedFault([], "database is full", writes_work=False)
+    return ExpectedFaultDiagnosis([], "database is full", writes_work=False)
 
 
 @register_scenario(EtcdFlagsCluster)
-def nearly_fill_database(context: ScenarioContext) -> InjectedFault:
+def nearly_fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Fill 85% of the quota with the history of a few keys."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db:
         while max(status.size for status in db.cluster.status()) < 0.85 * (24 << 20):
             db.put("/app/cart", "x" * 250_000)
-    return InjectedFault([], "nearly full|will be full")
+    return ExpectedFaultDiagnosis([], "nearly full|will be full")
 
 
-def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFault:
+def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> ExpectedFaultDiagnosis:
     """Fill a disk with an unrelated file, and write until its member stops."""
     disk = os.statvfs(machine.get_host_path("/var/lib"))
     # The disk is a tmpfs, so shrink it first to save memory.
@@ -350,7 +358,7 @@ def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFa
 
         wait_for(write_and_check_exit, "member exit")
     free_command = "rm /var/lib/dumps/core.1234 && mount -o remount,size=1g /var/lib"
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [machine],
         "disk.* full|space",
         manual_fix=ManualFix("free space", lambda: machine.run(free_command)),
@@ -358,13 +366,13 @@ def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> InjectedFa
 
 
 @register_scenario(KvorumUpCluster)
-def fill_follower_disk(context: ScenarioContext) -> InjectedFault:
+def fill_follower_disk(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Fill a follower's disk."""
     return _fill_disk(context, context.follower)
 
 
 @register_scenario(EtcdFlagsCluster, under_load=True)
-def fill_leader_disk(context: ScenarioContext) -> InjectedFault:
+def fill_leader_disk(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Fill the leader's disk."""
     return _fill_disk(context, context.leader)
 
@@ -381,31 +389,31 @@ def _send_http_request(
 
 
 @register_scenario(KvorumUpCluster, under_load=True)
-def slow_down_disk(context: ScenarioContext) -> InjectedFault:
+def slow_down_disk(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Delay each WAL sync on a follower by 300 ms."""
     _send_http_request(
         context.follower, FAILPOINT_PORT, "walBeforeSync", b"sleep(300)", method="PUT"
     )
-    return InjectedFault([context.follower], "disk is slow")
+    return ExpectedFaultDiagnosis([context.follower], "disk is slow")
 
 
 @register_scenario(KvorumUpCluster)
-def raise_corrupt_alarm(context: ScenarioContext) -> InjectedFault:
+def raise_corrupt_alarm(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Raise the CORRUPT alarm for a follower."""
     cluster = context.cluster
     (member,) = (
         member
         for member in cluster.list_members()
-        if cluster.find_machine(member) is context.follower
+        if cluster.find_machine_of_member(member) is context.follower
     )
     with cluster.client() as db:
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member.id, alarm="CORRUPT")
         db.cluster._call(rpc_methods.ALARM, request)
-    return InjectedFault([context.follower], "differs|CORRUPT", writes_work=False)
+    return ExpectedFaultDiagnosis([context.follower], "differs|CORRUPT", writes_work=False)
 
 
 @register_scenario(KvorumUpCluster)
-def delete_data_dir(context: ScenarioContext) -> InjectedFault:
+def delete_data_dir(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Delete a follower's data directory."""
     context.cluster.kill(context.follower)
     context.follower.run(f"rm -r {context.cluster.data_dir}")
@@ -418,7 +426,7 @@ def delete_data_dir(context: ScenarioContext) -> InjectedFault:
         joined = context.follower.start(f"kvorum up --join {token}")
         wait_for(lambda: joined.exit_code is not None or "is ready" in joined.output, "new member")
 
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [context.follower],
         DOWN_PATTERN,
         manual_fix=ManualFix("join again, as `kvorum up` says", rejoin_cluster),
@@ -426,10 +434,10 @@ def delete_data_dir(context: ScenarioContext) -> InjectedFault:
 
 
 @register_scenario(KvorumUpCluster)
-def destroy_leader_machine(context: ScenarioContext) -> InjectedFault:
+def destroy_leader_machine(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Destroy the leader's machine."""
     context.cluster.destroy_machine(context.leader)
-    return InjectedFault(
+    return ExpectedFaultDiagnosis(
         [context.leader],
         f"{DOWN_PATTERN}|{PARTITION_PATTERN}",
         lost=context.leader,
@@ -438,8 +446,8 @@ def destroy_leader_machine(context: ScenarioContext) -> InjectedFault:
 
 
 @register_scenario(EtcdFlagsCluster)
-def corrupt_wal(context: ScenarioContext) -> InjectedFault:
-    """Flip a bit in a follower's WAL, so that it fails to start while another member is down."""
+def corrupt_wal(context: ScenarioContext) -> ExpectedFaultDiagnosis:
+    """Flip a bit in a follower's WAL, and restart the follower while another member is down."""
     machine = context.follower
     with context.cluster.client(machine) as db:
         for number in range(20):
@@ -453,11 +461,13 @@ def corrupt_wal(context: ScenarioContext) -> InjectedFault:
     wait_for(
         lambda: machine.start("systemctl is-active kvorum").wait().exit_code != 0, "member's exit"
     )
-    return InjectedFault([machine, context.other], f"damaged|{DOWN_PATTERN}", writes_work=False)
+    return ExpectedFaultDiagnosis(
+        [machine, context.other], f"damaged|{DOWN_PATTERN}", writes_work=False
+    )
 
 
 @register_scenario(EtcdFlagsCluster)
-def corrupt_backups(context: ScenarioContext) -> InjectedFault:
+def corrupt_backups(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Corrupt the archived backups, and run a backup test."""
     cluster = context.cluster
     assert isinstance(cluster, EtcdFlagsCluster)
@@ -467,11 +477,11 @@ def corrupt_backups(context: ScenarioContext) -> InjectedFault:
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
     context.leader.start("kvorumctl backup test").wait()
-    return InjectedFault([], "backup cannot be restored")
+    return ExpectedFaultDiagnosis([], "backup cannot be restored")
 
 
 @register_scenario(EtcdFlagsCluster)
-def corrupt_stored_values(context: ScenarioContext) -> InjectedFault:
+def corrupt_stored_values(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Corrupt values in a follower's database file."""
     machine, value = context.follower, b"precious" * 20
     with context.cluster.client(machine) as db:
@@ -484,14 +494,14 @@ def corrupt_stored_values(context: ScenarioContext) -> InjectedFault:
     context.cluster.start(machine)
     with context.cluster.client(machine) as db:
         assert db.get("/app/precious", default="").raw == value
-    return InjectedFault([machine], "damage")
+    return ExpectedFaultDiagnosis([machine], "damage")
 
 
 # Operator mistakes
 
 
 @register_scenario(EtcdFlagsCluster)
-def add_unstarted_learner(context: ScenarioContext) -> InjectedFault:
+def add_unstarted_learner(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Add a learner, but never start it."""
     url = f"http://{context.cluster.network.subnet}.99:2380"
     with context.cluster.client() as db:
@@ -502,4 +512,4 @@ def add_unstarted_learner(context: ScenarioContext) -> InjectedFault:
             return False
 
         wait_for(try_add_learner, "new learner", interval=0.25)
-    return InjectedFault([], "never (been )?started|learner", condition="by mistake")
+    return ExpectedFaultDiagnosis([], "never (been )?started|learner", condition="by mistake")

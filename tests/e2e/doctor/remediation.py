@@ -6,10 +6,10 @@ import re
 from time import monotonic
 from typing import Final, NamedTuple
 
-from tests.e2e.doctor.clusters import EtcdFlagsCluster, MachineCluster
+from tests.e2e.doctor.clusters import EmulatedMachineCluster, EtcdFlagsCluster
 from tests.e2e.doctor.diagnosis_checks import run_doctor
 from tests.e2e.doctor.emulated_machines import EmulatedMachine, TerminalCommand
-from tests.e2e.doctor.fault_scenarios import InjectedFault
+from tests.e2e.doctor.fault_scenarios import ExpectedFaultDiagnosis
 from tests.harness.polling import wait_for
 
 RECOVERY_TIMEOUT_SECONDS: Final = 25.0
@@ -54,7 +54,9 @@ def parse_remediation_steps(output: str, condition: str = "") -> list[Remediatio
 class SimulatedOperator:
     """Follows the advice of ``doctor``, and records each action in ``actions`` for the report."""
 
-    def __init__(self, cluster: MachineCluster, fault: InjectedFault, actions: list[str]) -> None:
+    def __init__(
+        self, cluster: EmulatedMachineCluster, fault: ExpectedFaultDiagnosis, actions: list[str]
+    ) -> None:
         self._cluster = cluster
         self._fault = fault
         self._manual_fix = fault.manual_fix

@@ -23,8 +23,8 @@ from typing import Final
 
 import pytest
 
-from tests.e2e.doctor.availability_oracle import AvailabilityOracle, start_background_load
-from tests.e2e.doctor.clusters import EtcdFlagsCluster, KvorumUpCluster, MachineCluster
+from tests.e2e.doctor.availability_oracle import WriteAvailabilityProber, start_background_load
+from tests.e2e.doctor.clusters import EmulatedMachineCluster, EtcdFlagsCluster, KvorumUpCluster
 from tests.e2e.doctor.diagnosis_checks import ScenarioResult, check_diagnosis
 from tests.e2e.doctor.emulated_machines import get_skip_reason
 from tests.e2e.doctor.fault_scenarios import SCENARIOS, FaultScenario, ScenarioContext
@@ -44,12 +44,13 @@ MAX_DOCTOR_SECONDS: Final = 3.0
 SLOW_SCENARIO_SECONDS: Final = {"set_clock_hours_behind": 10.0, "isolate_follower": 4.0}
 """Higher time limits for scenarios in which the first login on the affected machine times out."""
 MAX_MISDIAGNOSED: Final = 2
-"""How many of the thirty scenarios may be misdiagnosed. A flood that begins soon after a restart
-looks like a steady workload."""
+"""The number of scenarios, out of thirty, that ``doctor`` is allowed to misdiagnose. Some tolerance
+is needed, because a flood of requests that begins soon after a restart looks like a steady
+workload."""
 REPORT_PATH: Final = ROOT / "build" / "doctor-scenarios.md"
 
 
-def run_scenario(scenario: FaultScenario, cluster: MachineCluster) -> ScenarioResult:
+def run_scenario(scenario: FaultScenario, cluster: EmulatedMachineCluster) -> ScenarioResult:
     """Inject a fault, check the diagnosis, and follow the advice to fix it."""
     result, started_at = ScenarioResult(), monotonic()
     try:
@@ -58,7 +59,7 @@ def run_scenario(scenario: FaultScenario, cluster: MachineCluster) -> ScenarioRe
             for worker in start_background_load(cluster) if scenario.under_load else ():
                 cleanup.callback(worker.close)
             fault = scenario.inject(context)
-            with closing(AvailabilityOracle(cluster)) as oracle:
+            with closing(WriteAvailabilityProber(cluster)) as oracle:
                 check_diagnosis(cluster, fault, oracle, result)
             SimulatedOperator(cluster, fault, result.actions).remediate()
     except Exception:  # keep going, so that the report covers the other scenarios

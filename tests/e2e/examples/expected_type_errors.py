@@ -25,7 +25,7 @@ from kvorum.recipes import AsyncQueue, Barrier, Queue
 misspelled: object = Misspelled  # pyright: ignore[reportUnknownVariableType]
 
 
-# --- keys and ranges -- -------------------------------------------------------------------------
+# --- keys and ranges ----------------------------------------------------------------------------
 
 
 def check_key_arguments(db: Client) -> None:
@@ -43,7 +43,7 @@ def check_key_arguments(db: Client) -> None:
     Delete("a", prefix="a")  # type: ignore[call-overload]
 
 
-# --- optional results -- ------------------------------------------------------------------------
+# --- optional results ---------------------------------------------------------------------------
 
 
 def check_optional_results(db: Client) -> None:
@@ -60,7 +60,7 @@ def check_get_with_default(db: Client) -> str:
     return db.get("a", default="").text
 
 
-# --- writes -------- ----------------------------------------------------------------------------
+# --- writes -------------------------------------------------------------------------------------
 
 
 def check_write_arguments(db: Client, entry: Entry) -> None:
@@ -138,7 +138,7 @@ async def check_async_blocking_mixups(db: AsyncClient, blocking: Client) -> None
         pass
 
 
-# --- locks, settings and permissions - ----------------------------------------------------------
+# --- locks, settings and permissions ------------------------------------------------------------
 
 
 def check_lock_types(db: Client) -> None:
@@ -169,7 +169,7 @@ def check_recipe_types(db: Client, async_db: AsyncClient) -> None:
         job.attempt = 1  # type: ignore[misc]
 
 
-# --- typed values --------- ---------------------------------------------------------------------
+# --- typed values -------------------------------------------------------------------------------
 
 
 @dataclass

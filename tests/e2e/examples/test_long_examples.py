@@ -62,7 +62,8 @@ def test_config_reload(run_example: ExampleRunner, db: Client, tmp_path: Path) -
     db.delete("config/web/host")
     assert example.read_line() == "reloaded"
     assert json.loads(path.read_text()) == {"port": "81"}
-    # Python ignores a KeyboardInterrupt in a finalizer, such as that of the command's Popen.
+    # Let the command finish before interrupting the example. Python ignores a KeyboardInterrupt
+    # that is raised in a finalizer, such as the finalizer of the command's Popen object.
     pid = example.process.pid
     children = Path(f"/proc/{pid}/task/{pid}/children")
     wait_for(lambda: not children.read_text(), "end of the command")
@@ -70,7 +71,7 @@ def test_config_reload(run_example: ExampleRunner, db: Client, tmp_path: Path) -
 
 
 def test_leader_loop(run_example: ExampleRunner, db: Client) -> None:
-    """A leader's running command is terminated when it loses leadership."""
+    """When the leader loses leadership, the command that it is running is terminated."""
     arguments = ("leader_loop.py", "cleaner", 60, "sh", "-c", "echo works; exec sleep 60")
     first = run_example(*arguments)
     assert [first.read_line(), first.read_line()] == ["this host leads", "works"]

@@ -141,8 +141,8 @@ def test_linux_only_features_report_clear_errors() -> None:
 
 
 def test_only_one_module_syncs_files() -> None:
-    """Direct calls are not portable: macOS has no fdatasync, and its fsync does not flush the
-    drive's cache."""
+    """Calling fsync or fdatasync directly is not portable: macOS has no fdatasync, and its fsync
+    does not flush the drive's cache."""
     package = Path(kvorum.__file__).parent
     sync_call = re.compile(rb"\bos\.f(data)?sync\b")
     modules = [path for path in package.rglob("*.py") if sync_call.search(path.read_bytes())]

@@ -1,4 +1,4 @@
-"""Test when the compiled modules are used, and when Kvorum falls back to the Python sources."""
+"""Test how Kvorum chooses between the compiled modules and their Python sources."""
 
 from __future__ import annotations
 

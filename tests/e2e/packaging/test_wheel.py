@@ -16,8 +16,9 @@ from tests.harness.compiled_modules import ROOT, replace_compiled_module_list
 from tests.harness.prerequisites import require_prerequisite
 
 MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}
-"""A small subset, because compiling all modules takes minutes. `make setup` compiles them all with
-the same mypy version, and also without access to third-party libraries."""
+"""A small subset, because compiling all modules takes minutes. The rest are covered by `make
+setup`, which compiles them under the same conditions: the same mypy version, and no access to
+third-party libraries."""
 
 
 @pytest.mark.timeout(600)
@@ -40,7 +41,7 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
         )
     )
     environment = os.environ | {"KVORUM_COMPILE": "1", "KVORUM_NO_EXTENSIONS": ""}
-    environment["PIP_COMPILE"] = "0"  # bytecode for all of mypy would take longer than the build
+    environment["PIP_COMPILE"] = "0"  # byte-compiling mypy would take longer than the build
     environment.pop("PYTHONPATH", None)
     result = subprocess.run(
         [sys.executable, "-m", "pip", "wheel", "--no-deps", f"--wheel-dir={tmp_path}", project],

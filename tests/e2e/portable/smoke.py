@@ -25,8 +25,8 @@ from kvorum.recipes import AsyncCounter, Counter, Queue
 
 TIMEOUT_SECONDS = 60
 LARGE_VALUE = bytes(range(256)) * 4096
-"""A value that takes many socket reads, and contains the bytes that Windows translates in text
-mode."""
+"""A value that is large enough to need many socket reads. It includes the bytes that Windows
+translates in text mode."""
 
 
 @pytest.fixture
@@ -164,6 +164,7 @@ def test_closed_port_raises_unavailable() -> None:
 
 
 def test_client_leaves_signal_wakeup_fd_unset(db: Client) -> None:
-    """On Windows, creating a default event loop takes over the signal wakeup file descriptor."""
+    """The client must avoid creating a default event loop on Windows, because such a loop takes
+    over the signal wakeup file descriptor."""
     with db.lease():
         assert signal.set_wakeup_fd(-1) == -1

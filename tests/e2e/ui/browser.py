@@ -27,8 +27,8 @@ TIMEOUT_MS: Final = 60_000
 """Timeout for all Playwright waits. It is generous, because the machine may be busy."""
 
 FakeResponses = dict[str, Json | Callable[[Json], Json] | tuple[int, str]]
-"""Maps each method to a response, a function from request to response, or an error code and
-message."""
+"""Maps each API method to one of three things: a fixed response, a function that builds a response
+from the request, or an (error code, message) pair."""
 
 
 @contextmanager
@@ -127,11 +127,11 @@ class DashboardTab:
         ]
 
     def screenshot_and_check(self, name: str, axe: str = "") -> None:
-        """Take full-page screenshots at desktop width, and at mobile width in the opposite color
-        scheme.
+        """Take two full-page screenshots: one at desktop width, and one at mobile width in the
+        opposite color scheme.
 
-        Assert that neither layout overflows horizontally or, if ``axe`` is provided, has
-        accessibility violations.
+        Assert that neither layout overflows horizontally. If ``axe`` is provided, also assert that
+        there are no accessibility violations.
         """
         SCREENSHOT_DIR.mkdir(parents=True, exist_ok=True)
         for width, schemes in (

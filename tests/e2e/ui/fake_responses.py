@@ -308,8 +308,8 @@ SLOWEST_REQUESTS = [
 
 
 def make_traffic_response(now: datetime, request: Json, *, degraded: bool) -> Json:
-    """Build a traffic response. If the request has a filter, add series for the matching
-    traffic."""
+    """Build a traffic response. If the request has a filter, also include time series for the
+    traffic that matches it."""
     all_calls = list(generate_series(1240, 60, seed=1))
     all_bytes = list(generate_series(5.9e6, 2e5, seed=2))
     filtered_calls, filtered_bytes = (

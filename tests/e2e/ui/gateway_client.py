@@ -27,8 +27,8 @@ def call_gateway(
 
 
 def enable_auth(member: Member, *names: str) -> str:
-    """Create root and the named users, who get no roles, and enable authentication. Return a token
-    for root."""
+    """Create root and the named users, enable authentication, and return a token for root. The
+    named users have no roles."""
     for name in ("root", *names):
         call_gateway(member, "auth/user/add", {"name": name, "password": PASSWORD})
     call_gateway(member, "auth/role/add", {"name": "root"})

@@ -80,7 +80,7 @@ def test_overview_keeps_last_data_while_member_is_unreachable(
     page.clock.run_for(20_000)
     heading = page.get_by_role("heading", level=1)
     expect(heading).to_contain_text("is not responding")
-    # The last data stays visible, along with links to the other members.
+    # The most recently loaded data stays visible, along with links to the other members.
     expect(tab.find_row("Members", "n1")).to_contain_text("5 ms")
     expect(page.get_by_role("link", name="Open n2")).to_have_attribute(
         "href", "https://10.0.0.2:2379/ui/#/"
@@ -182,8 +182,8 @@ def test_overview_renders_with_partial_permissions(open_tab: TabFactory, axe: st
 
 
 def test_login_survives_timeout_and_stale_auth_error(open_tab: TabFactory) -> None:
-    """The first login attempt times out, and a request sent before the login is rejected after it.
-    The user must still end up logged in."""
+    """The user must end up logged in despite two problems: the first login attempt times out, and
+    an authentication error for an earlier request arrives after the login has succeeded."""
     login_responses = [(14, "etcdserver: request timed out"), {"token": "secret.1"}]
     tab = open_tab()
     unauthenticated = (3, "etcdserver: user name is empty")

@@ -35,7 +35,7 @@ FILL_VALUE_BYTES: Final = 1 << 20
 """Size of the values that are written, five times a second, to fill the database."""
 
 
-class BackgroundWorker:
+class PeriodicClientThread:
     """Calls ``step`` repeatedly in a thread as ``user``, ``interval`` seconds apart, and ignores
     client errors."""
 
@@ -90,8 +90,8 @@ class OverviewPage:
     ) -> None:
         """Inject a fault, and record how long it takes until each locator shows its expected text.
 
-        The texts must be absent beforehand. The docstring of ``inject`` describes the fault in the
-        report.
+        The expected text must not appear before the fault is injected. The report uses the
+        docstring of ``inject`` as the description of the fault.
         """
         for locator, pattern in expected:
             expect(locator.filter(has_text=re.compile(pattern))).to_have_count(0)
@@ -159,13 +159,13 @@ class FaultInjector:
         self._counter = count()
         self._deploy_client = Client(self.healthy_member.endpoint, user="deploy", password=PASSWORD)
         self._deploy_client.put("/app/config", "x" * 300_000)
-        self._baseline_worker = BackgroundWorker(
+        self._baseline_worker = PeriodicClientThread(
             cluster,
             "deploy",
             lambda db: db.put(f"/prod/{next(self._counter) % 50}", "x"),
             interval=0.02,
         )
-        self._fault_worker: BackgroundWorker | None = None
+        self._fault_worker: PeriodicClientThread | None = None
 
     def stop_extra_load(self) -> None:
         """Stop the workload that the last fault started, if any."""
@@ -193,7 +193,7 @@ class FaultInjector:
 
     def flood_with_reads(self) -> None:
         """Read a 300 KB value as fast as possible."""
-        self._fault_worker = BackgroundWorker(
+        self._fault_worker = PeriodicClientThread(
             self._cluster, "app", lambda db: db.get("/app/config")
         )
 
@@ -203,7 +203,7 @@ class FaultInjector:
 
     def fill_database(self) -> None:
         """Write 5 MB per second, with a quota of 64 MiB."""
-        self._fault_worker = BackgroundWorker(
+        self._fault_worker = PeriodicClientThread(
             self._cluster,
             "app",
             lambda db: db.put(f"/large/{next(self._counter)}", "x" * FILL_VALUE_BYTES),
@@ -255,7 +255,8 @@ def check_workload_diagnosis(overview: OverviewPage, faults: FaultInjector) -> N
 
 
 def check_storage_diagnosis(overview: OverviewPage, faults: FaultInjector) -> None:
-    """Check that the overview reports a slow disk, a filling database and a corrupt backup."""
+    """Check that the overview reports a slow disk, a database that is filling up, and a corrupt
+    backup."""
     overview.measure_detection(
         "Which member is the outlier, and why?",
         faults.slow_down_disk,

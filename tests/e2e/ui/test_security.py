@@ -61,8 +61,8 @@ CROSS_ORIGIN_ATTACK = """async (member) => {
 
 
 def test_cross_origin_page_cannot_read_or_write(open_tab: TabFactory, fresh_member: Member) -> None:
-    """Cross-origin requests must fail even without authentication, because administrators also
-    browse other sites."""
+    """Cross-origin requests must fail even when authentication is disabled. Otherwise, any site
+    that an administrator visits could access the cluster through their browser."""
     put_key(fresh_member, "secret", "kept")
     tab = open_tab(fresh_member.url)
     attacker_url = "http://localhost:9/"

@@ -72,7 +72,7 @@ def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedH
     assert "Cannot set up backups: s3://other cannot be" in machine.expect_up_failure(
         "--backup-to=s3://other"
     )
-    # Restarts even though the archive is down.
+    # The member must restart even though the object store is unreachable.
     machine.spawn_kvorum_up("--backup-to=s3://bucket/prod")
     machine.wait_for_line("is ready")
     machine.stop()

@@ -169,7 +169,7 @@ def test_impostor_server_receives_no_data(cluster: ThreeMemberCluster, tmp_path:
     pem_path.write_text(issue_member_certificate(create_ca(), "n1", ["127.0.0.1"]))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem_path)
-    context.num_tickets = 0  # closing with unread tickets would reset the connection
+    context.num_tickets = 0  # unread session tickets would cause a connection reset on close
     joiner = cluster.new_machine()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -227,7 +227,7 @@ def test_join_rejects_duplicate_name(cluster: ThreeMemberCluster) -> None:
 
 
 def test_replace_rejects_unknown_member_name(cluster: ThreeMemberCluster) -> None:
-    """A typo must neither add a member nor prevent another attempt."""
+    """A mistyped name must not add a member, and the user must be able to try again."""
     joiner, token = cluster.new_machine(), cluster.first.run_ctl("member", "token").strip()
     for _ in range(2):
         output = joiner.expect_up_failure("--join", token, "--replace", "n33")
@@ -260,7 +260,8 @@ def test_machine_with_missing_data_rejoins_as_new_member(cluster: ThreeMemberClu
     shutil.rmtree(cluster.third.member_dir.data_dir)
     assert "This member's data is missing" in cluster.third.expect_up_failure()
     token = cluster.first.run_ctl("member", "token").strip()
-    # Passing the machine's previous member to --replace is redundant but allowed.
+    # The machine's previous member is replaced automatically, so naming it with --replace is
+    # redundant but allowed.
     cluster.third.up("--join", token, "--replace", "n3")
     assert "The data of n3 is missing from this machine" in cluster.third.output
     with cluster.first.make_client() as client:

@@ -1,4 +1,5 @@
-"""Run the commands that `doctor` suggests exactly as printed, and change a member's address."""
+"""Test that the commands suggested by `doctor` work exactly as printed, and that a member's address
+can be changed."""
 
 from __future__ import annotations
 
@@ -45,7 +46,7 @@ def background_shells() -> Iterator[list[subprocess.Popen[bytes]]]:
 
 
 def get_doctor_findings(machine: SimulatedHost) -> dict[str, Any]:
-    """Return the unresolved findings by rule."""
+    """Return the unresolved findings of `doctor`, keyed by rule name."""
     environment = BASE_ENV | {"KVORUM_DIR": machine.member_dir.path}
     report = json.loads(run_cli_tool(["kvorumctl", "doctor", "-w", "json"], environment).stdout)
     return {
@@ -162,8 +163,9 @@ def test_flags_determine_new_addresses(
 def test_member_follows_changed_default_route_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded_suffix: str | None, should_move: bool
 ) -> None:
-    """A member follows the machine's new address only if it used the default route's address. An
-    address that the machine never had is assumed to be a NAT address."""
+    """When a machine's address changes, its member switches to the new address only if the old one
+    came from the default route. If the member advertises an address that the machine never had,
+    that address is assumed to belong to a NAT gateway and is kept."""
     from kvorum.cli.up import main
 
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()

@@ -33,7 +33,7 @@ from kvorum.recipes import Counter
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
     TIMEOUT_SECONDS,
-    WriterProcess,
+    WriterAppProcess,
     count_violations,
     find_child_pids,
     is_running,
@@ -49,7 +49,7 @@ from tests.harness.polling import wait_for
 from tests.harness.prerequisites import require_prerequisite, skip_unless
 from tests.harness.random_seeds import get_session_seed
 
-WriterFactory = Callable[..., WriterProcess]
+WriterFactory = Callable[..., WriterAppProcess]
 
 
 @pytest.fixture
@@ -67,10 +67,14 @@ def network(long_tests_enabled: None) -> Iterator[NamespaceNetwork]:
 
 @pytest.fixture
 def writer_factory(tmp_path: Path) -> Iterator[WriterFactory]:
-    writers: list[WriterProcess] = []
+    writers: list[WriterAppProcess] = []
 
-    def make_writer(library: str = "kvorum", namespace: str = "", **settings: Any) -> WriterProcess:
-        writers.append(WriterProcess(tmp_path / str(len(writers)), library, namespace, **settings))
+    def make_writer(
+        library: str = "kvorum", namespace: str = "", **settings: Any
+    ) -> WriterAppProcess:
+        writers.append(
+            WriterAppProcess(tmp_path / str(len(writers)), library, namespace, **settings)
+        )
         return writers[-1]
 
     yield make_writer
@@ -81,7 +85,7 @@ def allocate_addresses(count: int) -> list[str]:
     return sorted(f"127.0.0.1:{find_free_port_range(3)}" for _ in range(count))
 
 
-def get_voter_addresses(writer: WriterProcess) -> set[str]:
+def get_voter_addresses(writer: WriterAppProcess) -> set[str]:
     access = writer.member_dir.load_access()
     assert access is not None
     with access.create_client() as client:
@@ -381,8 +385,8 @@ def test_port_above_maximum_is_rejected() -> None:
 def test_cluster_survives_new_addresses_and_empty_directories(
     writer_factory: WriterFactory, etcd35: Any
 ) -> None:
-    """The deployment starts each new instance before stopping an old one. ``replace_after`` is too
-    long to trigger any replacement."""
+    """The deployment starts each new instance before stopping an old one. ``replace_after`` is set
+    so high that it never triggers a replacement during the test."""
     addresses = allocate_addresses(7)
     old = [
         writer_factory(instances=addresses[:3], address=address, replace_after=600)
@@ -411,14 +415,14 @@ def test_cluster_survives_new_addresses_and_empty_directories(
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "OK\n"
 
 
-def restart_all(writers: list[WriterProcess], _: random.Random) -> float:
+def restart_all(writers: list[WriterAppProcess], _: random.Random) -> float:
     kill_all(writers)
     started_at = time.monotonic()
     start_all(writers)
     return longest_write_gap(writers, started_at)
 
 
-def rolling_restart(writers: list[WriterProcess], rng: random.Random) -> float:
+def rolling_restart(writers: list[WriterAppProcess], rng: random.Random) -> float:
     started_at = time.monotonic()
     for writer in rng.sample(writers, len(writers)):
         writer.stop()
@@ -427,7 +431,7 @@ def rolling_restart(writers: list[WriterProcess], rng: random.Random) -> float:
     return longest_write_gap(writers, started_at)
 
 
-def kill_two_instances(writers: list[WriterProcess], rng: random.Random) -> float:
+def kill_two_instances(writers: list[WriterAppProcess], rng: random.Random) -> float:
     started_at, (first, second, *rest) = time.monotonic(), rng.sample(writers, len(writers))
     kill_all([first])
     second.stop(signal.SIGKILL)
@@ -437,7 +441,7 @@ def kill_two_instances(writers: list[WriterProcess], rng: random.Random) -> floa
     return longest_write_gap(writers, started_at)
 
 
-def pause_two_instances(writers: list[WriterProcess], rng: random.Random) -> float:
+def pause_two_instances(writers: list[WriterAppProcess], rng: random.Random) -> float:
     started_at = time.monotonic()
     pids = [pid for writer in rng.sample(writers, 2) for pid in writer.pids]
     send_signal(pids, signal.SIGSTOP)

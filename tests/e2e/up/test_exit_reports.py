@@ -57,7 +57,8 @@ def test_doctor_reports_full_disk_port_conflict_and_kill(
     first, second, third = machines("n1"), machines("n2"), machines("n3")
     first.member_dir = MemberDir(str(small_disk / "kvorum"))
     third.up("--join", second.up("--join", first.up()))
-    # The first member had no peers when it started.
+    # The first member had no peers when it started, so wait until it has recorded the two that
+    # joined later.
     wait_for(
         lambda: len(read_recorded_peers(first)) == 2,
         "both peers in the file",

@@ -17,7 +17,7 @@ from kvorum.cli.up.bootstrap import discard_incomplete_bootstrap
 from kvorum.cli.up.join_approval import issue_join_token
 from kvorum.cli.up.main import build_parser, prepare_member_dir
 from kvorum.cli.up.member_dir import (
-    ClusterAccess,
+    AdminConnectionSettings,
     MemberDir,
     read_text_or_empty,
     write_private_file,
@@ -33,7 +33,8 @@ class SimulatedPowerLoss(BaseException):
 
 @contextmanager
 def interrupt_after(steps: int) -> Iterator[None]:
-    """Raise `SimulatedPowerLoss` after `steps` file writes and requests have completed."""
+    """Raise `SimulatedPowerLoss` after the given number of steps. Each completed file write or
+    request counts as one step."""
     remaining = steps
 
     def count_as_step(function: Any) -> Any:
@@ -116,12 +117,14 @@ main(["up", *sys.argv[1:]])
 
 
 def test_join_succeeds_after_interrupted_bootstrap(machines: SimulatedHostFactory) -> None:
-    """A user who ran the wrong command first can still join."""
+    """A user who started to create a new cluster by mistake can still join an existing one."""
     first, second = machines("n1"), machines("n2")
     token = first.up()
     Path(second.member_dir.path).mkdir()
     Path(second.member_dir.draft_config_file).write_text("name: n2\n")
-    Path(second.member_dir.access_file).write_text(ClusterAccess("a", "b", "c").format_env_file())
+    Path(second.member_dir.access_file).write_text(
+        AdminConnectionSettings("a", "b", "c").format_env_file()
+    )
     second.up("--join", token)
     assert second.run_ctl("put", "a", "b") == "OK\n"
 
@@ -144,6 +147,8 @@ def test_bootstrap_is_refused_after_interrupted_join(machines: SimulatedHostFact
     """Forgetting --join on the second attempt must not create a separate cluster."""
     first = machines("n1")
     Path(first.member_dir.path).mkdir()
-    Path(first.member_dir.access_file).write_text(ClusterAccess("a", "b", "c").format_env_file())
+    Path(first.member_dir.access_file).write_text(
+        AdminConnectionSettings("a", "b", "c").format_env_file()
+    )
     assert "never finished joining" in first.expect_up_failure()
     assert "This is not a join token" in first.expect_up_failure("--join", "")

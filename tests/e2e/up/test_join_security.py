@@ -1,4 +1,5 @@
-"""Attacks that use a spent or stolen join token, or read and write access to all keys."""
+"""Test the defenses against an attacker who has a used or stolen join token, or who can read and
+write all keys."""
 
 from __future__ import annotations
 
@@ -47,7 +48,7 @@ from tests.harness.simulated_hosts import SimulatedHostFactory
 from tests.harness.user_project import ROOT
 
 
-class ClusterFixture:
+class JoinSecurityCluster:
     """A two-member cluster, with the token that the second member used to join. The user "app" can
     read and write all keys, but does not have the root role."""
 
@@ -99,15 +100,15 @@ class ClusterFixture:
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_machines: SimulatedHostFactory) -> ClusterFixture:
-    return ClusterFixture(shared_machines)
+def cluster(shared_machines: SimulatedHostFactory) -> JoinSecurityCluster:
+    return JoinSecurityCluster(shared_machines)
 
 
 # --- tokens -------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_used_token_grants_no_access(cluster: ClusterFixture) -> None:
+def test_used_token_grants_no_access(cluster: JoinSecurityCluster) -> None:
     assert cluster.used_token.user not in cluster.list_users_and_roles()
     with (
         cluster.connect_as(cluster.used_token.user, cluster.used_token.password) as attacker,
@@ -116,7 +117,7 @@ def test_used_token_grants_no_access(cluster: ClusterFixture) -> None:
         attacker.get(JOIN_KEY_PREFIX + cluster.used_token.user)
 
 
-def test_key_history_reveals_no_secrets(cluster: ClusterFixture) -> None:
+def test_key_history_reveals_no_secrets(cluster: JoinSecurityCluster) -> None:
     """The secrets stay hidden even from an attacker who also has the token."""
     access = cluster.first.member_dir.load_access()
     assert access is not None
@@ -136,15 +137,15 @@ def test_key_history_reveals_no_secrets(cluster: ClusterFixture) -> None:
         assert not any(secret.encode() in value for value in values)
 
 
-def test_used_token_cannot_be_reactivated(cluster: ClusterFixture) -> None:
-    """The attacker has the token's secret and can write its key, but only root can recreate its
-    user."""
+def test_used_token_cannot_be_reactivated(cluster: JoinSecurityCluster) -> None:
+    """The attacker knows the token's secret and can write a join request to the token's key. This
+    is not enough, because the token's user has been deleted and only root can recreate it."""
     assert not cluster.has_key(
         cluster.submit_join_request(cluster.used_token, cluster.used_token.secret)
     )
 
 
-def test_request_without_token_secret_is_ignored(cluster: ClusterFixture) -> None:
+def test_request_without_token_secret_is_ignored(cluster: JoinSecurityCluster) -> None:
     """The forged request does not affect the machine that really has the token."""
     token = cluster.create_token()
     assert not cluster.has_key(cluster.submit_join_request(token, b"a guess"))
@@ -152,7 +153,7 @@ def test_request_without_token_secret_is_ignored(cluster: ClusterFixture) -> Non
     assert cluster.has_key(cluster.submit_join_request(token, token.secret))
 
 
-def test_token_used_by_two_machines_is_revoked(cluster: ClusterFixture) -> None:
+def test_token_used_by_two_machines_is_revoked(cluster: JoinSecurityCluster) -> None:
     """Either machine could be the attacker, so the second gets no response and the first loses
     access to its response."""
     token = cluster.create_token()
@@ -162,7 +163,7 @@ def test_token_used_by_two_machines_is_revoked(cluster: ClusterFixture) -> None:
     wait_for(lambda: token.user not in cluster.list_users_and_roles(), "the token to be revoked")
 
 
-def test_token_is_rejected_after_its_user_is_deleted(cluster: ClusterFixture) -> None:
+def test_token_is_rejected_after_its_user_is_deleted(cluster: JoinSecurityCluster) -> None:
     """Operators revoke a leaked token by deleting its user."""
     token = cluster.create_token()
     with cluster.first.make_client() as root:
@@ -170,7 +171,7 @@ def test_token_is_rejected_after_its_user_is_deleted(cluster: ClusterFixture) ->
     assert not cluster.has_key(cluster.submit_join_request(token, token.secret))
 
 
-class _FloodedClient:
+class _ForgedJoinFloodClient:
     """A fake client that sees an endless stream of forged join requests. A real request arrives
     after the first forged one."""
 
@@ -205,15 +206,15 @@ def test_forged_requests_do_not_delay_real_requests(monkeypatch: pytest.MonkeyPa
             raise RequestApproved
 
     monkeypatch.setattr(join_approval, "handle_join_request", fake_approve)
-    cluster = _FloodedClient(generate_join_token("10.0.0.1:2379", b"", "a"))
+    cluster = _ForgedJoinFloodClient(generate_join_token("10.0.0.1:2379", b"", "a"))
     with pytest.raises(RequestApproved):
         watch_join_requests(MemberDir("unused"), cast("Client", cluster))
     assert cluster.forged_requests == 1
 
 
-def test_revoking_token_deletes_only_its_own_key(cluster: ClusterFixture) -> None:
-    """A request can delete only a limited number of keys, and an attacker may have written more
-    than that under the token's prefix."""
+def test_revoking_token_deletes_only_its_own_key(cluster: JoinSecurityCluster) -> None:
+    """Deleting everything under the token's prefix could fail: a request can delete only a limited
+    number of keys, and an attacker may have written more than that."""
     token = cluster.create_token()
     token_key = JOIN_KEY_PREFIX + token.user
     with cluster.app_client() as app, cluster.first.make_client() as root:
@@ -262,7 +263,8 @@ def test_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None
     first = machines("n1")
     token = parse_join_token(first.up())
     with first.make_client() as client:
-        # The member responds only after its own cleanup, which would delete the roles below.
+        # Wait for the member to answer a join request, which it does only after it has cleaned up
+        # expired tokens. Otherwise, that cleanup could delete the roles created below.
         request_cluster_secrets(client, token, generate_private_key(), "n2", print_line=print)
         valid_user = issue_join_token(first.member_dir, client).user
         expired_user = generate_join_token("a:1", b"", "")._replace(id=bytes(12)).user
@@ -286,7 +288,7 @@ def is_user_deleted(client: Client, user: str) -> bool:
         return False
 
 
-def test_debug_vars_and_log_do_not_reveal_token(cluster: ClusterFixture) -> None:
+def test_debug_vars_and_log_do_not_reveal_token(cluster: JoinSecurityCluster) -> None:
     url = f"https://{cluster.second.address}/debug/vars"
     context = ssl.create_default_context(cafile=cluster.first.member_dir.ca_cert_file)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -299,7 +301,7 @@ def test_debug_vars_and_log_do_not_reveal_token(cluster: ClusterFixture) -> None
 # --- replacing members --------------------------------------------------------------------------
 
 
-def test_writing_keys_cannot_trigger_member_removal(cluster: ClusterFixture) -> None:
+def test_writing_keys_cannot_trigger_member_removal(cluster: JoinSecurityCluster) -> None:
     with cluster.first.make_client() as root, cluster.app_client() as app:
         ids = {member.name: member.id for member in root.cluster.members()}
         app.put(f"kvorum/replace/{ids['n1']:x}", f"{ids['n2']:x}")

@@ -65,8 +65,8 @@ def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
 
 
 def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kvorum: Path) -> None:
-    """Without join tokens, the command explains how to add a learner. A second run completes the
-    replacement."""
+    """Such a cluster has no join tokens, so the command explains how to add a learner instead.
+    Running the command again completes the replacement."""
     first, second = members(kvorum, name="m1"), members(kvorum, name="m2")
     first.start()
 

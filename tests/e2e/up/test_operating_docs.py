@@ -56,7 +56,8 @@ def test_documented_failure_messages_exist_in_source() -> None:
 
 
 def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
-    """Substitute the test member's address, and supply a password when prompted."""
+    """Run each documented command with the test member's address in place of the example address,
+    and supply a password when prompted."""
     first = machines("n1")
     first.up()
     commands = re.findall(r"^    (.+)$", QUICKSTART_SECTION, re.MULTILINE)

@@ -35,7 +35,7 @@ SERVER_ARGUMENTS = {
 }
 
 
-class WebServerInstance:
+class WebServerWithMember:
     """One web server, with one data directory."""
 
     def __init__(self, server: str, directory: Path) -> None:
@@ -46,7 +46,7 @@ class WebServerInstance:
         arguments = SERVER_ARGUMENTS[server].format(port=self.port).split()
         self._command = [str(Path(sys.executable).with_name(server)), *arguments]
 
-    def start(self, peers: list[WebServerInstance]) -> None:
+    def start(self, peers: list[WebServerWithMember]) -> None:
         settings = {"instances": [peer.address for peer in peers], "members": len(peers)}
         settings |= {
             "address": self.address,
@@ -64,7 +64,8 @@ class WebServerInstance:
             )
 
     def put(self, key: str) -> int | None:
-        """Return the process ID of the worker if it has acknowledged the write."""
+        """Write a key through the web server. Return the process ID of the worker that acknowledged
+        the write, or None if it was not acknowledged."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=10)
         with closing(connection), suppress(OSError, http.client.HTTPException):
             connection.request("GET", key)
@@ -97,9 +98,9 @@ class WebServerInstance:
 
 
 @pytest.fixture
-def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerInstance]]:
-    instances: list[WebServerInstance] = []
-    yield lambda server: instances.append(WebServerInstance(server, tmp_path)) or instances[-1]
+def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerWithMember]]:
+    instances: list[WebServerWithMember] = []
+    yield lambda server: instances.append(WebServerWithMember(server, tmp_path)) or instances[-1]
     for instance in instances:
         if instance.process is not None:
             with suppress(ProcessLookupError):
@@ -108,12 +109,12 @@ def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerInstan
 
 
 @contextmanager
-def generate_write_load(instances: list[WebServerInstance]) -> Iterator[dict[str, float]]:
+def generate_write_load(instances: list[WebServerWithMember]) -> Iterator[dict[str, float]]:
     """Write continuously through all instances, and yield a dict of acknowledgment times by key."""
     acknowledged: dict[str, float] = {}
     stop_event = threading.Event()
 
-    def write_until_stopped(instance: WebServerInstance, name: str) -> None:
+    def write_until_stopped(instance: WebServerWithMember, name: str) -> None:
         for number in count():
             if instance.put(f"/{name}/{number}"):
                 acknowledged[f"/{name}/{number}"] = time.monotonic()
@@ -135,9 +136,10 @@ def generate_write_load(instances: list[WebServerInstance]) -> Iterator[dict[str
 
 
 def test_member_survives_gunicorn_binary_upgrade(
-    instance_factory: Callable[[str], WebServerInstance],
+    instance_factory: Callable[[str], WebServerWithMember],
 ) -> None:
-    """With SIGUSR2, two masters and four workers run at the same time."""
+    """After gunicorn receives SIGUSR2, the old and new master processes run side by side, with two
+    workers each."""
     instance = instance_factory("gunicorn")
     instance.start([instance])
     instance.wait_ready()
@@ -164,11 +166,11 @@ def test_member_survives_gunicorn_binary_upgrade(
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("server", SERVER_ARGUMENTS)
 def test_deployment_scales_from_three_instances_to_five_and_back(
-    server: str, instance_factory: Callable[[str], WebServerInstance], pytestconfig: pytest.Config
+    server: str, instance_factory: Callable[[str], WebServerWithMember], pytestconfig: pytest.Config
 ) -> None:
     skip_unless(pytestconfig.getoption("long"), "requires --long")
 
-    def deploy(instances: list[WebServerInstance], peers: list[WebServerInstance]) -> None:
+    def deploy(instances: list[WebServerWithMember], peers: list[WebServerWithMember]) -> None:
         for instance in instances:
             if instance.process is not None:
                 instance.stop()

@@ -36,7 +36,7 @@ def find_child_pids(pid: int) -> list[int]:
     return [candidate for candidate in pids if read_proc_stat(candidate)[1:2] == [str(pid)]]
 
 
-class WriterProcess:
+class WriterAppProcess:
     """One application instance. ``output`` accumulates across restarts."""
 
     def __init__(self, directory: Path, library: str, namespace: str, **settings: Any) -> None:
@@ -129,7 +129,7 @@ def send_signal(pids: Iterable[int], signum: int) -> None:
             os.kill(pid, signum)
 
 
-def kill_all(writers: Iterable[WriterProcess]) -> None:
+def kill_all(writers: Iterable[WriterAppProcess]) -> None:
     """Kill the applications and their members simultaneously."""
     running = [writer for writer in writers if writer.process is not None]
     send_signal([pid for writer in running for pid in writer.pids], signal.SIGKILL)
@@ -139,20 +139,20 @@ def kill_all(writers: Iterable[WriterProcess]) -> None:
         writer.process = None
 
 
-def start_all(writers: list[WriterProcess]) -> None:
+def start_all(writers: list[WriterAppProcess]) -> None:
     for writer in writers:
         writer.start()
     for writer in writers:
         writer.wait_for_line("ack")
 
 
-def read_ack_times(writers: Iterable[WriterProcess]) -> dict[str, float]:
+def read_ack_times(writers: Iterable[WriterAppProcess]) -> dict[str, float]:
     """Return the time at which each key's write was acknowledged."""
     acks = (re.findall(r"^ack (\S+) (\S+)$", writer.output, re.MULTILINE) for writer in writers)
     return {key: float(acked_at) for matches in acks for key, acked_at in matches}
 
 
-def longest_write_gap(writers: Iterable[WriterProcess], since: float) -> float:
+def longest_write_gap(writers: Iterable[WriterAppProcess], since: float) -> float:
     """Return the longest interval, in seconds, in which no instance acknowledged a write."""
     now = time.monotonic()
     times = sorted(
@@ -161,7 +161,7 @@ def longest_write_gap(writers: Iterable[WriterProcess], since: float) -> float:
     return max(later - earlier for earlier, later in pairwise([since, *times, now]))
 
 
-def count_violations(writers: list[WriterProcess]) -> dict[str, int]:
+def count_violations(writers: list[WriterAppProcess]) -> dict[str, int]:
     """Count the safety violations of each kind."""
     written = set(read_ack_times(writers))
     lost = {

@@ -1,4 +1,5 @@
-"""Upgrade from an earlier release to this one and back. Both are installed from wheels.
+"""Upgrade from an earlier release to this one, and then downgrade again. Both releases are
+installed from wheels.
 
 `make upgrade` builds the wheels and runs these tests. Use ``-s`` to see the measurements.
 """
@@ -68,7 +69,7 @@ class InstalledRelease(NamedTuple):
         return run_command(self.venv / "bin" / "kvorumctl", *options, *arguments)
 
     def read_installed_files(self) -> dict[Path, bytes]:
-        """Return Kvorum's installed files with their contents, without bytecode."""
+        """Return the contents of each installed Kvorum file, excluding bytecode files."""
         [site_packages] = self.venv.glob("lib/*/site-packages")
         paths = [*site_packages.glob("kvorum/**/*"), *site_packages.glob("kvorum*.so")]
         files = (path for path in paths if path.is_file() and path.suffix != ".pyc")
@@ -151,7 +152,8 @@ def connect_client(*members: MemberProcess, user: str = "root") -> Client:
 
 
 def create_initial_state(member: MemberProcess) -> None:
-    """Create users, a lease and a compaction, all of which must survive an upgrade."""
+    """Create users and a lease, and compact the history. All of this state must survive an
+    upgrade."""
     with Client(member.endpoint) as db:
         db.put("compacted", "first")
         db.cluster.compact(db.put("compacted", "second"))
@@ -206,12 +208,15 @@ def rolling_upgrade(
 ) -> None:
     """Move the members from one release to another, one at a time.
 
-    The first member is a follower that stays down until it needs a snapshot from the other release.
-    The second is stopped while it is the leader. Each member is made leader after it restarts.
+    The first member is a follower. It stays down long enough to need a snapshot from the leader,
+    which still runs the source release. The second member is stopped while it is the leader. Each
+    member is made leader after it restarts.
     """
     first, second, third = cluster
     with connect_client(*cluster) as db:
-        # The others may still retain their log after sending a snapshot.
+        # Make the third member the leader. The other two may have sent a snapshot recently and
+        # still be retaining their logs, in which case the first member could catch up without a
+        # snapshot.
         transfer_leadership(db, third)
         for member in cluster:
             if member is second:
@@ -282,7 +287,8 @@ def test_each_release_restores_the_backups_of_the_other(
     member = members(source.server_binary, flags=[*SERVER_FLAGS, f"--backup-to={archive}"]).start()
     create_initial_state(member)
     source.run_ctl(member, "backup", "now")
-    # These keys are not in the full backup, so restoring them needs the saved changes too.
+    # These keys are not in the full backup, so the restore must also apply the changes that were
+    # archived after it.
     with connect_client(member) as db:
         written = {key: db.put(key, key) for key in (f"load/{n}" for n in range(100))}
     source.run_ctl(member, "snapshot", "save", snapshot)
@@ -310,8 +316,9 @@ def test_each_release_restores_the_backups_of_the_other(
 def test_pip_upgrades_and_downgrades_in_place(
     releases: tuple[InstalledRelease, InstalledRelease], tmp_path: Path
 ) -> None:
-    """Follow docs/support.md. Files can move between the two distributions, and pip must neither
-    delete them nor leave the other release's files behind."""
+    """Follow the instructions in docs/support.md. A file can move between the client and server
+    distributions from one release to the next. pip must not delete such a file, and must not leave
+    behind any files from the release that it replaces."""
     old, new = releases
     installation = old._replace(venv=tmp_path)
     run_command(sys.executable, "-m", "venv", "--without-pip", installation.venv)

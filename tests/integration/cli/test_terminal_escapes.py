@@ -43,7 +43,7 @@ def test_multiline_escaping_keeps_newlines_and_tabs() -> None:
 def _render_lines_by_command() -> dict[str, list[str]]:
     key = MALICIOUS_TEXT.encode()
     kv = mvccpb.KeyValue(key=key, value=key)
-    event = history_undo.KeyEvent(2, key, is_deleted=False)
+    event = history_undo.KeyHistoryEvent(2, key, is_deleted=False)
     writer = insightpb.Writer(revision=2, user=MALICIOUS_TEXT)
     return {
         "undo": [str(history_undo.KeyDiff(key, kv, None))],

@@ -35,8 +35,8 @@ RESTORE_ARGS = ("snapshot", "restore", "backup", "--data-dir", "new")
 
 @pytest.fixture
 def kvorumutl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
-    """Return a kvorumutl runner whose directory has a backup and the same database in Kvorum's
-    format."""
+    """Return a kvorumutl runner. Its directory contains a backup, and a database in Kvorum's format
+    with the same contents."""
     buckets = {bucket.encode(): [items] for bucket, items in BUCKET_CONTENTS.items()}
     write_bolt_file(tmp_path / "backup", buckets)
     data = (tmp_path / "backup").read_bytes()
@@ -145,7 +145,7 @@ def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
 
 @pytest.fixture
 def member_dir(kvorumutl: KvorumutlRunner) -> Path:
-    """Restore the backup and return the new ``member_dir`` directory."""
+    """Restore the backup and return the ``member`` directory that this creates."""
     assert kvorumutl(*RESTORE_ARGS).code == 0
     return kvorumutl.directory / "new" / "member"
 

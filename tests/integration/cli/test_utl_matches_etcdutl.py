@@ -30,7 +30,7 @@ KNOWN_DIFFERENCES = {
     "migrate": "--target-version is optional with --to-etcd, so it is checked later",
     "migrate --data-dir data --target-version a.b": "etcdutl prints a Go library's error",
 }
-"""Command lines whose output may differ from etcdutl's, with the reason."""
+"""Command lines whose output is allowed to differ from etcdutl's, each with the reason."""
 
 COMMAND_LINES = [
     "version",

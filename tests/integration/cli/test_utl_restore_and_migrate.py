@@ -29,8 +29,8 @@ LEASE_ID = 0x5A4AA206751F080E
 
 
 def write_sample_data(client: GrpcClient) -> None:
-    """Write enough to trigger a snapshot, including a lease, deletions, large values and a
-    compaction."""
+    """Write enough data to trigger a snapshot. The operations include a lease grant, deletions,
+    large puts and a compaction."""
     client.call(LEASE_GRANT, ID=LEASE_ID, TTL=5000)
     for number in range(150):
         lease = LEASE_ID * (number % 2)
@@ -49,7 +49,7 @@ def read_store_state(member: MemberProcess) -> tuple[Any, ...]:
 
 
 def assert_state_preserved(member: MemberProcess, before: tuple[Any, ...]) -> None:
-    """Assert that the member has the state `before`, and that a new write gets the next
+    """Assert that the member's state equals `before`, and that a new write gets the next
     revision."""
     assert read_store_state(member) == before
     with GrpcClient(member.endpoint) as client:
@@ -69,8 +69,8 @@ def test_backup_restores_into_kvorum_or_etcd(
     kvorumutl: KvorumutlRunner,
     kind: str,
 ) -> None:
-    """The backup is a stopped member's database file. With ``--to-etcd``, etcd 3.5 runs the
-    result."""
+    """Use a stopped member's database file as the backup. When it is restored with ``--to-etcd``,
+    start etcd 3.5 instead of Kvorum on the new data directory."""
     source = members(kvorum, flags=MEMBER_FLAGS).start()
     with GrpcClient(source.endpoint).wait_connected() as client:
         write_sample_data(client)
@@ -109,7 +109,8 @@ def test_data_dir_migrates_from_etcd35_through_kvorum_to_etcd37(
     etcd37_binary: Path,
     kvorumutl: KvorumutlRunner,
 ) -> None:
-    """The log of etcd 3.5 has entries that etcd 3.7 cannot read."""
+    """etcd 3.7 must start after the migration, even though etcd 3.5 created the data directory and
+    wrote log entries that 3.7 cannot read."""
     member = members(etcd35.etcd, flags=FAST_ELECTION_FLAGS).start()
     member.stop()
     member.binary = kvorum

@@ -160,7 +160,8 @@ def test_canceled_waiter_leaves_lock_queue(run_scenario: Callable[[Scenario], No
 def test_canceled_transactions_do_not_crash_server(
     run_scenario: Callable[[Scenario], None],
 ) -> None:
-    """Canceling a read-only transaction on the server crashes etcd before 3.5.6."""
+    """The client must not forward the cancellation, because etcd versions before 3.5.6 crash when a
+    read-only transaction is canceled."""
 
     async def scenario(db: AsyncClient) -> None:
         await db.put_many((str(number), "x" * 1000) for number in range(500))

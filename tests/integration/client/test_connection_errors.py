@@ -37,7 +37,8 @@ def http_endpoint() -> Iterator[str]:
 
 
 def iter_connection_errors(db: Client) -> Iterator[str]:
-    """Yield the error messages from a blocking connection and an async one, which locks use."""
+    """Yield the error message from a blocking connection, and then the one from an async
+    connection. Acquiring a lock opens the async connection."""
     for call in (db.revision, db.lock("a").acquire):
         with pytest.raises(Unavailable) as caught:
             call()
@@ -86,7 +87,11 @@ def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) 
 def test_unresponsive_address_leaves_time_for_next_address(
     shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens on Windows with ``localhost`` when the server does not listen on IPv6."""
+    """If a host's first address does not respond, the client tries the next one before the call
+    times out.
+
+    This happens on Windows with ``localhost`` when the server does not listen on IPv6.
+    """
     # Linux ignores further attempts to connect while a listener's queue is full.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
         addresses = [listener.getsockname(), ("127.0.0.1", shared_server_kvorum.client_port)]
@@ -111,7 +116,8 @@ def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> Non
 def test_lock_that_expired_during_suspend_raises_on_exit(
     kvorum_factory: Factory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Simulate a machine suspend: the lease has expired, but no timer has fired yet."""
+    """Simulate a machine that wakes from sleep: the lease has expired, but no timer has fired
+    yet."""
 
     async def hold_lock_past_expiry(endpoint: str) -> None:
         async with AsyncClient(endpoint) as db, db.lock("a", ttl=60):

@@ -18,7 +18,7 @@ from tests.harness.member_process import MemberFactory, MemberProcess
 def cluster_url(
     module_members: MemberFactory, kvorum: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> str:
-    """A URL that lists a closed port, followed by a TLS server."""
+    """A URL with two endpoints: first a closed port, and then a working TLS server."""
     ca, port = CertificateAuthority(tmp_path_factory.mktemp("tls")), free_port()
     pair = ca.issue("server")
     member: MemberProcess = module_members(kvorum).add_tls_listener(
@@ -37,7 +37,8 @@ def run_script(script: str, url: str, *, preamble: str = GEVENT_PATCH_LINE) -> N
 
 
 def test_clients_hide_their_event_loops(cluster_url: str) -> None:
-    """Django refuses to query its database while a loop is running."""
+    """The application must not see a client's event loop, because Django refuses to query its
+    database while a loop is running."""
     script = """
 def on_change(_):
     time.sleep(0.01)

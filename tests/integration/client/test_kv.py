@@ -11,7 +11,7 @@ import pytest
 
 from kvorum import Client, Compacted, Entry, InvalidRequest, LeaseLost, OutcomeUnknown, Put
 from kvorum.client.blocking.connection import Connection
-from kvorum.client.session import SendStep
+from kvorum.client.session import RpcAttemptStep
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from tests.harness.client_portability import posix_only
@@ -225,7 +225,7 @@ def test_write_with_unknown_outcome_is_resent_only_with_retry(
     max_dropped = 1
     original_call = Connection.call
 
-    def drop_response(connection: Connection, send: SendStep) -> bytes:
+    def drop_response(connection: Connection, send: RpcAttemptStep) -> bytes:
         response = original_call(connection, send)
         if len(dropped) < max_dropped:
             dropped.append(send.path)

@@ -29,7 +29,8 @@ def test_lock_has_one_holder_at_a_time(db: Client) -> None:
         started_at = time.monotonic()
         with pytest.raises(TimeoutError), db.lock("nightly", timeout=0.2):
             pass
-        # The server may time out the call first, and its clock has only millisecond precision.
+        # Allow the wait to end slightly early. The server may time out the call before the client
+        # does, and the server's clock has only millisecond precision.
         assert time.monotonic() - started_at >= 0.2 - 0.002 - CLOCK_TOLERANCE_SECONDS
         assert db.commit(Put("last", "done"), when=lock)
     assert not lock.held
@@ -209,7 +210,7 @@ def test_acquired_lock_survives_garbage_collection(db: Client, server: MemberPro
             lock = other.namespace(db._view.namespace.prefix).lock("kept").acquire()
             gc.collect()
             assert changes.wait(20).entry is not None
-            with pytest.raises(TimeoutError):  # abandoned locks are detected every second
+            with pytest.raises(TimeoutError):  # the check for abandoned locks runs every second
                 changes.wait(2.5)
             assert lock.held
         assert changes.wait(20).entry is None

@@ -1,5 +1,8 @@
-"""Run the release tests for other operating systems, and check that
-`tests.harness.client_portability` really hides Linux-specific features from the client."""
+"""Tests that the client works without Linux-specific features.
+
+They run the portable suite, which is used to check releases on other operating systems. They also
+check that `tests.harness.client_portability` really hides those features from the client.
+"""
 
 from __future__ import annotations
 

@@ -229,7 +229,7 @@ def test_certificates_are_reloaded_when_files_change(
 
 @pytest.fixture
 def clean_env(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch:
-    """``KVORUM_DIR`` is an empty directory, and etcdctl's variables are not set."""
+    """Point ``KVORUM_DIR`` at an empty directory, and unset etcdctl's environment variables."""
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("KVORUM_DIR", str(tmp_path))

@@ -1,6 +1,7 @@
 """Static type checks for `kvorum.embed`, run by `make check`.
 
-Unused ignore comments are errors, so the check fails if one of these mistakes goes undetected.
+Each deliberate mistake below has a ``type: ignore`` comment. If the type checker misses a mistake,
+it reports that comment as unused, and the check fails.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Test an embedded member when it fails, or when its application forks, exits or patches Python."""
+"""Test what happens when an embedded member fails, and when the host application forks, exits or
+monkey-patches Python."""
 
 from __future__ import annotations
 
@@ -252,7 +253,8 @@ def test_deleting_data_dir_stops_member(tmp_path: Path) -> None:
 @pytest.mark.parametrize("files", ["snap/*.mdb", "wal/*.wal"])
 def test_stop_reports_deleted_files(tmp_path: Path, files: str) -> None:
     with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
-        # Replacing the file must not count as deletion.
+        # Defragmentation replaces the database file. The member must not mistake that for a
+        # deletion.
         db.cluster.defragment(db.cluster.members()[0].id)
     member = embed.start(**make_settings(tmp_path))
     for path in tmp_path.glob(f"data/member/{files}"):

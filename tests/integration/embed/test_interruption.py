@@ -1,7 +1,8 @@
-"""Inject an exception, signal, cancellation or fork at each line of a member's lifecycle, and check
-that its port, files and threads are released.
+"""Inject an exception, signal, cancellation or fork at each line of code that starts or stops a
+member. Check that the member's port, files and threads are released.
 
-Each line needs a new member, so only a sample runs by default. ``--long`` runs all of them.
+Testing a line requires starting a new member, so only a sample of the lines is tested by default.
+Use ``--long`` to test all of them.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class InjectedError(Exception):
     """An error that the test raises deliberately."""
 
 
-class MemberResources:
+class MemberDirectoryAndPort:
     """The data directory and port that a test's members reuse."""
 
     def __init__(self, directory: Path) -> None:
@@ -78,7 +79,7 @@ class MemberResources:
             self.last_revision = db.put("key", "")
 
     def list_open_files(self, pid: int) -> list[str]:
-        """Return the member's files that a process has open."""
+        """Return which of the member's files are open in process `pid`."""
         targets = []
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
@@ -92,14 +93,14 @@ class MemberResources:
 
 
 @pytest.fixture
-def resources(tmp_path: Path) -> Iterator[MemberResources]:
+def resources(tmp_path: Path) -> Iterator[MemberDirectoryAndPort]:
     """Provide the resources, then check for lost writes and for leaked threads and descriptors."""
-    resources = MemberResources(tmp_path)
+    resources = MemberDirectoryAndPort(tmp_path)
     # Warm up, so that one-time work such as imports is not traced.
     run_member_in_with_block(resources)
     gc.collect()
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
-    gc.freeze()  # so that collections do not have to scan all of pytest
+    gc.freeze()  # so that the garbage collector skips pytest's objects
     try:
         yield resources
         with embed.run(**resources.settings) as running, Client(running.client_url) as db:
@@ -118,22 +119,22 @@ def resources(tmp_path: Path) -> Iterator[MemberResources]:
 
 @pytest.fixture
 def sampler(request: pytest.FixtureRequest) -> Callable[[Sequence[T]], Sequence[T]]:
-    """Return a function that picks the steps to try."""
+    """Return a function that selects which injection points to test."""
     if request.config.getoption("--long"):
         return lambda steps: steps
     return lambda steps: steps[len(steps) // SAMPLE_SIZE // 2 :: max(1, len(steps) // SAMPLE_SIZE)]
 
 
 StepSampler = Callable[[Sequence[Any]], Sequence[Any]]
-Scenario = Callable[[MemberResources], None]
+Scenario = Callable[[MemberDirectoryAndPort], None]
 
 
-def run_member_in_with_block(resources: MemberResources) -> None:
+def run_member_in_with_block(resources: MemberDirectoryAndPort) -> None:
     with embed.run(**resources.settings) as running:
         resources.put_key(running.client_url)
 
 
-def run_member_with_start_stop(resources: MemberResources) -> None:
+def run_member_with_start_stop(resources: MemberDirectoryAndPort) -> None:
     running = embed.start(**resources.settings)
     try:
         resources.put_key(running.client_url)
@@ -141,7 +142,7 @@ def run_member_with_start_stop(resources: MemberResources) -> None:
         running.stop()
 
 
-async def run_member_on_event_loop(resources: MemberResources) -> None:
+async def run_member_on_event_loop(resources: MemberDirectoryAndPort) -> None:
     async with embed.Member(embed.config(**resources.settings)):
         await asyncio.sleep(0)
 
@@ -168,7 +169,7 @@ def trace_lines(on_line: Callable[[SourceLine], object], *, this_thread: bool) -
 
 
 def collect_executed_lines(
-    resources: MemberResources, scenario: Scenario, *, this_thread: bool
+    resources: MemberDirectoryAndPort, scenario: Scenario, *, this_thread: bool
 ) -> list[SourceLine]:
     seen: dict[SourceLine, None] = {}
     with trace_lines(seen.setdefault, this_thread=this_thread):
@@ -195,9 +196,10 @@ def raise_error(error: type[BaseException]) -> None:
 
 
 def interrupt_twice(calls: int) -> None:
-    """Raise KeyboardInterrupt now, and again after `calls` function calls.
+    """Raise KeyboardInterrupt now, and again after the number of function calls given by `calls`.
 
-    Python disables a trace function that raises, so a profile hook raises the second interrupt.
+    Python disables a trace function once it has raised an exception, so the second interrupt comes
+    from a profile hook instead.
     """
     entered = count(1)
 
@@ -217,7 +219,7 @@ def interrupt_twice(calls: int) -> None:
 
 @pytest.mark.parametrize("scenario", [run_member_in_with_block, run_member_with_start_stop])
 def test_ctrl_c_at_any_caller_line_releases_resources(
-    resources: MemberResources, scenario: Scenario, sampler: StepSampler
+    resources: MemberDirectoryAndPort, scenario: Scenario, sampler: StepSampler
 ) -> None:
     steps = [
         (line, calls)
@@ -225,7 +227,8 @@ def test_ctrl_c_at_any_caller_line_releases_resources(
         for line in collect_executed_lines(resources, scenario, this_thread=True)
     ]
     for line, calls in sampler([step for step in steps if not is_bare_try(step[0])]):
-        # Some lines run only if the other thread is slow.
+        # The interrupt is not always raised, because some lines run only if the member's thread is
+        # slow.
         with suppress(KeyboardInterrupt):
             try:
                 with trace_lines(
@@ -248,9 +251,10 @@ def is_bare_try(line: SourceLine) -> bool:
 
 @pytest.mark.parametrize("times", [1, 2])
 def test_ctrl_c_at_any_member_line_releases_resources(
-    resources: MemberResources, times: int, sampler: StepSampler
+    resources: MemberDirectoryAndPort, times: int, sampler: StepSampler
 ) -> None:
-    """Send real signals, pausing the member's thread until the caller has received each one."""
+    """Send real signals. After each one, the member's thread waits until the calling thread has
+    received it."""
     received, finished = threading.Semaphore(0), threading.Event()
     is_inside = False
 
@@ -266,7 +270,7 @@ def test_ctrl_c_at_any_member_line_releases_resources(
             time.sleep(0.002)  # the previous test covers back-to-back interrupts
         finished.set()
 
-    def start_and_stop(resources: MemberResources) -> None:
+    def start_and_stop(resources: MemberDirectoryAndPort) -> None:
         with embed.run(**resources.settings):
             pass
 
@@ -292,7 +296,7 @@ def test_ctrl_c_at_any_member_line_releases_resources(
 
 
 def test_error_at_any_startup_line_releases_resources(
-    resources: MemberResources, sampler: StepSampler
+    resources: MemberDirectoryAndPort, sampler: StepSampler
 ) -> None:
     steps = [
         line
@@ -313,7 +317,10 @@ def test_error_at_any_startup_line_releases_resources(
 
 
 def call_after_iterations(iterations: int, action: Callable[[], object], times: int = 1) -> None:
-    """Skip `iterations` event loop iterations, then call `action` in each of the next `times`."""
+    """Call `action` once per event loop iteration, after an initial delay.
+
+    `iterations` is the number of iterations to skip, and `times` is the number of calls to make.
+    """
     if iterations <= 0:
         action()
     if iterations + times > 1:
@@ -321,9 +328,12 @@ def call_after_iterations(iterations: int, action: Callable[[], object], times: 
 
 
 def run_with_action_at_line(
-    resources: MemberResources, line: SourceLine, action: Callable[[asyncio.Task[Any]], object]
+    resources: MemberDirectoryAndPort,
+    line: SourceLine,
+    action: Callable[[asyncio.Task[Any]], object],
 ) -> None:
-    """Run a member on this thread's event loop, and call `action` with the main task at `line`."""
+    """Run a member on this thread's event loop. When execution reaches `line`, pass the main task
+    to `action`."""
     tasks = []
 
     async def main() -> None:
@@ -339,7 +349,7 @@ def run_with_action_at_line(
         asyncio.run(main())
 
 
-def collect_async_lines(resources: MemberResources) -> list[SourceLine]:
+def collect_async_lines(resources: MemberDirectoryAndPort) -> list[SourceLine]:
     return collect_executed_lines(
         resources,
         lambda resources: asyncio.run(run_member_on_event_loop(resources)),
@@ -349,7 +359,7 @@ def collect_async_lines(resources: MemberResources) -> list[SourceLine]:
 
 @pytest.mark.parametrize("times", [1, 1000])
 def test_cancellation_at_any_line_releases_resources(
-    resources: MemberResources, times: int, sampler: StepSampler
+    resources: MemberDirectoryAndPort, times: int, sampler: StepSampler
 ) -> None:
     for line in sampler(collect_async_lines(resources)):
         with suppress(asyncio.CancelledError):
@@ -360,7 +370,7 @@ def test_cancellation_at_any_line_releases_resources(
 
 
 def test_loop_shutdown_at_any_line_releases_resources(
-    resources: MemberResources, sampler: StepSampler
+    resources: MemberDirectoryAndPort, sampler: StepSampler
 ) -> None:
     """Simulate the effect of a second Ctrl-C on `asyncio.run`."""
     for line in sampler(collect_async_lines(resources)):
@@ -375,9 +385,10 @@ def test_loop_shutdown_at_any_line_releases_resources(
 
 @pytest.mark.parametrize("this_thread", [True, False], ids=["caller", "member"])
 def test_fork_at_any_line_leaks_nothing_to_child(
-    resources: MemberResources, this_thread: bool, sampler: StepSampler
+    resources: MemberDirectoryAndPort, this_thread: bool, sampler: StepSampler
 ) -> None:
-    """Another thread forks, and its child outlives the member."""
+    """Fork from another thread, and keep the child process alive until after the member has
+    stopped."""
     children: list[int] = []
     fork_threads: list[threading.Thread] = []
 

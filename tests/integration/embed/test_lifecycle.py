@@ -98,7 +98,8 @@ async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None
         async with run_member_with_config(config) as (member, client):
             data = index.read_bytes()
             assert b"key" + bytes(6) in data
-            # Startup would verify an index this small, so corrupt it while the member is running.
+            # An index this small is verified at startup, which would detect the corruption too
+            # early. Corrupt it while the member is running instead.
             with index.open("r+b") as file:
                 file.write(data.replace(b"key" + bytes(6), b"key" + bytes(5) + b"\1"))
             assert (await client.expect_error(rpc, key=b"key"))[0] is not Code.OK
@@ -106,12 +107,13 @@ async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None
             assert isinstance(failure, CorruptIndexFileError)
             assert not index.exists()
         async with run_member_with_config(config) as (_, client):
-            # The failed put reached the WAL, so the restart has applied it.
+            # The put failed, but it had already been written to the WAL, so it was applied during
+            # the restart.
             assert (await client.call(RANGE, key=b"key")).kvs[0].version == version
 
 
 async def commit_and_wait_for_snapshot(member: Member) -> None:
-    """Commit the database and wait until the snapshot that this triggers is durable."""
+    """Commit the database, which triggers a snapshot, and wait until that snapshot is durable."""
     server, loop = member.server, asyncio.get_running_loop()
     await server.state.backend.commit()
     async with asyncio.timeout(10):
@@ -261,7 +263,10 @@ async def test_stop_drains_in_flight_requests(tmp_path: Path) -> None:
 
 
 async def assert_start_fails(config: ServerConfig, error_type: type[Exception]) -> str:
-    """Return the startup error message. Start twice, to check that nothing was left open."""
+    """Check that startup fails, and return the error message.
+
+    Startup is attempted twice, to check that the first attempt left nothing open.
+    """
     messages = []
     for _ in range(2):
         with pytest.raises(error_type) as caught:
@@ -304,8 +309,9 @@ async def test_start_fails_if_data_dir_is_locked(tmp_path: Path) -> None:
 
 @async_test
 async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
-    """The bad record is only found after the WAL and database are open, while the server is being
-    built. The WAL has all the entries needed to rebuild the database."""
+    """The member finds the corrupt record late in startup, after it has opened the WAL and the
+    database. It can still recover, because the WAL has all the entries needed to rebuild the
+    database."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
@@ -323,7 +329,8 @@ async def test_start_fails_if_entry_cannot_be_replayed(
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
-        # Discard later writes.
+        # Keep later writes out of the database, so that the next start has to replay them from the
+        # WAL.
         monkeypatch.setattr(member.server.state.backend, "take_pending_writes", list)
         await client.put(b"replayed")
 
@@ -475,8 +482,11 @@ async def test_exception_in_peer_handler_does_not_stop_member(
 async def test_snapshot_never_gets_ahead_of_committed_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Defragmentation reports a new file size while the next commit is in progress. That must not
-    trigger a snapshot, because startup rejects a database that is behind the snapshot."""
+    """Simulate defragmentation reporting a new file size while a commit is in progress.
+
+    The report must not trigger a snapshot. The snapshot would be ahead of the database on disk, and
+    a member refuses to start in that state.
+    """
     async with run_embedded_member(tmp_path, backend_batch_interval=60.0) as (member, client):
         server, backend = member.server, member.server.state.backend
         seen: list[Index] = []

@@ -1,4 +1,5 @@
-"""Test `embed.run` in a synchronous script, `embed.Cluster`, and forwarding to Python logging."""
+"""Tests for `embed.Cluster`, for using `embed.run` in a synchronous script, and for forwarding a
+member's log to Python's logging module."""
 
 from __future__ import annotations
 

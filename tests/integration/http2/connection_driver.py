@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 import hpack
 
 from kvorum.http2.core import frames
-from kvorum.http2.core.call_deadlines import DeadlineQueue
+from kvorum.http2.core.call_deadlines import CallDeadlineQueue
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server.call import ServerCall
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import HttpRequest, ResponseWriter
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.http2.server.server_context import SharedServerContext
 
 HANDSHAKE_FRAME_COUNT = 3  # the server starts with SETTINGS, WINDOW_UPDATE and a SETTINGS ACK
@@ -132,7 +132,7 @@ class FrameParser:
         return merged
 
 
-class Http2Driver:
+class InMemoryHttp2Client:
     """Acts as the client of an in-memory HTTP/2 server connection. `now` is the simulated time."""
 
     def __init__(
@@ -150,7 +150,7 @@ class Http2Driver:
         self.wake_count = 0
         self.reported_errors: list[BaseException] = []
         self.timer_deadlines: list[float] = []
-        self.deadlines = DeadlineQueue(self.timer_deadlines.append)
+        self.deadlines = CallDeadlineQueue(self.timer_deadlines.append)
         service = SharedServerContext(
             methods if methods is not None else self.create_default_methods(),
             self.deadlines,
@@ -158,7 +158,7 @@ class Http2Driver:
             report=lambda _, error: self.reported_errors.append(error),
         )
         self.limits = limits or Limits()
-        account = MemoryAccount(budget or MemoryBudget())
+        account = ConnectionMemoryAccount(budget or MemoryBudget())
         self.conn = ServerConnection(service, self.limits, self._on_wake, self.now, account=account)
         self.encoder = hpack.Encoder()
         self.parser = FrameParser()

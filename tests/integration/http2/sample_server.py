@@ -20,13 +20,13 @@ from kvorum.http2.server import (
 from kvorum.net.acceptor_interface import ProtocolFactoryWrapper
 
 
-class SampleServer:
+class SampleServerHandlers:
     """A test server's gRPC and HTTP handlers, and a record of what they received.
 
-    ``Now`` echoes immediately, and ``Later`` in the next event loop iteration.
-    ``Hold`` leaves its calls pending. ``Echo`` streams each message back. ``Count`` streams
-    the requested number of messages, respecting backpressure. ``Sum`` adds up a stream of numbers.
-    ``Fail`` returns an error.
+    ``Now`` echoes the request immediately, and ``Later`` echoes it in the next event loop
+    iteration. ``Hold`` leaves its calls pending. ``Echo`` streams each message back. ``Count``
+    streams the requested number of messages, respecting backpressure. ``Sum`` adds up a stream of
+    numbers. ``Fail`` returns an error.
     """
 
     def __init__(self) -> None:
@@ -136,9 +136,9 @@ async def run_sample_server(
     *,
     sock: socket.socket | None = None,
     accept: ProtocolFactoryWrapper | None = None,
-) -> AsyncIterator[SampleServer]:
-    """Start a `SampleServer`, and close it on exit."""
-    sample = SampleServer()
+) -> AsyncIterator[SampleServerHandlers]:
+    """Start a `SampleServerHandlers`, and close it on exit."""
+    sample = SampleServerHandlers()
     sample.server = GrpcServer(
         sample.methods,
         sample.handle_http,

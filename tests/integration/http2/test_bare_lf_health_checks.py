@@ -1,5 +1,7 @@
-"""Tests for which requests with bare LF line endings, as sent by shell scripts, Kvorum and etcd
-accept."""
+"""Test how Kvorum and etcd handle HTTP requests whose lines end in LF instead of CRLF.
+
+Shell scripts often send health checks in this form.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.member_process import MemberFactory
-from tests.integration.http2.test_http_requests import Http1Driver
+from tests.integration.http2.test_http_requests import InMemoryHttp1Client
 
 GET_HEALTH = b"GET /health HTTP/1.1"
 REQUEST_CASES = {
@@ -26,7 +28,8 @@ REQUEST_CASES = {
     "a single check": (b"GET /livez/serializable_read HTTP/1.1\nHost: x\n\n", 200, 200),
     "readiness": (b"GET /readyz HTTP/1.1\nHost: x\n\n", 200, 200),
     "metrics": (b"GET /metrics HTTP/1.1\nHost: x\n\n", 200, 200),
-    # Kvorum rejects anything that is not a health check or could smuggle a second request.
+    # Kvorum accepts bare LF only in health checks, and only if it cannot be used to smuggle a
+    # second request.
     "another path": (b"GET /version HTTP/1.1\nHost: x\n\n", 400, 200),
     "a path with the same prefix": (b"GET /healthy HTTP/1.1\nHost: x\n\n", 400, 404),
     "another method": (b"POST /health HTTP/1.1\nHost: x\n\n", 400, 405),
@@ -43,7 +46,7 @@ REQUEST_CASES = {
 @pytest.mark.parametrize("read_size", [1, 30, 10_000])
 def test_bare_lf_is_accepted_only_in_simple_health_checks(case: str, read_size: int) -> None:
     raw, status, _ = REQUEST_CASES[case]
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     response = "".join(
         driver.send(raw[offset : offset + read_size]) for offset in range(0, len(raw), read_size)
     )
@@ -52,7 +55,7 @@ def test_bare_lf_is_accepted_only_in_simple_health_checks(case: str, read_size: 
 
 
 def test_connection_closes_after_bare_lf_request() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     next_request = b"GET /late HTTP/1.1\r\nHost: x\r\n\r\n"
     response = driver.send(GET_HEALTH + b"\nHost: x\n\n" + next_request)
     assert "\r\nconnection: close\r\n" in response
@@ -62,7 +65,7 @@ def test_connection_closes_after_bare_lf_request() -> None:
 
 
 def test_bare_lf_is_accepted_only_in_first_request() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     assert driver.send(GET_HEALTH + b"\r\nHost: x\r\n\r\n").startswith("HTTP/1.1 200 ")
     assert driver.send(GET_HEALTH + b"\nHost: x\n\n").startswith("HTTP/1.1 400 ")
 
@@ -70,7 +73,7 @@ def test_bare_lf_is_accepted_only_in_first_request() -> None:
 def test_half_closed_client_gets_response() -> None:
     """``nc`` half-closes the connection when its input ends, possibly before the health check
     finishes."""
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.conn.receive(b"GET /health HTTP/1.0\n\n", driver.now)
     assert driver.conn.on_eof()
     assert driver.flush().startswith("HTTP/1.1 200 ")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.http2.core.call_deadlines import DeadlineQueue
+from kvorum.http2.core.call_deadlines import CallDeadlineQueue
 
 
 class FakeCall:
@@ -24,7 +24,7 @@ def test_calls_expire_within_tolerance_and_never_early(
     calls: list[tuple[float, float]], start: float
 ) -> None:
     timer_deadlines: list[float] = []
-    deadlines = DeadlineQueue(timer_deadlines.append)
+    deadlines = CallDeadlineQueue(timer_deadlines.append)
     pending = []
     for delay, timeout in calls:
         call = FakeCall()
@@ -41,7 +41,7 @@ def test_calls_expire_within_tolerance_and_never_early(
 
 
 def test_number_of_slots_is_limited_for_any_timeouts() -> None:
-    deadlines = DeadlineQueue(lambda when: None)
+    deadlines = CallDeadlineQueue(lambda when: None)
     now = 1000.0
     for step in range(50_000):
         now += 0.02
@@ -57,7 +57,7 @@ def test_number_of_slots_is_limited_for_any_timeouts() -> None:
 
 def test_timer_is_rescheduled_only_for_earlier_deadline() -> None:
     timer_deadlines: list[float] = []
-    deadlines = DeadlineQueue(timer_deadlines.append)
+    deadlines = CallDeadlineQueue(timer_deadlines.append)
     assert deadlines.next_due is None
     for timeout in (5.0, 6.0, 5.0, 1.0, 2.0, 0.5):
         call = FakeCall()

@@ -16,21 +16,21 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server import server as server_module
 from kvorum.http2.server.call import CALL_MEMORY_BYTES
 from kvorum.http2.server.connection import ServerConnection
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.member.server.consensus.proposer import NULL_CALLER, Proposer
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_grpc_client import GrpcChannel
 from tests.harness.async_runner import async_test, poll_until, run_async
 from tests.integration.http2.connection_driver import (
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_response,
 )
 from tests.integration.http2.sample_server import run_sample_server
 from tests.integration.http2.test_http_requests import (
     HOST_HEADER,
-    Http1Driver,
+    InMemoryHttp1Client,
     expected_ok_response,
 )
 
@@ -38,7 +38,7 @@ LIMITS = Limits()
 NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
-class SingleStepHttp2Driver(Http2Driver):
+class SingleStepHttp2Client(InMemoryHttp2Client):
     """A driver whose server has time for only one call per event loop iteration."""
 
     def send(self, data: bytes) -> list[str]:
@@ -54,7 +54,7 @@ class SingleStepHttp2Driver(Http2Driver):
 
 
 def test_requests_wait_for_next_iteration() -> None:
-    driver = SingleStepHttp2Driver()
+    driver = SingleStepHttp2Client()
     assert driver.send(b"".join(map(driver.build_request, (1, 3, 5)))) == expected_response(
         1, b"hello"
     )
@@ -66,7 +66,7 @@ def test_requests_wait_for_next_iteration() -> None:
 @pytest.mark.parametrize("separate_frames", [False, True])
 def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> None:
     """Each iteration delivers one message, whether or not the messages share a frame."""
-    driver = SingleStepHttp2Driver()
+    driver = SingleStepHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.run_iteration() if driver.conn.has_pending_input else None
     messages = [encode_grpc_message(b"%d" % number) for number in range(3)]
@@ -89,7 +89,7 @@ def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> No
 
 def test_resumed_stream_wakes_connection() -> None:
     """A stream can resume at any time, even after the connection has used up its time slice."""
-    driver = SingleStepHttp2Driver()
+    driver = SingleStepHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
     driver.send(driver.build_data(1, encode_grpc_message(b"a") + encode_grpc_message(b"b")))
@@ -105,7 +105,7 @@ def test_resumed_stream_wakes_connection() -> None:
 
 
 def test_protocol_error_is_handled_after_earlier_requests() -> None:
-    driver = SingleStepHttp2Driver()
+    driver = SingleStepHttp2Client()
     raw = (
         driver.build_request(1)
         + frames.encode_frame(frames.DATA, 0, 0, b"")
@@ -118,7 +118,7 @@ def test_protocol_error_is_handled_after_earlier_requests() -> None:
 
 def test_queued_input_does_not_trigger_timeouts() -> None:
     limits = Limits(keepalive_interval=60.0, keepalive_timeout=20.0)
-    driver = SingleStepHttp2Driver(limits=limits)
+    driver = SingleStepHttp2Client(limits=limits)
     driver.send(b"".join(map(driver.build_request, (1, 3, 5)))[:-3])
     assert driver.advance_clock(limits.header_timeout + 1) == []
     assert driver.advance_clock(100) == []  # no ping either, since its ACK would not be read
@@ -132,7 +132,7 @@ def test_queued_input_does_not_trigger_timeouts() -> None:
 
 
 def test_deadline_starts_when_request_arrives() -> None:
-    driver = SingleStepHttp2Driver()
+    driver = SingleStepHttp2Client()
     first = driver.build_request(1)
     timed = driver.build_headers(3, HOLD_PATH, ("grpc-timeout", "10S")) + driver.build_data(
         3, encode_grpc_message(b""), end=True
@@ -151,7 +151,7 @@ LOW_IN_FLIGHT_LIMITS = Limits(
 
 
 def test_in_flight_limit_pauses_requests_until_responses_are_sent() -> None:
-    driver = Http2Driver(limits=LOW_IN_FLIGHT_LIMITS)
+    driver = InMemoryHttp2Client(limits=LOW_IN_FLIGHT_LIMITS)
     raw = b"".join(driver.build_request(sid, b"", path=HOLD_PATH) for sid in range(1, 11, 2))
     driver.send(raw + driver.build_request(11))
     assert len(driver.calls) == 3  # the limit was not yet exceeded when the third call started
@@ -174,7 +174,7 @@ def test_in_flight_limit_pauses_requests_until_responses_are_sent() -> None:
 
 @pytest.mark.parametrize("cause", ["reset", "deadline", "lost"])
 def test_canceled_calls_do_not_count_as_in_flight(cause: str) -> None:
-    driver = Http2Driver(limits=LOW_IN_FLIGHT_LIMITS)
+    driver = InMemoryHttp2Client(limits=LOW_IN_FLIGHT_LIMITS)
     driver.send(
         driver.build_headers(1, HOLD_PATH, ("grpc-timeout", "1S"))
         + driver.build_data(1, encode_grpc_message(b""), end=True)
@@ -194,7 +194,7 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
         RequestIdGenerator(MemberID(1), 0), max_request_bytes=1000, clock=lambda: 0.0
     )
     method = GrpcMethod(lambda call, _: proposer.propose("put", pb.PutRequest(key=b"k"), call))
-    driver = Http2Driver({"/t.S/Put": method}, LOW_IN_FLIGHT_LIMITS)
+    driver = InMemoryHttp2Client({"/t.S/Put": method}, LOW_IN_FLIGHT_LIMITS)
     sids = range(1, 21, 2)
     driver.send(
         b"".join(
@@ -205,7 +205,7 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
     assert driver.conn.should_pause_reading
     wake_count = driver.wake_count
     for proposal in proposer.pending.values():
-        proposal.caller = NULL_CALLER  # the slow request log also replaces callers
+        proposal.caller = NULL_CALLER  # logging slow requests also replaces the caller
     proposer.pop_pending(next(iter(proposer.pending)))
     assert (driver.conn.should_pause_reading, driver.wake_count) == (False, wake_count + 1)
     driver.conn.on_connection_lost()
@@ -215,9 +215,9 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
 
 
 def test_calls_waiting_for_other_clients_do_not_block_connection() -> None:
-    """Calls that wait for a lock must not prevent the client from releasing a lock that it
-    holds."""
-    driver = Http2Driver(
+    """A client must be able to release one lock while its other calls are waiting to acquire
+    locks."""
+    driver = InMemoryHttp2Client(
         {"/t.S/Lock": GrpcMethod(lambda call, message: call.exclude_from_inflight())},
         LOW_IN_FLIGHT_LIMITS,
     )
@@ -229,10 +229,14 @@ def test_calls_waiting_for_other_clients_do_not_block_connection() -> None:
 
 
 def test_each_connection_gets_minimum_share_under_congestion() -> None:
-    budget = MemoryBudget(40 * CALL_MEMORY_BYTES)  # congested by more than ten calls
-    driver = Http2Driver(budget=budget)
+    budget = MemoryBudget(40 * CALL_MEMORY_BYTES)  # congested once there are over ten calls
+    driver = InMemoryHttp2Client(budget=budget)
     other = ServerConnection(
-        driver.conn.context, driver.limits, lambda: None, driver.now, account=MemoryAccount(budget)
+        driver.conn.context,
+        driver.limits,
+        lambda: None,
+        driver.now,
+        account=ConnectionMemoryAccount(budget),
     )
     sids = range(1, 201, 2)
     requests = b"".join(driver.build_request(sid, b"", path=HOLD_PATH) for sid in sids)
@@ -240,7 +244,7 @@ def test_each_connection_gets_minimum_share_under_congestion() -> None:
     assert len(driver.calls) == LIMITS.congested_inflight_bytes // CALL_OVERHEAD_BYTES + 1
     assert driver.conn.should_pause_reading
     driver.calls.clear()
-    client = Http2Driver(handshake=False)
+    client = InMemoryHttp2Client(handshake=False)
     other.receive(frames.PREFACE + frames.encode_settings({}), driver.now)
     other.receive(
         b"".join(client.build_request(sid, b"", path=HOLD_PATH) for sid in sids), driver.now
@@ -254,14 +258,14 @@ GET_REQUEST = b"GET /a HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
 REQUEST_COUNT = 1000
 
 
-class SingleStepHttp1Driver(Http1Driver):
+class SingleStepHttp1Client(InMemoryHttp1Client):
     def send(self, data: bytes) -> str:
         self.conn.receive(data, self.now, 0.0)
         return self.flush()
 
 
 def test_pipelined_requests_are_spread_over_iterations() -> None:
-    driver = SingleStepHttp1Driver()
+    driver = SingleStepHttp1Client()
     responses = driver.send(GET_REQUEST * REQUEST_COUNT)
     assert 0 < len(driver.requests) < REQUEST_COUNT // 3
     iterations = 1
@@ -274,7 +278,7 @@ def test_pipelined_requests_are_spread_over_iterations() -> None:
 
 @pytest.mark.parametrize("close_mode", ["half-closed", "drained"])
 def test_received_requests_get_responses_before_close(close_mode: str) -> None:
-    driver = SingleStepHttp1Driver()
+    driver = SingleStepHttp1Client()
     responses = driver.send(GET_REQUEST * REQUEST_COUNT)
     if close_mode == "drained":
         driver.conn.drain(driver.now)
@@ -290,7 +294,7 @@ def test_received_requests_get_responses_before_close(close_mode: str) -> None:
 
 
 def test_requests_behind_slow_request_are_not_read_ahead() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(GET_REQUEST.replace(b"/a", b"/keep") + GET_REQUEST * REQUEST_COUNT)
     assert driver.conn.has_pending_input
     assert driver.conn.should_pause_reading
@@ -303,7 +307,7 @@ def test_requests_behind_slow_request_are_not_read_ahead() -> None:
 
 
 def test_input_after_rejected_request_is_dropped() -> None:
-    driver = SingleStepHttp1Driver()
+    driver = SingleStepHttp1Client()
     assert driver.send(b"NONSENSE\r\n\r\n" + GET_REQUEST * REQUEST_COUNT).startswith("HTTP/1.1 400")
     assert not driver.conn.has_pending_input
 
@@ -322,7 +326,7 @@ async def test_flooding_client_does_not_starve_others() -> None:
 
     async with run_sample_server(Limits(time_slice_seconds=0.0)) as sample:
         sample.methods["/t.S/Note"] = GrpcMethod(record_and_reply)
-        client = Http2Driver(handshake=False)
+        client = InMemoryHttp2Client(handshake=False)
         reader, writer = await asyncio.open_connection("127.0.0.1", sample.port)
         raw = [
             client.build_request(sid, b"flood", "/t.S/Note") for sid in range(1, 2 * flood_size, 2)
@@ -374,11 +378,12 @@ def test_resumed_stream_receives_all_buffered_messages() -> None:
 async def test_queued_requests_are_dropped_when_client_disconnects(
     wait_for_first_call: bool,
 ) -> None:
-    """The client disconnects either before it is accepted, or while its requests are queued."""
+    """The client disconnects either before the server accepts the connection, or while its requests
+    are queued."""
     handled: list[bytes] = []
     async with run_sample_server(Limits(time_slice_seconds=0.0)) as sample:
         sample.methods["/t.S/Note"] = GrpcMethod(lambda call, message: handled.append(message))
-        client = Http2Driver(handshake=False)
+        client = InMemoryHttp2Client(handshake=False)
         raw = [client.build_request(sid, b"", "/t.S/Note") for sid in range(1, 1000, 2)]
         with socket.create_connection(("127.0.0.1", sample.port)) as sock:
             sock.sendall(frames.PREFACE + frames.encode_settings({}) + b"".join(raw))
@@ -408,7 +413,8 @@ async def test_iteration_time_is_limited_with_many_connections(
 ) -> None:
     """Each call takes one simulated second, and a connection's time slice is two seconds.
 
-    Per iteration, new input gets 60 seconds in total, and queued input gets 6.
+    In each event loop iteration, the server may spend a total of 60 seconds on new input and 6
+    seconds on queued input.
     """
     call_iterations: list[int] = []  # the iteration in which each call ran
     monkeypatch.setattr(server_module, "perf_counter", lambda: float(len(call_iterations)) + 1)
@@ -416,7 +422,7 @@ async def test_iteration_time_is_limited_with_many_connections(
         sample.methods["/t.S/Note"] = GrpcMethod(
             lambda call, _: call_iterations.append(sample.server.iteration)
         )
-        client = Http2Driver(handshake=False)
+        client = InMemoryHttp2Client(handshake=False)
         raw = [client.build_request(sid, b"", "/t.S/Note") for sid in range(1, 20, 2)]
         socks = [socket.create_connection(("127.0.0.1", sample.port)) for _ in range(100)]
         await poll_until(lambda: len(sample.server.connections) == len(socks))

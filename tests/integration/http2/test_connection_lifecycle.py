@@ -5,7 +5,11 @@ from __future__ import annotations
 from kvorum.http2.core import frames
 from kvorum.http2.core.frames import SettingsParameter
 from kvorum.http2.core.limits import Limits
-from tests.integration.http2.connection_driver import Http2Driver, expected_error, expected_response
+from tests.integration.http2.connection_driver import (
+    InMemoryHttp2Client,
+    expected_error,
+    expected_response,
+)
 
 NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
@@ -15,14 +19,14 @@ PONG = "PING 0 ACK 3132333435363738"
 
 
 def test_pings_are_acknowledged() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.send(PING) == [PONG]
 
 
 def test_repeated_pings_without_calls_close_connection() -> None:
-    """As in grpc-go, even one ping per minute is a strike without a call, and three strikes
-    disconnect."""
-    driver = Http2Driver()
+    """While no call is active, repeated pings count as violations ("strikes"), even if they are a
+    minute apart. As in grpc-go, the server closes the connection after three strikes."""
+    driver = InMemoryHttp2Client()
     for _ in range(3):
         assert driver.send(PING) == [PONG]
         driver.now += 60
@@ -31,7 +35,7 @@ def test_repeated_pings_without_calls_close_connection() -> None:
 
 
 def test_pings_during_call_are_allowed_every_five_seconds() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     for _ in range(20):
         assert driver.send(PING) == [PONG]
@@ -45,8 +49,9 @@ def test_pings_during_call_are_allowed_every_five_seconds() -> None:
 
 
 def test_responses_reset_ping_strikes() -> None:
-    """Clients estimate bandwidth with a ping after each burst of data, which is not abuse."""
-    driver = Http2Driver()
+    """Clients send a ping after each burst of data to estimate the bandwidth. The server must not
+    treat these pings as abuse."""
+    driver = InMemoryHttp2Client()
     for sid in range(1, 2001, 2):
         assert driver.send(driver.build_request(sid) + PING) == [
             *expected_response(sid, b"hello"),
@@ -57,14 +62,14 @@ def test_responses_reset_ping_strikes() -> None:
 
 
 def test_pings_without_calls_can_be_permitted() -> None:
-    driver = Http2Driver(limits=Limits(permit_without_stream=True))
+    driver = InMemoryHttp2Client(limits=Limits(permit_without_stream=True))
     for _ in range(20):
         assert driver.send(PING) == [PONG]
         driver.now += 5.1
 
 
 def test_server_pings_and_then_disconnects_silent_client() -> None:
-    driver = Http2Driver(limits=Limits(keepalive_interval=60.0, keepalive_timeout=20.0))
+    driver = InMemoryHttp2Client(limits=Limits(keepalive_interval=60.0, keepalive_timeout=20.0))
     driver.advance_clock(30)
     driver.send(driver.build_request(1))
     assert driver.advance_clock(59) == []
@@ -81,7 +86,7 @@ def test_server_pings_and_then_disconnects_silent_client() -> None:
 
 
 def test_draining_lets_calls_finish() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.conn.drain(driver.now)
     driver.conn.drain(driver.now)
@@ -101,7 +106,7 @@ def test_draining_lets_calls_finish() -> None:
 
 
 def test_drain_does_not_wait_for_unresponsive_client() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.conn.drain(driver.now)
     driver.flush()
@@ -110,14 +115,14 @@ def test_drain_does_not_wait_for_unresponsive_client() -> None:
 
 
 def test_idle_connection_is_drained_immediately() -> None:
-    driver = Http2Driver(handshake=False)
+    driver = InMemoryHttp2Client(handshake=False)
     driver.conn.drain(driver.now)
     assert driver.flush()[-1] == "GOAWAY 0 last=0 NO_ERROR"
     assert driver.conn.closed
 
 
 def test_status_exceeding_client_header_limit_resets_stream() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(frames.encode_settings({SettingsParameter.MAX_HEADER_LIST_SIZE: 100}))
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.calls[0].fail(3, "x" * 200)
@@ -125,7 +130,7 @@ def test_status_exceeding_client_header_limit_resets_stream() -> None:
 
 
 def test_long_status_uses_continuation_frames() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.calls[0].fail(3, "x" * 40_000)
     assert driver.flush() == [expected_error(1, 3, "x" * 40_000)]

@@ -13,7 +13,7 @@ from kvorum.http2.core.limits import Limits
 from tests.integration.http2.connection_driver import (
     OK_HEADERS,
     OK_TRAILERS,
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_response,
 )
@@ -28,7 +28,7 @@ def count_data_bytes(lines: list[str], sid: int = 1) -> int:
 
 
 def test_response_waits_for_stream_window() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 1000})) == [
         "SETTINGS 0 ACK"
     ]
@@ -55,7 +55,7 @@ def test_response_waits_for_stream_window() -> None:
 
 
 def test_responses_share_connection_window() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 1_000_000}))
     driver.send(driver.build_request(1, b"x", HOLD_PATH) + driver.build_request(3, b"x", HOLD_PATH))
     for call in driver.calls:
@@ -70,7 +70,7 @@ def test_responses_share_connection_window() -> None:
 
 
 def test_large_response_is_split_at_max_frame_size() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, b"x", HOLD_PATH))
     driver.calls[0].reply(b"y" * 40_000)
     lines = driver.flush()
@@ -82,14 +82,14 @@ def test_large_response_is_split_at_max_frame_size() -> None:
 
 
 def test_full_socket_delays_data_frames() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, b"", STREAM_PATH))
     call = driver.calls[0]
     driver.conn.pause_writing()
     call.send(b"y" * 50_000)
     assert call.backlog == 50_005
     assert driver.flush() == [OK_HEADERS.format(1)]
-    # While the socket is full, window updates are recorded but no data is sent.
+    # While the socket's send buffer is full, window updates are recorded but no data is sent.
     assert driver.send(frames.encode_window_update(0, 1000)) == []
     assert driver.send(driver.build_request(3)) == [OK_HEADERS.format(3)]
     wake_count = driver.wake_count
@@ -103,7 +103,7 @@ def test_full_socket_delays_data_frames() -> None:
 
 
 def test_reset_stream_frees_its_backlog() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 10}))
     driver.send(driver.build_request(1, b"x" * 10_000))
     assert driver.conn.backlog > 0
@@ -113,7 +113,7 @@ def test_reset_stream_frees_its_backlog() -> None:
 
 
 def test_reset_stream_leaves_send_queue() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.conn.pause_writing()
     for sid in (1, 3):
         driver.send(driver.build_request(sid, b"x" * 10_000))
@@ -126,7 +126,7 @@ def test_reset_stream_leaves_send_queue() -> None:
 
 @pytest.mark.parametrize("split_offset", [0, 3], ids=["in one frame", "in two frames"])
 def test_pending_call_does_not_retain_request_message(split_offset: int) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     message = encode_grpc_message(b"request")
     driver.send(driver.build_headers(1, HOLD_PATH))
     if split_offset:
@@ -137,7 +137,7 @@ def test_pending_call_does_not_retain_request_message(split_offset: int) -> None
 
 def test_paused_handler_withholds_window_updates() -> None:
     limits = Limits(stream_window=100_000)
-    driver = Http2Driver(limits=limits)
+    driver = InMemoryHttp2Client(limits=limits)
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
     window = limits.stream_window
@@ -155,7 +155,7 @@ def test_paused_handler_withholds_window_updates() -> None:
 
 
 def test_handler_can_pause_from_message_callback() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     call = driver.calls[0]
     on_message = call.on_message
@@ -177,9 +177,10 @@ def test_handler_can_pause_from_message_callback() -> None:
 
 
 def test_connection_window_is_replenished_immediately() -> None:
-    """A stream that is not read must not starve the others (as in grpc-go)."""
+    """As in grpc-go, a stream whose handler has stopped reading must not starve the other
+    streams."""
     limits = Limits(connection_window=100_000, stream_window=90_000)
-    driver = Http2Driver(limits=limits)
+    driver = InMemoryHttp2Client(limits=limits)
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
     lines = []
@@ -191,7 +192,7 @@ def test_connection_window_is_replenished_immediately() -> None:
 
 
 def test_stream_window_used_by_padding_is_replenished() -> None:
-    driver = Http2Driver(limits=Limits(stream_window=1000))
+    driver = InMemoryHttp2Client(limits=Limits(stream_window=1000))
     driver.send(driver.build_headers(1, STREAM_PATH))
     padded = bytes((200,)) + encode_grpc_message(b"") + bytes(200)
     for _ in range(20):
@@ -200,7 +201,7 @@ def test_stream_window_used_by_padding_is_replenished() -> None:
 
 
 def test_data_for_finished_call_counts_against_connection_window() -> None:
-    driver = Http2Driver(limits=Limits(connection_window=100_000))
+    driver = InMemoryHttp2Client(limits=Limits(connection_window=100_000))
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].fail(Code.INTERNAL, "")
     lines = driver.flush()

@@ -10,12 +10,16 @@ from kvorum.common.errors import Code, EmptyKey
 from kvorum.http2.core import frames
 from kvorum.http2.core.frames import Http2ConnectionError, SettingsParameter
 from kvorum.http2.core.limits import Limits
-from kvorum.http2.server.call import ObservedCall, ServerCall
-from kvorum.http2.server.grpc_method import MAX_CLIENT_VERSIONS, CallCounter, GrpcMethod
+from kvorum.http2.server.call import InstrumentedServerCall, ServerCall
+from kvorum.http2.server.grpc_method import (
+    MAX_CLIENT_VERSIONS,
+    ClientVersionCallCounter,
+    GrpcMethod,
+)
 from tests.integration.http2.connection_driver import (
     OK_HEADERS,
     OK_TRAILERS,
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_error,
     expected_response,
@@ -25,7 +29,7 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
 def test_connection_starts_with_settings_and_window_update() -> None:
-    driver = Http2Driver(handshake=False)
+    driver = InMemoryHttp2Client(handshake=False)
     assert driver.send(frames.PREFACE + frames.encode_settings({})) == [
         "SETTINGS 0 MAX_FRAME_SIZE=16384 INITIAL_WINDOW_SIZE=1048576 MAX_HEADER_LIST_SIZE=65536",
         f"WINDOW_UPDATE 0 +{16 * 1024 * 1024 - 65535}",
@@ -34,7 +38,7 @@ def test_connection_starts_with_settings_and_window_update() -> None:
 
 
 def test_unary_call_returns_headers_data_and_trailers() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.send(driver.build_request(1, b"hello")) == [
         "HEADERS 1 :status=200 content-type=application/grpc",
         "DATA 1 '\\x00\\x00\\x00\\x00\\x05hello'",
@@ -43,7 +47,7 @@ def test_unary_call_returns_headers_data_and_trailers() -> None:
 
 
 def test_deferred_responses_wake_connection_once() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert (
         driver.send(
             driver.build_request(1, path=HOLD_PATH) + driver.build_request(3, path=HOLD_PATH)
@@ -57,7 +61,7 @@ def test_deferred_responses_wake_connection_once() -> None:
 
 
 def test_server_stream_sends_messages_then_trailers() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.send(driver.build_request(1, b"go", STREAM_PATH)) == []
     assert driver.events == ["message b'go'", "end"]
     call = driver.calls[0]
@@ -73,7 +77,7 @@ def test_server_stream_sends_messages_then_trailers() -> None:
 
 
 def test_client_stream_delivers_messages_across_frames() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.send(
         driver.build_data(
@@ -92,7 +96,7 @@ def test_client_stream_delivers_messages_across_frames() -> None:
 
 
 def test_finished_call_ignores_further_handler_output() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     call = driver.calls[0]
     call.fail(5, "no")
@@ -110,7 +114,7 @@ def test_finished_call_ignores_further_handler_output() -> None:
 
 
 def test_canceled_call_notifies_its_handler() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH) + driver.build_request(3, path=HOLD_PATH))
     driver.calls[1].on_cancel = lambda: driver.events.append("unary cancelled")
     assert driver.send(frames.encode_rst_stream(1, 8) + frames.encode_rst_stream(3, 8)) == []
@@ -124,7 +128,7 @@ def test_canceled_call_notifies_its_handler() -> None:
 
 
 def test_lost_connection_cancels_its_calls() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(
         driver.build_headers(1, STREAM_PATH) + driver.build_data(1, encode_grpc_message(b"abc")[:4])
     )
@@ -136,7 +140,7 @@ def test_lost_connection_cancels_its_calls() -> None:
 
 
 def test_connection_error_cancels_calls_but_sends_finished_responses() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_headers(1, STREAM_PATH))
     lines = driver.send(driver.build_request(3) + frames.encode_window_update(0, 0))
     assert lines == [
@@ -148,7 +152,7 @@ def test_connection_error_cancels_calls_but_sends_finished_responses() -> None:
 
 
 def test_calls_fail_when_deadline_expires() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     headers = driver.build_headers(3, HOLD_PATH, ("grpc-timeout", "100m"))
     driver.send(headers + driver.build_data(3, encode_grpc_message(b"x"), end=True))
@@ -170,7 +174,7 @@ def test_calls_fail_when_deadline_expires() -> None:
 
 
 def test_finished_call_is_removed_from_deadline_queue() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     timeout = ("grpc-timeout", "10S")
     for sid in range(1, 201, 2):
         driver.send(
@@ -191,7 +195,7 @@ def test_handler_exception_becomes_grpc_status() -> None:
     def raise_in_stream_handler(call: ServerCall) -> None:
         raise KeyError("secret")
 
-    driver = Http2Driver(
+    driver = InMemoryHttp2Client(
         {
             "/t.S/Now": GrpcMethod(raise_key_error),
             "/t.S/Hold": GrpcMethod(raise_empty_key),
@@ -215,7 +219,7 @@ def test_callback_exception_fails_only_its_own_call(event: str) -> None:
     def raise_key_error(*args: bytes) -> None:
         raise KeyError("secret")
 
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 40_000}))
     driver.send(driver.build_headers(1, STREAM_PATH))
     setattr(driver.calls[0], event, raise_key_error)
@@ -235,7 +239,7 @@ def test_callback_exception_fails_only_its_own_call(event: str) -> None:
 
 
 def test_headers_can_span_several_frames() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     block = driver.encode_header_block()
     lines = driver.send_frame(frames.HEADERS, 0, 1, block[:5])
     lines += driver.send_frame(frames.CONTINUATION, 0, 1, block[5:9])
@@ -247,7 +251,7 @@ def test_headers_can_span_several_frames() -> None:
 
 
 def test_trailers_may_end_a_request() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(
         driver.build_headers(1, STREAM_PATH) + driver.build_data(1, encode_grpc_message(b"x"))
     )
@@ -261,7 +265,7 @@ def test_trailers_may_end_a_request() -> None:
 
 
 def test_server_can_respond_before_client_stream_ends() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(
         driver.build_headers(1, STREAM_PATH) + driver.build_data(1, encode_grpc_message(b"x"))
     )
@@ -271,7 +275,9 @@ def test_server_can_respond_before_client_stream_ends() -> None:
 
 def test_header_cache_size_is_limited() -> None:
     """Send more distinct header blocks than the cache can hold."""
-    driver = Http2Driver({"/t.S/Now": GrpcMethod(lambda call, message: call.reply(message))})
+    driver = InMemoryHttp2Client(
+        {"/t.S/Now": GrpcMethod(lambda call, message: call.reply(message))}
+    )
     for number in range(1100):
         sid = 2 * number + 1
         lines = driver.send(
@@ -283,7 +289,7 @@ def test_header_cache_size_is_limited() -> None:
 
 
 def test_window_smaller_than_frame_disables_fast_path() -> None:
-    driver = Http2Driver(limits=Limits(stream_window=10_000))
+    driver = InMemoryHttp2Client(limits=Limits(stream_window=10_000))
     assert not driver.conn.fast_path_enabled
     assert driver.send(driver.build_request(1)) == expected_response(1, b"hello")
     assert driver.send(
@@ -292,7 +298,7 @@ def test_window_smaller_than_frame_disables_fast_path() -> None:
 
 
 def test_call_exposes_decoded_metadata() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     extra_headers = [
         ("token", "abc"),
         ("x-bin", "AAEC/w"),
@@ -314,7 +320,7 @@ def test_call_exposes_decoded_metadata() -> None:
 
 
 def test_method_counts_calls_messages_and_status_codes() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     for sid in (1, 3):
         driver.send(driver.build_request(sid))
     raw = driver.build_request(5)
@@ -328,7 +334,7 @@ def test_method_counts_calls_messages_and_status_codes() -> None:
 
 
 def test_calls_are_counted_by_client_api_version() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     method = driver.conn.context.methods[NOW_PATH]
     header_sets = [
         (),
@@ -351,7 +357,7 @@ def test_calls_are_counted_by_client_api_version() -> None:
 
 
 def test_method_observer_is_notified_once_when_call_ends() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     ended: list[str] = []
     for path in (NOW_PATH, HOLD_PATH, STREAM_PATH):
         driver.conn.context.methods[path].observer = lambda call: lambda: ended.append(call.path)
@@ -367,15 +373,17 @@ def test_method_observer_is_notified_once_when_call_ends() -> None:
 
 @pytest.mark.parametrize("fast_path", [True, False])
 def test_sampling_does_not_change_responses(fast_path: bool) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.conn.fast_path_enabled
     driver.conn.fast_path_enabled = fast_path
     samples: list[tuple[int, bytes, int, int, int]] = []
 
-    def record_sample(call: ObservedCall) -> None:
+    def record_sample(call: InstrumentedServerCall) -> None:
         samples.append((call.sid, call.request_prefix, call.received, call.sent, call.code))
 
-    def start_sample(call: ServerCall, counter: CallCounter) -> Callable[[ObservedCall], None]:
+    def start_sample(
+        call: ServerCall, counter: ClientVersionCallCounter
+    ) -> Callable[[InstrumentedServerCall], None]:
         counter.next_sample = counter.started + 2  # sample every second call
         return record_sample
 

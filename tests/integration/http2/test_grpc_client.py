@@ -18,9 +18,9 @@ from tests.harness.async_grpc_client import CLIENT_LIMITS, GrpcChannel
 from tests.harness.async_runner import async_test, poll_until, run_async
 from tests.harness.grpc_streams import iter_stream_messages, open_server_stream
 from tests.integration.http2.connection_driver import FrameParser, encode_grpc_message
-from tests.integration.http2.sample_server import SampleServer, run_sample_server
+from tests.integration.http2.sample_server import SampleServerHandlers, run_sample_server
 
-Scenario = Callable[[SampleServer, GrpcChannel], Awaitable[None]]
+Scenario = Callable[[SampleServerHandlers, GrpcChannel], Awaitable[None]]
 
 
 def run_with_sample_server(scenario: Scenario, **options: object) -> None:
@@ -35,7 +35,7 @@ def run_with_sample_server(scenario: Scenario, **options: object) -> None:
 
 
 def test_unary_calls_share_one_connection() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         sizes = [0, 1, 16379, 16380, 70_000, 2_000_000]
         for size in sizes:
             assert await channel.unary("/t.S/Now", b"x" * size) == b"x" * size
@@ -47,7 +47,7 @@ def test_unary_calls_share_one_connection() -> None:
 
 
 def test_errors_have_code_and_message() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError) as caught:
             await channel.unary("/t.S/Fail", "wörld 100%".encode())
         assert caught.value.code is not None
@@ -59,7 +59,7 @@ def test_errors_have_code_and_message() -> None:
 
 
 def test_oversized_response_fails_only_its_call() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match=r"larger than max \(200 vs. 100\)"):
             await channel.unary("/t.S/Now", b"x" * 200)
         assert await channel.unary("/t.S/Now", b"x") == b"x"
@@ -70,7 +70,7 @@ def test_oversized_response_fails_only_its_call() -> None:
 
 
 def test_client_server_and_bidirectional_streams_work() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         async with await channel.open_stream("/t.S/Sum") as sum_call:
             for number in range(100):
                 await sum_call.send(b"%d" % number)
@@ -91,7 +91,7 @@ def test_client_server_and_bidirectional_streams_work() -> None:
 
 
 def test_metadata_reaches_server() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         metadata = [("token", "abc")]
         call = asyncio.ensure_future(channel.unary("/t.S/Hold", b"", metadata=metadata))
         await sample.call_arrived.wait()
@@ -105,7 +105,7 @@ def test_metadata_reaches_server() -> None:
 
 
 def test_calls_fail_when_deadline_expires() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED: context deadline exceeded"):
             await channel.unary("/t.S/Hold", b"", timeout=0.05)
         await poll_until(lambda: sample.canceled_calls == sample.held_calls)
@@ -118,7 +118,7 @@ def test_calls_fail_when_deadline_expires() -> None:
 
 
 def test_canceling_task_cancels_call() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         call = asyncio.ensure_future(channel.unary("/t.S/Hold", b""))
         await sample.call_arrived.wait()
         call.cancel()
@@ -134,7 +134,7 @@ def test_canceling_task_cancels_call() -> None:
 
 
 def test_slow_reader_applies_backpressure_to_server() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         call = await open_server_stream(channel, "/t.S/Count", b"5000 2000")
         await poll_until(lambda: sample.largest_backlog >= 100_000)
         count = 0
@@ -146,7 +146,7 @@ def test_slow_reader_applies_backpressure_to_server() -> None:
 
 
 def test_send_blocks_under_backpressure() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         async with await channel.open_stream("/t.S/Echo") as call:
             # The echoed messages are not read, so backpressure eventually blocks the sender.
             sender = asyncio.ensure_future(send_large_messages(call))
@@ -164,7 +164,7 @@ def test_send_blocks_under_backpressure() -> None:
 
 
 def test_responses_to_canceled_calls_do_not_close_connection() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         calls = [await channel.start_unary("/t.S/Hold", b"", 60, ()) for _ in range(600)]
         await poll_until(lambda: len(sample.held_calls) == 600)
         [connection] = sample.server.connections
@@ -179,7 +179,7 @@ def test_responses_to_canceled_calls_do_not_close_connection() -> None:
 
 
 def test_canceled_stream_raises_and_notifies_server() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         call = await channel.open_stream("/t.S/Echo")
         await call.send(b"x")
         assert await call.recv() == b"x"
@@ -193,7 +193,7 @@ def test_canceled_stream_raises_and_notifies_server() -> None:
 
 
 def test_send_fails_after_server_ends_stream() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         call = await channel.open_stream("/t.S/Count")
         await call.send(b"2 0")
         assert [await call.recv() for _ in range(3)] == [b"1", b"0", None]
@@ -204,7 +204,7 @@ def test_send_fails_after_server_ends_stream() -> None:
 
 
 def test_connection_is_replaced_when_stream_ids_run_out() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         assert await channel.unary("/t.S/Now", b"1") == b"1"
         next(iter(channel.protocols)).conn._next_sid = 2**31 - 1
         assert await channel.unary("/t.S/Now", b"2") == b"2"
@@ -221,7 +221,7 @@ def test_number_of_waiting_calls_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
     async def serve_connection(server: FakeServerConnection) -> None:
         await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         waiting = [
             asyncio.ensure_future(channel.unary("/t.S/Now", b"", timeout=0.1)) for _ in range(3)
         ]
@@ -236,13 +236,13 @@ def test_number_of_waiting_calls_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
-    async def run_scenario(sample: SampleServer, channel: GrpcChannel) -> None:
+    async def run_scenario(sample: SampleServerHandlers, channel: GrpcChannel) -> None:
         first, second = (
             asyncio.ensure_future(channel._wait_for_state_change(None)) for _ in range(2)
         )
         await asyncio.sleep(0)
         channel.on_stream_available()
-        first.cancel()  # in the same event loop iteration that woke it
+        first.cancel()  # cancel the task in the iteration in which it was woken
         await asyncio.wait_for(second, 5)
         assert first.cancelled()
 
@@ -281,15 +281,15 @@ class FakeServerConnection:
 ServerScript = Callable[[FakeServerConnection], Awaitable[None]]
 
 
-class FakeServer:
-    """Runs a script for each connection."""
+class ScriptedHttp2Server:
+    """A server that handles each connection with a function supplied by the test."""
 
     def __init__(self, script: ServerScript) -> None:
         self._script = script
         self.connection_count = 0
         self.port = 0
 
-    async def __aenter__(self) -> FakeServer:
+    async def __aenter__(self) -> ScriptedHttp2Server:
         self._server = await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
         self.port = self._server.sockets[0].getsockname()[1]
         return self
@@ -326,12 +326,12 @@ def build_response(sid: int, message: bytes = b"fine") -> bytes:
 
 def run_with_fake_server(
     script: ServerScript,
-    scenario: Callable[[FakeServer, GrpcChannel], Awaitable[None]],
+    scenario: Callable[[ScriptedHttp2Server, GrpcChannel], Awaitable[None]],
     limits: Limits = CLIENT_LIMITS,
 ) -> None:
     async def connect_and_run() -> None:
         async with (
-            FakeServer(script) as server,
+            ScriptedHttp2Server(script) as server,
             GrpcChannel("127.0.0.1", server.port, limits=limits) as channel,
         ):
             await scenario(server, channel)
@@ -399,7 +399,7 @@ def test_bad_responses_raise_expected_status(response: bytes, code: int, text: s
         if response and code != Code.UNAVAILABLE:
             await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError) as caught:
             await channel.unary("/t.S/Now", b"hello")
         assert caught.value.code == code
@@ -419,7 +419,7 @@ def test_refused_stream_is_retried() -> None:
         server.send(build_response(3))
         await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         assert await channel.unary("/t.S/Now", b"hello", timeout=5) == b"fine"
 
     run_with_fake_server(serve_connection, run_scenario)
@@ -439,7 +439,7 @@ def test_goaway_moves_new_calls_to_a_new_connection() -> None:
 
     gate = asyncio.Event()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         first = asyncio.ensure_future(channel.unary("/t.S/Now", b"1"))
         second = asyncio.ensure_future(channel.unary("/t.S/Now", b"2"))
         assert await second == b"from 2"
@@ -458,7 +458,7 @@ def test_lost_connection_fails_calls_and_channel_reconnects() -> None:
             server.send(build_response(1))
             await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match="UNAVAILABLE"):
             await channel.unary("/t.S/Now", b"1")
         assert await channel.unary("/t.S/Now", b"2") == b"fine"
@@ -469,7 +469,8 @@ def test_lost_connection_fails_calls_and_channel_reconnects() -> None:
 
 @pytest.mark.parametrize("ending", ["the stream is reset", "the connection is lost"])
 def test_unread_complete_response_survives_reset_or_disconnect(ending: str) -> None:
-    """The server sends more messages than the client queues, while the client is still sending."""
+    """The server completes its response while the client is still sending. The response has more
+    messages than fit in the client's receive queue."""
 
     async def serve_connection(server: FakeServerConnection) -> None:
         server.send(frames.encode_settings({}))
@@ -483,7 +484,7 @@ def test_unread_complete_response_survives_reset_or_disconnect(ending: str) -> N
             server.send(frames.encode_rst_stream(1, ErrorCode.NO_ERROR))
         await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         call = await channel.open_stream("/t.S/Now")
         (connection,) = channel.protocols
         sender = asyncio.ensure_future(call.send(b"x" * 1_000_000))
@@ -519,7 +520,7 @@ def test_abandoning_closed_stream_sends_no_reset() -> None:
         server.send(build_response(3))
         await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         async with await channel.open_stream("/t.S/Now") as call:
             await call.send(b"x")
             (connection,) = channel.protocols
@@ -537,7 +538,7 @@ def test_keepalive_detects_dead_server() -> None:
         await server.wait_for_frame("PING")
         await server.read_until_eof()
 
-    async def run_scenario(server: FakeServer, channel: GrpcChannel) -> None:
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
         with pytest.raises(RpcError, match=r"UNAVAILABLE: .*no response to keepalive ping"):
             await channel.unary("/t.S/Now", b"")
 
@@ -563,7 +564,7 @@ async def test_channel_connects_once_server_starts() -> None:
     channel = GrpcChannel("127.0.0.1", port)
     with pytest.raises(RpcError, match="UNAVAILABLE"):
         await channel.unary("/t.S/Now", b"")
-    server = GrpcServer(SampleServer().methods)
+    server = GrpcServer(SampleServerHandlers().methods)
     await server.listen(socket.create_server(("127.0.0.1", port)))
     response = b""
     while not response:

@@ -65,7 +65,8 @@ def test_gzip_bomb_is_not_decompressed_beyond_limit() -> None:
 
 
 def test_number_of_gzip_members_is_limited() -> None:
-    """Decompressing a gzip member copies all remaining input, so the cost is quadratic."""
+    """A gzip stream can consist of many concatenated parts ("members"). Decompressing each one
+    copies all the remaining input, so without a limit the cost would be quadratic."""
     member = gzip.compress(b"x")
     assert gunzip(member * 16, 1000) == b"x" * 16
     with pytest.raises(RpcError, match="too many gzip members"):

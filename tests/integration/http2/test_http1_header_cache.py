@@ -16,7 +16,7 @@ from kvorum.http2.server.http_messages import HttpRequest, ResponseWriter
 HOST_HEADER = b"Host: x\r\n"
 
 
-class PathEchoDriver:
+class Http1PathEchoHarness:
     """Drives an HTTP/1.1 connection that echoes each request's path, but leaves /keep pending."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ def test_header_cache_does_not_change_results(
     split_reads = [data[first:last] for first, last in pairwise(boundaries)]
 
     def run_connection(reads: list[bytes], *, clear_cache: bool) -> object:
-        driver, responses = PathEchoDriver(), []
+        driver, responses = Http1PathEchoHarness(), []
         for read in reads:
             if clear_cache:
                 http1._header_cache.clear()
@@ -81,9 +81,9 @@ def test_header_cache_does_not_change_results(
 def test_header_cache_size_is_limited() -> None:
     http1._header_cache.clear()
     for number in range(http1.HEADER_CACHE_ENTRIES + 1):
-        PathEchoDriver().send(b"GET /%d HTTP/1.1\r\n" % number + HOST_HEADER + b"\r\n")
+        Http1PathEchoHarness().send(b"GET /%d HTTP/1.1\r\n" % number + HOST_HEADER + b"\r\n")
     assert len(http1._header_cache) == 1
-    PathEchoDriver().send(
+    Http1PathEchoHarness().send(
         b"GET /long HTTP/1.1\r\n" + HOST_HEADER + b"X: " + b"x" * 5000 + b"\r\n\r\n"
     )
     assert len(http1._header_cache) == 1

@@ -20,7 +20,7 @@ from kvorum.http2.server.http1 import Http1Connection
 from kvorum.http2.server.http_dispatcher import HttpDispatcher
 from kvorum.http2.server.http_messages import DeferredHttpResponse, RemotePeerInfo
 from tests.harness.async_runner import async_test
-from tests.integration.http2.connection_driver import Http2Driver
+from tests.integration.http2.connection_driver import InMemoryHttp2Client
 
 pytestmark = pytest.mark.interpreted_only  # patches the clock and subclasses a compiled class
 
@@ -28,8 +28,8 @@ GET_HEADERS = [(":method", "GET"), (":scheme", "http"), (":path", ""), (":author
 
 
 class DispatcherHarness:
-    """Creates connections that share a dispatcher. `handled_paths` records the order of
-    handling."""
+    """Creates connections that share a dispatcher. `handled_paths` lists the request paths in the
+    order in which they were handled."""
 
     def __init__(self, version: str) -> None:
         self.version = version
@@ -40,7 +40,7 @@ class DispatcherHarness:
         self.handled_paths.append(request.path)
         return HttpResponse()
 
-    def send_requests(self, *paths: str) -> Http1Connection | Http2Driver:
+    def send_requests(self, *paths: str) -> Http1Connection | InMemoryHttp2Client:
         """Open a connection and send requests for all paths in a single write."""
         if self.version == "1.1":
             conn = Http1Connection(
@@ -53,7 +53,7 @@ class DispatcherHarness:
             requests = [f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() for path in paths]
             conn.receive(b"".join(requests), 0.0)
             return conn
-        driver = Http2Driver(http=self.dispatcher.dispatch)
+        driver = InMemoryHttp2Client(http=self.dispatcher.dispatch)
         driver.conn.peer = paths[0][:2]
         flags = frames.END_HEADERS | frames.END_STREAM
         header_frames = [
@@ -197,7 +197,8 @@ async def test_failed_deferred_response_does_not_block_others(
 async def test_slow_deferred_responses_are_sent_over_several_iterations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Building a response takes one simulated second, and each iteration has a budget of two."""
+    """Building a response takes one simulated second, and each event loop iteration has a budget of
+    two seconds."""
     sent: list[int] = []
     clock = SimpleNamespace(perf_counter=lambda: float(len(sent)), time=lambda: 0.0)
     monkeypatch.setattr(http_dispatcher, "time", clock)

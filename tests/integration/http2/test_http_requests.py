@@ -20,7 +20,7 @@ from kvorum.http2.server.http_messages import (
     ResponseWriter,
     split_request_target,
 )
-from tests.integration.http2.connection_driver import Http2Driver, expected_response
+from tests.integration.http2.connection_driver import InMemoryHttp2Client, expected_response
 
 LIMITS = Limits()
 
@@ -31,7 +31,7 @@ def respond_too_large(writer: ResponseWriter) -> None:
     writer.end()
 
 
-class Http1Driver:
+class InMemoryHttp1Client:
     """Acts as the client of an in-memory HTTP/1.1 server connection.
 
     The handler responds with a summary of each request, but leaves requests for /keep pending.
@@ -101,7 +101,7 @@ HOST_HEADER = b"Host: x\r\n"
 
 
 def test_connection_serves_several_requests() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     assert driver.send(
         b"GET /a?b=1&c HTTP/1.1\r\n" + HOST_HEADER + b"X-A:  b \r\n\r\n"
     ) == expected_ok_response("GET /a?b=1&c 0")
@@ -117,7 +117,7 @@ def test_connection_serves_several_requests() -> None:
 
 
 def test_chunked_body_is_reassembled() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     headers = b"POST / HTTP/1.1\r\n" + HOST_HEADER + b"Transfer-Encoding: chunked\r\n\r\n"
     body = b"5\r\nhello\r\n6;x=y\r\n world\r\n0\r\nX-Trailer: 1\r\n\r\n"
     assert driver.send(headers + body) == expected_ok_response("POST /? 11")
@@ -126,14 +126,14 @@ def test_chunked_body_is_reassembled() -> None:
 
 
 def test_head_requests_get_no_body() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     assert driver.send(b"HEAD /a HTTP/1.1\r\n" + HOST_HEADER + b"\r\n") == expected_ok_response(
         "HEAD /a? 0", omit_body=True
     )
 
 
 def test_absolute_form_target_is_parsed() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET http://x:1/a/b?q HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     assert (driver.requests[0].path, driver.requests[0].query) == ("/a/b", "q")
     assert split_request_target("*") == ("*", "")
@@ -152,13 +152,13 @@ def test_absolute_form_target_is_parsed() -> None:
 def test_keep_alive_depends_on_version_and_connection_header(
     headers: bytes, connection: str
 ) -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     assert driver.send(headers) == expected_ok_response("GET /? 0", connection=connection)
     assert driver.conn.closed is (connection == "close")
 
 
 def test_pipelined_requests_get_responses_in_order() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     pending_request, get = (
         b"GET /%s HTTP/1.1\r\n" % name + HOST_HEADER + b"\r\n" for name in (b"keep", b"a")
     )
@@ -173,7 +173,7 @@ def test_pipelined_requests_get_responses_in_order() -> None:
 
 
 def test_reading_pauses_when_too_many_requests_are_pipelined() -> None:
-    driver = Http1Driver(Limits(max_pipelined=3))
+    driver = InMemoryHttp1Client(Limits(max_pipelined=3))
     get = b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
     driver.send(get * 4)
     assert not driver.conn.should_pause_reading
@@ -185,7 +185,7 @@ def test_reading_pauses_when_too_many_requests_are_pipelined() -> None:
 
 
 def test_expect_header_gets_100_continue() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     headers = (
         b"POST / HTTP/1.1\r\n" + HOST_HEADER + b"Expect: 100-continue\r\nContent-Length: 2\r\n\r\n"
     )
@@ -194,7 +194,7 @@ def test_expect_header_gets_100_continue() -> None:
 
 
 def test_pipelined_requests_wait_while_socket_is_full() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     get = b"GET /a HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
     driver.conn.pause_writing()
     assert driver.send(get * 2 + b"nonsense\r\n\r\n") == ""
@@ -204,7 +204,7 @@ def test_pipelined_requests_wait_while_socket_is_full() -> None:
 
 
 def test_requests_before_half_close_get_responses() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     get, pending_request = (
         b"GET /%s HTTP/1.1\r\n" % name + HOST_HEADER + b"\r\n" for name in (b"a", b"keep")
     )
@@ -217,7 +217,7 @@ def test_requests_before_half_close_get_responses() -> None:
         "GET /a? 0", connection="close"
     )
     assert driver.conn.closed
-    quick = Http1Driver()
+    quick = InMemoryHttp1Client()
     quick.conn.receive(get, quick.now)
     assert quick.conn.on_eof()
     assert quick.flush() == expected_ok_response("GET /a? 0")
@@ -226,7 +226,7 @@ def test_requests_before_half_close_get_responses() -> None:
 
 @pytest.mark.parametrize("prefix", [b"0\r\nX: ", b"1;x="], ids=["trailer", "extension"])
 def test_chunk_extensions_and_trailers_are_limited_in_size(prefix: bytes) -> None:
-    driver = Http1Driver(Limits(max_http_header_bytes=100))
+    driver = InMemoryHttp1Client(Limits(max_http_header_bytes=100))
     assert (
         driver.send(b"POST / HTTP/1.1\r\n" + HOST_HEADER + b"Transfer-Encoding: chunked\r\n\r\n")
         == ""
@@ -239,7 +239,7 @@ def test_chunk_extensions_and_trailers_are_limited_in_size(prefix: bytes) -> Non
 
 
 def test_upgrade_is_ignored_and_body_is_not_parsed_as_request() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     body = b"GET /b HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
     upgrade_headers = b"Connection: upgrade\r\nUpgrade: x\r\nContent-Length: %d\r\n\r\n" % len(body)
     post = b"POST /a?b HTTP/1.1\r\n" + HOST_HEADER + upgrade_headers + body
@@ -248,7 +248,7 @@ def test_upgrade_is_ignored_and_body_is_not_parsed_as_request() -> None:
 
 
 def test_connect_method_is_rejected() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     assert driver.send(b"CONNECT a:1 HTTP/1.1\r\n" + HOST_HEADER + b"\r\nabc").startswith(
         "HTTP/1.1 405"
     )
@@ -256,7 +256,7 @@ def test_connect_method_is_rejected() -> None:
 
 
 def test_streamed_response_is_chunked() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     writer = driver.pending_writers[0]
     writer.write_headers(200, [], None)
@@ -270,7 +270,7 @@ def test_streamed_response_is_chunked() -> None:
 
 
 def test_streamed_http_1_0_response_ends_by_closing_connection() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.0\r\n\r\n")
     driver.pending_writers[0].write_headers(200, [], None)
     driver.pending_writers[0].write(b"hello")
@@ -280,7 +280,7 @@ def test_streamed_http_1_0_response_ends_by_closing_connection() -> None:
 
 
 def test_client_disconnect_cancels_response() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     driver.conn.on_connection_lost()
     assert driver.cancel_count == 1
@@ -292,7 +292,7 @@ def test_client_disconnect_cancels_response() -> None:
 
 
 def test_immediate_write_is_sent_unless_data_is_buffered() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     writer = driver.pending_writers[0]
     writer.write_headers(200, [], None)
@@ -307,7 +307,7 @@ def test_immediate_write_is_sent_unless_data_is_buffered() -> None:
 
 
 def test_backlog_is_tracked_and_limited_while_socket_is_full() -> None:
-    driver = Http1Driver(Limits(max_send_backlog=5000))
+    driver = InMemoryHttp1Client(Limits(max_send_backlog=5000))
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     writer = driver.pending_writers[0]
     backlogs = []
@@ -367,7 +367,7 @@ OVERSIZED_VALUE = b"x" * 70_000
     ids=lambda value: str(value[:40]) if isinstance(value, bytes) else str(value),
 )
 def test_bad_request_is_rejected_and_closes_connection(raw: bytes, status: int) -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     output = ""
     for offset in range(0, len(raw), 60_000):
         output += driver.send(raw[offset : offset + 60_000])
@@ -379,7 +379,7 @@ def test_bad_request_is_rejected_and_closes_connection(raw: bytes, status: int) 
 
 
 def test_bad_request_is_rejected_after_earlier_responses() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     pending_request = b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
     assert driver.send(pending_request + b"nonsense\r\n\r\n") == ""
     assert driver.send(pending_request) == ""
@@ -393,7 +393,7 @@ def test_bad_request_is_rejected_after_earlier_responses() -> None:
 
 
 def test_slow_headers_time_out() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET / HTTP/1.1\r\n")
     for _ in range(5):
         assert driver.advance_clock(LIMITS.header_timeout / 6) == ""
@@ -403,7 +403,7 @@ def test_slow_headers_time_out() -> None:
 
 
 def test_slow_body_and_idle_connection_time_out() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     headers = b"POST / HTTP/1.1\r\n" + HOST_HEADER + b"Content-Length: 100\r\n\r\n"
     driver.send(headers)
     for _ in range(20):
@@ -414,7 +414,7 @@ def test_slow_body_and_idle_connection_time_out() -> None:
         response = driver.advance_clock(LIMITS.header_timeout)
     assert response.startswith("HTTP/1.1 408 ")
 
-    idle = Http1Driver()
+    idle = InMemoryHttp1Client()
     idle.send(b"GET / HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     for _ in range(9):
         assert idle.advance_clock(LIMITS.header_timeout) == ""
@@ -424,7 +424,7 @@ def test_slow_body_and_idle_connection_time_out() -> None:
 
 
 def test_connection_does_not_time_out_while_handler_runs() -> None:
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     for _ in range(100):
         driver.advance_clock(100)
@@ -432,11 +432,11 @@ def test_connection_does_not_time_out_while_handler_runs() -> None:
 
 
 def test_drain_closes_connection_after_pending_response() -> None:
-    idle = Http1Driver()
+    idle = InMemoryHttp1Client()
     idle.conn.drain(idle.now)
     assert idle.flush() == ""
     assert idle.conn.closed
-    busy = Http1Driver()
+    busy = InMemoryHttp1Client()
     busy.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     busy.conn.drain(busy.now)
     assert not busy.conn.closed
@@ -449,9 +449,9 @@ def test_drain_closes_connection_after_pending_response() -> None:
 # Streamed request bodies
 
 
-class StreamingBodyDriver(Http1Driver):
-    """An `Http1Driver` whose server streams the request bodies for /keep instead of buffering
-    them."""
+class StreamingBodyHttp1Client(InMemoryHttp1Client):
+    """An `InMemoryHttp1Client` whose server streams the request bodies for /keep instead of
+    buffering them."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         super().__init__(limits)
@@ -467,7 +467,7 @@ UPLOAD_HEADERS = b"POST /keep HTTP/1.1\r\n" + HOST_HEADER + b"Content-Length: 10
 
 
 def test_streamed_body_is_delivered_incrementally() -> None:
-    driver = StreamingBodyDriver()
+    driver = StreamingBodyHttp1Client()
     buffered_sizes: list[int] = []
     driver.send(UPLOAD_HEADERS)
     stream = driver.get_body_stream()
@@ -487,7 +487,7 @@ def test_streamed_body_is_delivered_incrementally() -> None:
 
 
 def test_streamed_body_can_exceed_size_limit() -> None:
-    driver = StreamingBodyDriver(Limits(max_http_body=1000, stream_window=100_000))
+    driver = StreamingBodyHttp1Client(Limits(max_http_body=1000, stream_window=100_000))
     driver.send(UPLOAD_HEADERS.replace(b" 10\r", b" 10000000\r"))
     size = 0
     while size < 10_000_000 - 125_000:
@@ -507,7 +507,7 @@ def test_streamed_body_can_exceed_size_limit() -> None:
 
 @pytest.mark.parametrize("failure", ["lost", "half-closed", "too slow", "broken"])
 def test_incomplete_streamed_body_is_marked_lost(failure: str) -> None:
-    driver = StreamingBodyDriver()
+    driver = StreamingBodyHttp1Client()
     if failure == "broken":
         driver.send(UPLOAD_HEADERS.replace(b"Content-Length: 10", b"Transfer-Encoding: chunked"))
         driver.send(b"zz\r\n")
@@ -526,7 +526,7 @@ def test_incomplete_streamed_body_is_marked_lost(failure: str) -> None:
 
 
 def test_response_before_end_of_body_closes_connection() -> None:
-    driver = StreamingBodyDriver()
+    driver = StreamingBodyHttp1Client()
     driver.send(UPLOAD_HEADERS + b"abc")
     driver.pending_writers[0].write_headers(403, [], 0)
     driver.pending_writers[0].end()
@@ -535,7 +535,7 @@ def test_response_before_end_of_body_closes_connection() -> None:
 
 
 def test_streamed_body_does_not_time_out_while_handler_is_slow() -> None:
-    driver = StreamingBodyDriver()
+    driver = StreamingBodyHttp1Client()
     driver.send(UPLOAD_HEADERS + b"abc")
     for _ in range(100):
         driver.advance_clock(LIMITS.header_timeout)
@@ -544,8 +544,9 @@ def test_streamed_body_does_not_time_out_while_handler_is_slow() -> None:
 
 @pytest.mark.parametrize("keep_alive_header", [b"", b"Connection: keep-alive\r\n"])
 def test_http_1_0_ignores_chunked_encoding(keep_alive_header: bytes) -> None:
-    """A proxy might treat everything after the headers as the body (RFC 9112, section 6.1)."""
-    driver = Http1Driver()
+    """The bytes after the headers must not be served as a second request, because a proxy might
+    have treated them all as the body (RFC 9112, section 6.1)."""
+    driver = InMemoryHttp1Client()
     headers = b"POST /a HTTP/1.0\r\nTransfer-Encoding: chunked\r\n" + keep_alive_header + b"\r\n"
     responses = driver.send(
         headers + b"0\r\n\r\nGET /smuggled HTTP/1.1\r\n" + HOST_HEADER + b"\r\n"
@@ -563,7 +564,7 @@ def test_http_1_0_ignores_chunked_encoding(keep_alive_header: bytes) -> None:
 @pytest.mark.parametrize("path", [b"/whole", b"/keep"])
 def test_chunked_body_has_little_memory_overhead(path: bytes) -> None:
     """Many tiny chunks must not add significant memory overhead."""
-    driver = StreamingBodyDriver()
+    driver = StreamingBodyHttp1Client()
     driver.send(
         b"POST " + path + b" HTTP/1.1\r\n" + HOST_HEADER + b"Transfer-Encoding: chunked\r\n\r\n"
     )
@@ -591,10 +592,10 @@ SAMPLE_REQUESTS = st.sampled_from(
 @given(st.lists(SAMPLE_REQUESTS, max_size=6), st.data())
 def test_split_http_1_input_gives_same_result(parts: list[bytes], data: st.DataObject) -> None:
     raw = b"".join(parts)
-    unsplit = Http1Driver()
+    unsplit = InMemoryHttp1Client()
     expected = unsplit.send(raw)
     split_offsets = data.draw(st.lists(st.integers(0, len(raw)), max_size=8).map(sorted))
-    split = Http1Driver()
+    split = InMemoryHttp1Client()
     output = "".join(
         split.send(raw[a:b])
         for a, b in zip([0, *split_offsets], [*split_offsets, len(raw)], strict=True)
@@ -628,7 +629,7 @@ class EchoHttpHandler:
 
 
 def build_http_headers(
-    driver: Http2Driver, sid: int, method: str, path: str, *, end: bool = True
+    driver: InMemoryHttp2Client, sid: int, method: str, path: str, *, end: bool = True
 ) -> bytes:
     fields = [(":method", method), (":scheme", "http"), (":path", path), (":authority", "x")]
     flags = frames.END_HEADERS | (frames.END_STREAM if end else 0)
@@ -639,7 +640,7 @@ def build_http_headers(
 
 def test_non_grpc_requests_are_served_over_http_2() -> None:
     handler = EchoHttpHandler()
-    driver = Http2Driver(http=handler)
+    driver = InMemoryHttp2Client(http=handler)
     lines = driver.send(build_http_headers(driver, 1, "GET", "/health?x=1"))
     assert lines == ["HEADERS 1 END :status=200 content-type=text/plain content-length=0"]
     request = handler.requests[0]
@@ -662,7 +663,7 @@ def test_non_grpc_requests_are_served_over_http_2() -> None:
 
 def test_aborted_http_2_response_resets_stream() -> None:
     handler = EchoHttpHandler()
-    driver = Http2Driver(http=handler)
+    driver = InMemoryHttp2Client(http=handler)
     driver.send(build_http_headers(driver, 1, "GET", "/keep"))
     handler.pending_writers[0].write_headers(200, [], 100)
     handler.pending_writers[0].write(b"one")
@@ -672,7 +673,7 @@ def test_aborted_http_2_response_resets_stream() -> None:
 
 def test_large_bodies_over_http_2_are_refused() -> None:
     handler = EchoHttpHandler()
-    driver = Http2Driver(http=handler, limits=Limits(max_http_body=20_000))
+    driver = InMemoryHttp2Client(http=handler, limits=Limits(max_http_body=20_000))
     lines = driver.send(build_http_headers(driver, 1, "POST", "/p", end=False))
     lines += driver.send(driver.build_data(1, b"x" * 16_000))
     lines += driver.send(driver.build_data(1, b"x" * 16_000))
@@ -687,7 +688,7 @@ def test_http_2_body_counts_as_backlog_until_response_starts() -> None:
     """Many requests can be queued at once, so their bodies must count against the receive
     backlog."""
     handler = EchoHttpHandler()
-    driver = Http2Driver(http=handler, limits=Limits(max_receive_backlog=25_000))
+    driver = InMemoryHttp2Client(http=handler, limits=Limits(max_receive_backlog=25_000))
     for sid in (1, 3):
         driver.send(build_http_headers(driver, sid, "POST", "/keep", end=False))
         lines = driver.send(driver.build_data(sid, b"x" * 16_000, end=True))
@@ -699,4 +700,4 @@ def test_http_2_body_counts_as_backlog_until_response_starts() -> None:
 
 def test_driver_uses_independent_hpack_decoder() -> None:
     """These tests must not rely on Kvorum's own HPACK decoder."""
-    assert isinstance(Http2Driver().parser._decoder, hpack.Decoder)
+    assert isinstance(InMemoryHttp2Client().parser._decoder, hpack.Decoder)

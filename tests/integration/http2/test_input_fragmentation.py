@@ -21,7 +21,7 @@ from kvorum.http2.core.frames import (
 )
 from kvorum.http2.core.limits import Limits
 from tests.integration.http2.connection_driver import (
-    Http2Driver,
+    InMemoryHttp2Client,
     ParsedFrame,
     encode_grpc_message,
     expected_response,
@@ -61,7 +61,7 @@ CONTROL_STEPS = st.sampled_from(
 SCRIPTS = st.lists(REQUESTS | CONTROL_STEPS, max_size=12)
 
 
-def encode_script(driver: Http2Driver, script: list[object]) -> bytes:
+def encode_script(driver: InMemoryHttp2Client, script: list[object]) -> bytes:
     sid = 1
     out = [PREFACE, frames.encode_settings({})]
     late_bodies: list[bytes] = []
@@ -82,7 +82,7 @@ def encode_script(driver: Http2Driver, script: list[object]) -> bytes:
     return b"".join(out + late_bodies)
 
 
-def build_body_frames(driver: Http2Driver, sid: int, message: bytes, framing: str) -> bytes:
+def build_body_frames(driver: InMemoryHttp2Client, sid: int, message: bytes, framing: str) -> bytes:
     data = encode_grpc_message(message)
     half = len(data) // 2
     if framing == "padded":
@@ -118,7 +118,7 @@ def run_connection(
 
     With a `deadline` of 0, the server handles only one call per event loop iteration.
     """
-    driver = Http2Driver(limits=LIMITS, handshake=False)
+    driver = InMemoryHttp2Client(limits=LIMITS, handshake=False)
     if not fast_path:
         driver.conn.on_first_settings = lambda: None  # type: ignore[method-assign]
     sent: list[ParsedFrame] = []
@@ -142,7 +142,7 @@ def run_connection(
 @example([("/t.S/Now", (), b"hello", "plain"), "reset", "sid jump", "update"], None)
 @pytest.mark.slow
 def test_split_input_gives_same_result(script: list[object], data: st.DataObject | None) -> None:
-    raw = encode_script(Http2Driver(handshake=False), script)
+    raw = encode_script(InMemoryHttp2Client(handshake=False), script)
     expected = run_connection(raw, [])
     if data is not None:
         split_offsets = data.draw(st.lists(st.integers(0, len(raw)), max_size=10).map(sorted))
@@ -155,14 +155,14 @@ def test_split_input_gives_same_result(script: list[object], data: st.DataObject
 @given(SCRIPTS)
 @pytest.mark.interpreted_only
 def test_fast_path_matches_general_path(script: list[object]) -> None:
-    raw = encode_script(Http2Driver(handshake=False), script)
+    raw = encode_script(InMemoryHttp2Client(handshake=False), script)
     assert run_connection(raw, []) == run_connection(raw, [], fast_path=False)
 
 
 @settings(max_examples=80)
 @given(st.binary(max_size=200), SCRIPTS)
 def test_random_input_never_raises(noise: bytes, script: list[object]) -> None:
-    driver = Http2Driver(limits=LIMITS, handshake=False)
+    driver = InMemoryHttp2Client(limits=LIMITS, handshake=False)
     driver.send(encode_script(driver, script) + noise)
     driver.advance_clock(1.0)
     assert driver.conn.recv_backlog >= 0
@@ -172,7 +172,7 @@ def test_random_input_never_raises(noise: bytes, script: list[object]) -> None:
 @settings(max_examples=60)
 @given(SCRIPTS, st.integers(0, 5000), st.integers(0, 255))
 def test_corrupt_byte_never_raises(script: list[object], offset: int, byte: int) -> None:
-    driver = Http2Driver(limits=LIMITS, handshake=False)
+    driver = InMemoryHttp2Client(limits=LIMITS, handshake=False)
     raw = bytearray(encode_script(driver, script))
     raw[offset % len(raw)] = byte
     driver.conn.receive(bytes(raw), driver.now)
@@ -184,7 +184,7 @@ def test_corrupt_byte_never_raises(script: list[object], offset: int, byte: int)
 
 
 def test_requests_in_one_read_get_responses_in_one_write() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     raw = b"".join(driver.build_request(sid, b"%d" % sid) for sid in range(1, 41, 2))
     lines = driver.send(raw)
     assert lines == [
@@ -197,7 +197,7 @@ def test_requests_in_one_read_get_responses_in_one_write() -> None:
 def test_simple_requests_use_fast_path() -> None:
     """If the fast path were never used, the tests above would compare the general path with
     itself."""
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     general_path_offsets: list[int] = []
     frame_at = driver.conn._process_frame_at
 
@@ -222,7 +222,7 @@ def test_simple_requests_use_fast_path() -> None:
 
 def test_hpack_table_change_invalidates_header_cache() -> None:
     """After an insertion into the HPACK table, the same bytes decode to different headers."""
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1) + driver.build_request(3))
     block = driver.encode_header_block()  # all fields are indexed by now
     assert block in driver.conn._header_cache

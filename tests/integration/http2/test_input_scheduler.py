@@ -13,9 +13,9 @@ from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcMethod
 from kvorum.http2.server import server as server_module
-from kvorum.http2.server.input_scheduler import MAX_SKIPPED_ITERATIONS, InputScheduler
+from kvorum.http2.server.input_scheduler import MAX_SKIPPED_ITERATIONS, ConnectionInputScheduler
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.http2.connection_driver import Http2Driver, encode_grpc_message
+from tests.integration.http2.connection_driver import InMemoryHttp2Client, encode_grpc_message
 from tests.integration.http2.sample_server import run_sample_server
 
 METHOD_PATH = "/t.S/Note"
@@ -23,8 +23,9 @@ LARGE_MESSAGE = bytes(10_000)
 ENCODINGS = ["one frame", "two frames", "compressed", "late end"]
 
 
-def build_large_request(client: Http2Driver, encoding: str) -> tuple[bytes, bytes]:
-    """Return the frames of a request: those that can be sent in advance, and the last one."""
+def build_large_request(client: InMemoryHttp2Client, encoding: str) -> tuple[bytes, bytes]:
+    """Return a request in two parts: the frames that can be sent in advance, and the final frame
+    that completes it."""
     message = (
         encode_grpc_message(gzip.compress(LARGE_MESSAGE), 1)
         if encoding == "compressed"
@@ -39,7 +40,9 @@ def build_large_request(client: Http2Driver, encoding: str) -> tuple[bytes, byte
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_message_waits_until_its_size_is_admitted(encoding: str) -> None:
     handled: list[bytes] = []
-    driver = Http2Driver({METHOD_PATH: GrpcMethod(lambda _, message: handled.append(message))})
+    driver = InMemoryHttp2Client(
+        {METHOD_PATH: GrpcMethod(lambda _, message: handled.append(message))}
+    )
     early, last = build_large_request(driver, encoding)
     driver.send(early)
     driver.conn.set_message_size_limit(len(LARGE_MESSAGE) - 1)
@@ -61,7 +64,7 @@ def test_message_waits_until_its_size_is_admitted(encoding: str) -> None:
 @pytest.mark.parametrize(("seconds", "skipped"), [(1, 0), (5, 4), (1000, MAX_SKIPPED_ITERATIONS)])
 def test_queue_skips_iterations_after_exceeding_time_budget(seconds: int, skipped: int) -> None:
     durations: list[int] = []
-    scheduler = InputScheduler(1.0, lambda: float(sum(durations)))
+    scheduler = ConnectionInputScheduler(1.0, lambda: float(sum(durations)))
     for connection in "ab":
         scheduler.add(
             connection, lambda _: durations.append(seconds), len(LARGE_MESSAGE), is_sparse=False
@@ -76,7 +79,7 @@ def test_queue_skips_iterations_after_exceeding_time_budget(seconds: int, skippe
 
 def test_sparse_connection_does_not_wait_for_flood_of_small_requests() -> None:
     served: list[int] = []
-    scheduler = InputScheduler(1.0, lambda: float(len(served)))
+    scheduler = ConnectionInputScheduler(1.0, lambda: float(len(served)))
     for number in range(100):
         resume = partial(lambda number, _: served.append(number), number)
         scheduler.add(number, resume, 0, is_sparse=number == 99)
@@ -96,7 +99,7 @@ async def test_small_request_does_not_wait_for_all_large_requests(
         server_module, "perf_counter", lambda: 1 + 0.1 * handled.count(LARGE_MESSAGE)
     )
     preface = frames.PREFACE + frames.encode_settings({})
-    early, last = build_large_request(Http2Driver(handshake=False), encoding)
+    early, last = build_large_request(InMemoryHttp2Client(handshake=False), encoding)
     async with run_sample_server(Limits()) as sample:
         sample.methods[METHOD_PATH] = GrpcMethod(lambda _, message: handled.append(message))
         with ExitStack() as stack:
@@ -110,7 +113,8 @@ async def test_small_request_does_not_wait_for_all_large_requests(
             for sock in flood:
                 sock.sendall(last)
             other.sendall(
-                preface + Http2Driver(handshake=False).build_request(1, b"small", METHOD_PATH)
+                preface
+                + InMemoryHttp2Client(handshake=False).build_request(1, b"small", METHOD_PATH)
             )
             await poll_until(lambda: len(handled) == len(flood) + 1)
     assert handled.index(b"small") <= 2

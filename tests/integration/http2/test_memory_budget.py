@@ -18,21 +18,21 @@ from kvorum.http2.server.memory_budget import (
     MAX_PAUSE_SECONDS,
     MIN_PROGRESS_BYTES,
     STALL_SECONDS,
-    MemoryAccount,
+    ConnectionMemoryAccount,
     MemoryBudget,
 )
 from kvorum.http2.server.server import ServerSocketProtocol
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.http2.connection_driver import Http2Driver, encode_grpc_message
+from tests.integration.http2.connection_driver import InMemoryHttp2Client, encode_grpc_message
 from tests.integration.http2.sample_server import run_sample_server
-from tests.integration.http2.test_http_requests import Http1Driver
+from tests.integration.http2.test_http_requests import InMemoryHttp1Client
 from tests.integration.http2.test_server_sockets import RawSocketClient
 
 MIB = 1 << 20
 HOLD_PATH = "/t.S/Hold"
 
 
-class BudgetHarness:
+class MemoryBudgetHarness:
     """A 64 MiB budget with a simulated clock. `closed` lists the connections that the budget
     evicted."""
 
@@ -41,14 +41,18 @@ class BudgetHarness:
         self.budget = MemoryBudget(64 * MIB, lambda: self.now)
         self.closed: list[str] = []
 
-    def open_account(self, name: str, buffered: int = 0, *, is_peer: bool = False) -> MemoryAccount:
-        account = MemoryAccount(self.budget, lambda: self.closed.append(name), is_peer=is_peer)
+    def open_account(
+        self, name: str, buffered: int = 0, *, is_peer: bool = False
+    ) -> ConnectionMemoryAccount:
+        account = ConnectionMemoryAccount(
+            self.budget, lambda: self.closed.append(name), is_peer=is_peer
+        )
         account.report_usage(buffered, 0)
         return account
 
 
 def test_connection_holding_most_memory_for_longest_is_evicted() -> None:
-    harness = BudgetHarness()
+    harness = MemoryBudgetHarness()
     harness.open_account("idle")
     harness.open_account("peer", 12 * MIB, is_peer=True)
     harness.open_account("stalled", 10 * MIB)
@@ -65,7 +69,7 @@ def test_connection_holding_most_memory_for_longest_is_evicted() -> None:
 async def test_memory_not_returned_to_os_reduces_buffer_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    harness, process_size = BudgetHarness(), Mock(return_value=0)
+    harness, process_size = MemoryBudgetHarness(), Mock(return_value=0)
     monkeypatch.setattr(memory_trimmer, "read_anonymous_memory_bytes", process_size)
     sweep = memory_trimmer.MemoryTrimmer(harness.budget).trim_after_burst
     streams = harness.open_account("streams")
@@ -87,7 +91,7 @@ async def test_memory_not_returned_to_os_reduces_buffer_budget(
 
 
 def test_peer_connection_is_evicted_if_it_uses_too_much() -> None:
-    harness = BudgetHarness()
+    harness = MemoryBudgetHarness()
     harness.open_account("peer", 40 * MIB, is_peer=True)
     harness.now = 1.0
     harness.open_account("client", 30 * MIB)
@@ -96,7 +100,7 @@ def test_peer_connection_is_evicted_if_it_uses_too_much() -> None:
 
 @async_test
 async def test_large_response_waits_until_stalled_connections_are_closed() -> None:
-    harness, woken = BudgetHarness(), asyncio.Event()
+    harness, woken = MemoryBudgetHarness(), asyncio.Event()
     for number in range(7):
         harness.open_account(f"stalled {number}", (8 * MIB) - number)
     waiting = harness.open_account("waiting")
@@ -113,7 +117,7 @@ async def test_large_response_waits_until_stalled_connections_are_closed() -> No
 
 
 def test_stalled_connections_stay_open_without_waiters() -> None:
-    harness = BudgetHarness()
+    harness = MemoryBudgetHarness()
     harness.open_account("stalled", 50 * MIB)
     harness.now = 100.0
     harness.budget.run_periodic_checks()
@@ -121,7 +125,7 @@ def test_stalled_connections_stay_open_without_waiters() -> None:
 
 
 def test_one_client_cannot_retain_entire_budget() -> None:
-    harness = BudgetHarness()
+    harness = MemoryBudgetHarness()
     greedy = harness.open_account("greedy")
     while greedy.retain(MIB):
         pass
@@ -132,7 +136,7 @@ def test_one_client_cannot_retain_entire_budget() -> None:
 
 
 def test_only_large_requests_are_delayed_and_only_temporarily() -> None:
-    harness = BudgetHarness()
+    harness = MemoryBudgetHarness()
     budget = harness.budget
     while budget.reserve(MIB):
         pass
@@ -145,13 +149,13 @@ def test_only_large_requests_are_delayed_and_only_temporarily() -> None:
 
 
 def test_request_is_counted_after_decompression() -> None:
-    driver = Http2Driver(budget=MemoryBudget(16 * MIB))
+    driver = InMemoryHttp2Client(budget=MemoryBudget(16 * MIB))
     message = b"\1" + encode_grpc_message(gzip.compress(bytes(2_000_000)))[1:]
     driver.send(
         driver.build_headers(1, HOLD_PATH, ("grpc-encoding", "gzip"))
         + driver.build_data(1, message, end=True)
     )
-    other = Http2Driver(budget=driver.conn.account.budget)
+    other = InMemoryHttp2Client(budget=driver.conn.account.budget)
     headers = other.build_headers(1, HOLD_PATH, ("grpc-encoding", "gzip"))
     lines = other.send(headers + other.build_data(1, message[:-1], end=False))
     lines += other.send(other.build_data(1, message[-1:], end=True))
@@ -161,8 +165,8 @@ def test_request_is_counted_after_decompression() -> None:
 
 @pytest.mark.parametrize("is_freed", [True, False])
 def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
-    harness = BudgetHarness()
-    budget, driver = harness.budget, Http2Driver(budget=harness.budget)
+    harness = MemoryBudgetHarness()
+    budget, driver = harness.budget, InMemoryHttp2Client(budget=harness.budget)
     driver.send(
         driver.build_request(1, bytes(10_000), path=HOLD_PATH) + frames.encode_rst_stream(1, 8)
     )
@@ -177,8 +181,9 @@ def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
 
 
 def test_partly_sent_response_counts_in_full() -> None:
-    """The unsent remainder is a view that keeps the entire message in memory."""
-    driver = Http2Driver()
+    """The unsent part is a view into the message's buffer, so it keeps the entire message in
+    memory."""
+    driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1, path=HOLD_PATH))
     driver.calls[0].reply(bytes(frames.DEFAULT_WINDOW))
     driver.flush()
@@ -189,7 +194,7 @@ def test_partly_sent_response_counts_in_full() -> None:
 
 
 def test_calls_of_lost_connection_are_canceled_in_batches() -> None:
-    driver, steps = Http2Driver(), []
+    driver, steps = InMemoryHttp2Client(), []
     driver.conn.context.defer = steps.append
     driver.send(b"".join(driver.build_headers(sid, "/t.S/Stream") for sid in range(1, 2000, 2)))
     driver.send(driver.build_request(2001, path=HOLD_PATH))
@@ -206,7 +211,7 @@ def test_calls_of_lost_connection_are_canceled_in_batches() -> None:
 @pytest.mark.parametrize("size", [100, 50_000])
 def test_lost_connection_frees_its_requests(size: int) -> None:
     """Requests are freed immediately, without waiting for the cyclic garbage collector."""
-    driver = Http1Driver()
+    driver = InMemoryHttp1Client()
     driver.send(b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: 50000\r\n\r\n" + b"x" * size)
     assert driver.conn.recv_backlog == size
     driver.conn.on_connection_lost()
@@ -239,7 +244,8 @@ async def test_incomplete_requests_cannot_exhaust_memory(request_start: bytes) -
 
 @async_test
 async def test_write_counts_until_its_last_byte_is_sent() -> None:
-    """A large write still counts after a small one, such as a PING ACK, is queued behind it."""
+    """A large write still counts against the memory budget after a small write, such as a PING ACK,
+    is queued behind it."""
     async with run_sample_server() as sample:
         protocol, transport = ServerSocketProtocol(sample.server), Mock(asyncio.Transport)
         transport.get_extra_info.return_value = None
@@ -263,7 +269,9 @@ async def test_write_counts_until_its_last_byte_is_sent() -> None:
 
 def test_expensive_calls_congest_the_budget() -> None:
     budget = MemoryBudget()
-    drivers = [Http2Driver(budget=budget) for _ in range(CONGESTION_CHARGED_BYTES // MIB + 1)]
+    drivers = [
+        InMemoryHttp2Client(budget=budget) for _ in range(CONGESTION_CHARGED_BYTES // MIB + 1)
+    ]
     for driver in drivers:
         assert not budget.is_congested
         driver.send(driver.build_request(1, path=HOLD_PATH))

@@ -41,7 +41,7 @@ from kvorum.http2.core.stream_states import (
     StreamState,
 )
 from tests.integration.http2.connection_driver import (
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_error,
     expected_response,
@@ -52,19 +52,19 @@ PROBE_STREAM_ID = 99  # a later stream, used to check whether the connection sti
 
 
 @dataclass
-class ViolationCase:
+class ProtocolViolationCase:
     name: str
-    build_input: Callable[[Http2Driver], bytes]
+    build_input: Callable[[InMemoryHttp2Client], bytes]
     code: str
     sid: int | None = None
     """ID of the stream that must be reset, or None if the connection must be closed."""
     limits: Limits = LIMITS
     single_read: bool = False
-    """Whether the input must arrive in one read, since each read replenishes the connection
-    window."""
+    """Whether the input must arrive in a single read to be a violation. This matters because the
+    server replenishes the connection window after each read."""
 
 
-def build_incomplete_request(driver: Http2Driver, sid: int = 1) -> bytes:
+def build_incomplete_request(driver: InMemoryHttp2Client, sid: int = 1) -> bytes:
     """Return a HEADERS frame that opens a stream without completing the request."""
     return driver.build_headers(sid, "/t.S/Hold")
 
@@ -75,8 +75,8 @@ def encode_uint32(value: int) -> bytes:
 
 def make_headers_builder(
     *fields: tuple[str, str], end: bool = True
-) -> Callable[[Http2Driver], bytes]:
-    def build_headers_frame(driver: Http2Driver) -> bytes:
+) -> Callable[[InMemoryHttp2Client], bytes]:
+    def build_headers_frame(driver: InMemoryHttp2Client) -> bytes:
         flags = END_HEADERS | (END_STREAM if end else 0)
         return encode_frame(HEADERS, flags, 1, driver.encoder.encode(list(fields)))
 
@@ -91,62 +91,62 @@ VALID_HEADERS = (
 )
 
 FRAME_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "a frame larger than announced, before its payload",
         lambda d: encode_frame(DATA, 0, 1, b"x" * 16385)[:9],
         "FRAME_SIZE_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "SETTINGS of 5 bytes", lambda d: encode_frame(SETTINGS, 0, 0, b"x" * 5), "FRAME_SIZE_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "SETTINGS ACK with payload",
         lambda d: encode_frame(SETTINGS, ACK, 0, b"x" * 6),
         "FRAME_SIZE_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PING of 7 bytes", lambda d: encode_frame(PING, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "RST_STREAM of 3 bytes",
         lambda d: build_incomplete_request(d) + encode_frame(RST_STREAM, 0, 1, b"xxx"),
         "FRAME_SIZE_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "WINDOW_UPDATE of 3 bytes",
         lambda d: encode_frame(WINDOW_UPDATE, 0, 0, b"xxx"),
         "FRAME_SIZE_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "GOAWAY of 7 bytes", lambda d: encode_frame(GOAWAY, 0, 0, b"x" * 7), "FRAME_SIZE_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PRIORITY of 4 bytes",
         lambda d: build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, b"xxxx"),
         "FRAME_SIZE_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "ENABLE_PUSH 2",
         lambda d: frames.encode_settings({SettingsParameter.ENABLE_PUSH: 2}),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "MAX_FRAME_SIZE 16383",
         lambda d: frames.encode_settings({SettingsParameter.MAX_FRAME_SIZE: 16383}),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "MAX_FRAME_SIZE 2^24",
         lambda d: frames.encode_settings({SettingsParameter.MAX_FRAME_SIZE: 2**24}),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "INITIAL_WINDOW_SIZE 2^31",
         lambda d: frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 2**31}),
         "FLOW_CONTROL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PUSH_PROMISE",
         lambda d: build_incomplete_request(d) + encode_frame(PUSH_PROMISE, 4, 1, encode_uint32(2)),
         "PROTOCOL_ERROR",
@@ -154,22 +154,22 @@ FRAME_CASES = [
 ]
 
 PADDING_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA, pad length as large as the frame",
         lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b"\5xxxx"),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA padded, but empty",
         lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b""),
         "FRAME_SIZE_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "HEADERS, pad length too large",
         lambda d: encode_frame(HEADERS, PADDED | END_HEADERS, 1, b"\3x"),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "HEADERS without space for priority",
         lambda d: encode_frame(HEADERS, PRIORITY_FLAG | END_HEADERS, 1, b"xxx"),
         "FRAME_SIZE_ERROR",
@@ -177,7 +177,7 @@ PADDING_CASES = [
 ]
 
 PRIORITY_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "a stream that depends on itself",
         lambda d: (
             build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, encode_uint32(1) + b"x")
@@ -185,7 +185,7 @@ PRIORITY_CASES = [
         "PROTOCOL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "HEADERS that depend on their own stream",
         lambda d: encode_frame(
             HEADERS,
@@ -198,74 +198,76 @@ PRIORITY_CASES = [
 ]
 
 STREAM_ID_CASES = [
-    ViolationCase("an even stream id", lambda d: d.build_headers(2), "PROTOCOL_ERROR"),
-    ViolationCase(
+    ProtocolViolationCase("an even stream id", lambda d: d.build_headers(2), "PROTOCOL_ERROR"),
+    ProtocolViolationCase(
         "a lower stream id", lambda d: d.build_headers(5) + d.build_headers(3), "PROTOCOL_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a stream id used before",
         lambda d: d.build_request(1) + d.build_headers(1),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA on an idle stream", lambda d: encode_frame(DATA, 0, 1, b"x"), "PROTOCOL_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "RST_STREAM on an idle stream",
         lambda d: encode_frame(RST_STREAM, 0, 1, encode_uint32(8)),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "WINDOW_UPDATE on an idle stream",
         lambda d: encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(8)),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA on the server's stream", lambda d: encode_frame(DATA, 0, 2, b"x"), "PROTOCOL_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA after END_STREAM",
         lambda d: d.build_request(1, path="/t.S/Hold") + d.build_data(1, b"x"),
         "STREAM_CLOSED",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "HEADERS after END_STREAM",
         lambda d: d.build_request(1, path="/t.S/Hold") + d.build_headers(1),
         "STREAM_CLOSED",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA on a closed stream",
         lambda d: d.build_request(1) + d.build_data(1, b"x"),
         "STREAM_CLOSED",
         1,
     ),
-    ViolationCase("DATA on stream 0", lambda d: encode_frame(DATA, 0, 0, b"x"), "PROTOCOL_ERROR"),
-    ViolationCase(
+    ProtocolViolationCase(
+        "DATA on stream 0", lambda d: encode_frame(DATA, 0, 0, b"x"), "PROTOCOL_ERROR"
+    ),
+    ProtocolViolationCase(
         "HEADERS on stream 0",
         lambda d: encode_frame(HEADERS, 4, 0, d.encode_header_block()),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PRIORITY on stream 0", lambda d: encode_frame(PRIORITY, 0, 0, b"xxxxx"), "PROTOCOL_ERROR"
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "RST_STREAM on stream 0",
         lambda d: encode_frame(RST_STREAM, 0, 0, encode_uint32(8)),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "SETTINGS on a stream",
         lambda d: build_incomplete_request(d) + encode_frame(SETTINGS, 0, 1, b""),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PING on a stream",
         lambda d: build_incomplete_request(d) + encode_frame(PING, 0, 1, b"x" * 8),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "GOAWAY on a stream",
         lambda d: build_incomplete_request(d) + encode_frame(GOAWAY, 0, 1, b"x" * 8),
         "PROTOCOL_ERROR",
@@ -273,23 +275,23 @@ STREAM_ID_CASES = [
 ]
 
 FLOW_CONTROL_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "a window increment of 0",
         lambda d: encode_frame(WINDOW_UPDATE, 0, 0, encode_uint32(0)),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a window increment of 0 on a stream",
         lambda d: build_incomplete_request(d) + encode_frame(WINDOW_UPDATE, 0, 1, encode_uint32(0)),
         "PROTOCOL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "connection window above 2^31-1",
         lambda d: encode_frame(WINDOW_UPDATE, 0, 0, encode_uint32(2**31 - 1)),
         "FLOW_CONTROL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "stream window above 2^31-1",
         lambda d: (
             build_incomplete_request(d)
@@ -298,7 +300,7 @@ FLOW_CONTROL_CASES = [
         "FLOW_CONTROL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "stream window above 2^31-1 via SETTINGS",
         lambda d: (
             build_incomplete_request(d)
@@ -307,7 +309,7 @@ FLOW_CONTROL_CASES = [
         ),
         "FLOW_CONTROL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "more than the connection's window",
         lambda d: b"".join(
             build_incomplete_request(d, sid) + d.build_data(sid, b"x" * 16384)
@@ -317,7 +319,7 @@ FLOW_CONTROL_CASES = [
         limits=Limits(connection_window=65535),
         single_read=True,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "more than the stream's window",
         lambda d: (
             d.build_headers(1, "/t.S/Stream")
@@ -331,19 +333,19 @@ FLOW_CONTROL_CASES = [
 ]
 
 HEADER_BLOCK_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "CONTINUATION without HEADERS",
         lambda d: encode_frame(CONTINUATION, 4, 1, b""),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "another frame within a header block",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block()) + frames.encode_ping(b"x" * 8)
         ),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a CONTINUATION of another stream",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block())
@@ -351,7 +353,7 @@ HEADER_BLOCK_CASES = [
         ),
         "PROTOCOL_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a flood of empty CONTINUATION frames",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block())
@@ -359,7 +361,7 @@ HEADER_BLOCK_CASES = [
         ),
         "ENHANCE_YOUR_CALM",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "an endless header block",
         lambda d: (
             encode_frame(HEADERS, 0, 1, d.encode_header_block())
@@ -367,17 +369,17 @@ HEADER_BLOCK_CASES = [
         ),
         "ENHANCE_YOUR_CALM",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "an index beyond the tables",
         lambda d: encode_frame(HEADERS, 4, 1, b"\xfe"),
         "COMPRESSION_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a block cut short",
         lambda d: encode_frame(HEADERS, 4, 1, d.encode_header_block()[:-1]),
         "COMPRESSION_ERROR",
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "an HPACK bomb: one byte for each field of 4 kB",
         lambda d: encode_frame(
             HEADERS, 4, 1, d.encoder.encode([("x-big", "v" * 4000)]) + b"\xbe" * 9000
@@ -389,7 +391,7 @@ HEADER_BLOCK_CASES = [
 
 CONTENT_LENGTH = ("content-length", "7")
 MALFORMED_REQUEST_CASES = [
-    ViolationCase(f"malformed headers: {name}", build, "PROTOCOL_ERROR", 1)
+    ProtocolViolationCase(f"malformed headers: {name}", build, "PROTOCOL_ERROR", 1)
     for name, build in {
         "uppercase name": make_headers_builder(*VALID_HEADERS, ("X-A", "1")),
         "space in a name": make_headers_builder(*VALID_HEADERS, ("x a", "1")),
@@ -420,7 +422,7 @@ MALFORMED_REQUEST_CASES = [
         "body shorter than content-length": make_headers_builder(*VALID_HEADERS, CONTENT_LENGTH),
     }.items()
 ] + [
-    ViolationCase(
+    ProtocolViolationCase(
         "body longer than content-length",
         lambda d: (
             d.build_headers(1, "/t.S/Now", CONTENT_LENGTH)
@@ -429,7 +431,7 @@ MALFORMED_REQUEST_CASES = [
         "PROTOCOL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "body shorter than content-length, ended by DATA",
         lambda d: (
             d.build_headers(1, "/t.S/Now", CONTENT_LENGTH)
@@ -438,13 +440,13 @@ MALFORMED_REQUEST_CASES = [
         "PROTOCOL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "a second HEADERS frame that does not end the stream",
         lambda d: build_incomplete_request(d) + d.build_headers(1),
         "PROTOCOL_ERROR",
         1,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "trailers with a pseudo field",
         lambda d: (
             build_incomplete_request(d)
@@ -460,7 +462,7 @@ LOW_RATE_LIMITS = Limits(
 )
 
 
-def build_rapid_reset_attack(driver: Http2Driver) -> bytes:
+def build_rapid_reset_attack(driver: InMemoryHttp2Client) -> bytes:
     """Return requests that the client resets immediately (CVE-2023-44487)."""
     return b"".join(
         driver.build_request(sid, path="/t.S/Hold") + frames.encode_rst_stream(sid, 8)
@@ -468,15 +470,16 @@ def build_rapid_reset_attack(driver: Http2Driver) -> bytes:
     )
 
 
-def build_made_you_reset_attack(driver: Http2Driver) -> bytes:
-    """Return requests with invalid frames that make the server reset them (CVE-2025-8671)."""
+def build_made_you_reset_attack(driver: InMemoryHttp2Client) -> bytes:
+    """Return requests, each followed by an invalid frame that makes the server reset the stream
+    (CVE-2025-8671)."""
     return b"".join(
         driver.build_request(sid, path="/t.S/Hold") + frames.encode_window_update(sid, 0)
         for sid in range(1, 25, 2)
     )
 
 
-def build_window_change_flood(driver: Http2Driver) -> bytes:
+def build_window_change_flood(driver: InMemoryHttp2Client) -> bytes:
     """Open many streams and resize their windows, staying below the rate limit for SETTINGS
     frames."""
     streams = b"".join(
@@ -486,43 +489,43 @@ def build_window_change_flood(driver: Http2Driver) -> bytes:
 
 
 FLOOD_CASES = [
-    ViolationCase(
+    ProtocolViolationCase(
         "SETTINGS",
         lambda d: frames.encode_settings({}) * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "PRIORITY",
         lambda d: build_incomplete_request(d) + encode_frame(PRIORITY, 0, 1, b"\0\0\0\0x") * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "unknown frames",
         lambda d: encode_frame(0x77, 0, 0, b"") * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "empty DATA",
         lambda d: build_incomplete_request(d) + encode_frame(DATA, 0, 1, b"") * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "padding only",
         lambda d: build_incomplete_request(d) + encode_frame(DATA, PADDED, 1, b"\2xx") * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "rapid reset", build_rapid_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "made-you-reset", build_made_you_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "DATA on closed streams",
         lambda d: b"".join(
             d.build_request(sid) + d.build_data(sid, b"x") for sid in range(1, 25, 2)
@@ -530,20 +533,20 @@ FLOOD_CASES = [
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "HEADERS frames on closed streams",
         lambda d: d.build_headers(1, "/t.S/Nope") + d.build_headers(1, "/t.S/Nope") * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase(
+    ProtocolViolationCase(
         "resets of closed streams",
         lambda d: d.build_request(1) + frames.encode_rst_stream(1, 8) * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),
-    ViolationCase("PING", lambda d: frames.encode_ping(b"x" * 8) * 4, "ENHANCE_YOUR_CALM"),
-    ViolationCase(
+    ProtocolViolationCase("PING", lambda d: frames.encode_ping(b"x" * 8) * 4, "ENHANCE_YOUR_CALM"),
+    ProtocolViolationCase(
         "SETTINGS that change the windows of many streams",
         build_window_change_flood,
         "ENHANCE_YOUR_CALM",
@@ -565,8 +568,10 @@ CASES = [
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.parametrize("bytewise", [False, True], ids=["at once", "byte by byte"])
-def test_violation_resets_stream_or_closes_connection(case: ViolationCase, bytewise: bool) -> None:
-    driver = Http2Driver(limits=case.limits)
+def test_violation_resets_stream_or_closes_connection(
+    case: ProtocolViolationCase, bytewise: bool
+) -> None:
+    driver = InMemoryHttp2Client(limits=case.limits)
     raw = case.build_input(driver)
     step = len(raw)
     if bytewise and not case.single_read:
@@ -577,7 +582,8 @@ def test_violation_resets_stream_or_closes_connection(case: ViolationCase, bytew
     if case.sid is not None:
         assert f"RST_STREAM {case.sid} {case.code}" in lines
         assert not driver.conn.closed
-        # The dynamic table may be out of sync, so use literals.
+        # The HPACK dynamic table may be out of sync, so switch to a new encoder, which sends the
+        # headers as literals.
         driver.encoder = type(driver.encoder)()
         driver.encoder.header_table_size = 0
         assert driver.send(driver.build_request(PROBE_STREAM_ID)) == expected_response(
@@ -596,7 +602,7 @@ def test_connection_follows_stream_state_rules() -> None:
     for (kind, state), rule in sorted(FRAME_RULES.items()):
         if kind == CONTINUATION and state is StreamState.ZERO:
             continue  # handled the same way as in the other states
-        driver = Http2Driver()
+        driver = InMemoryHttp2Client()
         sid = _put_stream_in_state(driver, state)
         payload = {HEADERS: driver.encode_header_block("/t.S/Hold")}.get(
             kind, b"\1" * FIXED_PAYLOAD_SIZES.get(kind, 8)
@@ -614,7 +620,7 @@ def test_connection_follows_stream_state_rules() -> None:
             assert not driver.conn.closed, label
 
 
-def _put_stream_in_state(driver: Http2Driver, state: StreamState) -> int:
+def _put_stream_in_state(driver: InMemoryHttp2Client, state: StreamState) -> int:
     """Put a stream in the given state and return its ID."""
     if state is StreamState.OPEN:
         driver.send(build_incomplete_request(driver))
@@ -632,7 +638,7 @@ def _put_stream_in_state(driver: Http2Driver, state: StreamState) -> int:
 
 
 def test_frames_within_rate_limit_are_not_a_flood() -> None:
-    driver = Http2Driver(limits=LOW_RATE_LIMITS)
+    driver = InMemoryHttp2Client(limits=LOW_RATE_LIMITS)
     for _ in range(30):
         driver.now += 1.0
         assert driver.send(frames.encode_settings({})) == ["SETTINGS 0 ACK"]
@@ -649,7 +655,7 @@ def test_frames_within_rate_limit_are_not_a_flood() -> None:
     ],
 )
 def test_invalid_preface_closes_connection(preface: bytes) -> None:
-    driver = Http2Driver(handshake=False)
+    driver = InMemoryHttp2Client(handshake=False)
     lines = driver.send(preface)
     assert lines[-1].startswith("GOAWAY 0 last=0 PROTOCOL_ERROR")
     assert driver.conn.closed
@@ -659,7 +665,7 @@ def test_invalid_preface_closes_connection(preface: bytes) -> None:
     "complete_frames", [True, False], ids=["in CONTINUATION", "within a frame"]
 )
 def test_slowly_sent_headers_time_out(complete_frames: bool) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     raw = encode_frame(HEADERS, 0, 1, driver.encode_header_block())
     driver.send(raw if complete_frames else raw[:-3])
     for byte in range(2):
@@ -673,7 +679,7 @@ def test_slowly_sent_headers_time_out(complete_frames: bool) -> None:
 
 
 def test_streams_beyond_concurrency_limit_are_refused() -> None:
-    driver = Http2Driver(limits=Limits(max_concurrent_streams=2), handshake=False)
+    driver = InMemoryHttp2Client(limits=Limits(max_concurrent_streams=2), handshake=False)
     lines = driver.send(PREFACE + frames.encode_settings({}))
     assert "MAX_CONCURRENT_STREAMS=2" in lines[0]
     for sid in (1, 3):
@@ -685,7 +691,7 @@ def test_streams_beyond_concurrency_limit_are_refused() -> None:
 
 
 def test_number_of_lingering_streams_is_limited() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     for sid in range(1, 2001, 2):
         driver.send(driver.build_headers(sid, "/t.S/Nope"))
     assert len(driver.conn._lingering) == LIMITS.max_lingering
@@ -693,7 +699,7 @@ def test_number_of_lingering_streams_is_limited() -> None:
 
 def test_total_size_of_incomplete_requests_is_limited() -> None:
     limits = Limits(max_receive_backlog=100_000)
-    driver = Http2Driver(limits=limits)
+    driver = InMemoryHttp2Client(limits=limits)
     part = encode_grpc_message(b"x" * 50_000)[:16_000]
     lines = []
     for sid in range(1, 41, 2):
@@ -708,9 +714,10 @@ def test_total_size_of_incomplete_requests_is_limited() -> None:
 
 
 def test_client_that_never_reads_is_disconnected() -> None:
-    """Responses queue up behind the client's zero window until they exceed the backlog limit."""
+    """The client's flow control window stays at zero, so responses pile up until they exceed the
+    backlog limit."""
     limits = Limits(max_send_backlog=100_000)
-    driver = Http2Driver(limits=limits)
+    driver = InMemoryHttp2Client(limits=limits)
     lines = driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
     for sid in range(1, 21, 2):
         lines += driver.send(driver.build_request(sid, b"x" * 15_000))
@@ -721,7 +728,7 @@ def test_client_that_never_reads_is_disconnected() -> None:
 
 
 def test_client_with_stalled_window_times_out() -> None:
-    driver = Http2Driver(limits=Limits(max_unsent=10_000))
+    driver = InMemoryHttp2Client(limits=Limits(max_unsent=10_000))
     driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
     driver.send(driver.build_request(1, b"x" * 15_000))
     timeout = LIMITS.write_stall_timeout
@@ -739,12 +746,12 @@ def test_client_with_stalled_window_times_out() -> None:
 
 def test_other_connections_are_served_during_attack() -> None:
     """An attack on one connection does not affect another that shares the same gRPC methods."""
-    methods = Http2Driver().create_default_methods()
-    bad, good = Http2Driver(methods), Http2Driver(methods)
+    methods = InMemoryHttp2Client().create_default_methods()
+    bad, good = InMemoryHttp2Client(methods), InMemoryHttp2Client(methods)
     sid = 1
     for case in CASES:
         if case.limits is LIMITS:
-            bad = Http2Driver(methods)
+            bad = InMemoryHttp2Client(methods)
             bad.send(case.build_input(bad))
             assert good.send(good.build_request(sid)) == expected_response(sid, b"hello")
             sid += 2

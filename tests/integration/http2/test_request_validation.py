@@ -10,7 +10,7 @@ import pytest
 from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from tests.integration.http2.connection_driver import (
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_error,
     expected_response,
@@ -83,10 +83,11 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 def test_invalid_headers_are_rejected(
     path: str, extra_headers: list[tuple[str, str]], expected: str
 ) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     assert driver.send(driver.build_headers(1, path, *extra_headers, end=True)) == [expected]
     assert not driver.conn.streams
-    # Repeat on a second stream, with cached headers and with the body still outstanding.
+    # Repeat the request on a second stream. This time the headers are cached, and the client has
+    # not yet sent the body.
     second_error = expected.replace("HEADERS 1", "HEADERS 3")
     assert driver.send(driver.build_headers(3, path, *extra_headers)) == [
         second_error,
@@ -94,7 +95,7 @@ def test_invalid_headers_are_rejected(
     ]
 
 
-def build_headers_with_overrides(driver: Http2Driver, **overrides: str) -> bytes:
+def build_headers_with_overrides(driver: InMemoryHttp2Client, **overrides: str) -> bytes:
     fields = [
         (name, overrides.pop(name.strip(":").replace("-", "_"), value))
         for name, value in [
@@ -108,7 +109,7 @@ def build_headers_with_overrides(driver: Http2Driver, **overrides: str) -> bytes
 
 
 def test_non_post_method_is_rejected() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     text = 'Received a HEADERS frame with :method "GET" which should be POST'
     assert driver.send(build_headers_with_overrides(driver, method="GET")) == [
         expected_error(1, 13, text, http_status=405)
@@ -117,7 +118,7 @@ def test_non_post_method_is_rejected() -> None:
 
 @pytest.mark.parametrize("content_type", ["application/json", "application/grpcx", ""])
 def test_non_grpc_content_type_is_rejected(content_type: str) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     text = f'invalid gRPC request content-type "{content_type}"'
     assert driver.send(build_headers_with_overrides(driver, content_type=content_type)) == [
         expected_error(1, 3, text, http_status=415)
@@ -126,7 +127,7 @@ def test_non_grpc_content_type_is_rejected(content_type: str) -> None:
 
 @pytest.mark.parametrize("content_type", ["application/grpc+proto", "application/grpc;x"])
 def test_grpc_content_subtypes_are_accepted(content_type: str) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     lines = driver.send(build_headers_with_overrides(driver, content_type=content_type))
     assert lines == [expected_error(1, 13, "cardinality violation: received no request message")]
 
@@ -160,7 +161,7 @@ def test_grpc_content_subtypes_are_accepted(content_type: str) -> None:
 )
 @pytest.mark.parametrize("split", [False, True])
 def test_invalid_unary_body_is_rejected(body: bytes, code: int, text: str, split: bool) -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     lines = driver.send(driver.build_headers(1))
     offset = len(body) // 2 if split else len(body)
     lines += driver.send(driver.build_data(1, body[:offset], end=not split))
@@ -171,16 +172,16 @@ def test_invalid_unary_body_is_rejected(body: bytes, code: int, text: str, split
 
 
 def test_message_size_limit_is_exact() -> None:
-    driver = Http2Driver(limits=Limits(max_receive_message=100))
+    driver = InMemoryHttp2Client(limits=Limits(max_receive_message=100))
     assert driver.send(driver.build_request(1, b"x" * 100)) == expected_response(1, b"x" * 100)
     text = "grpc: received message larger than max (101 vs. 100)"
     assert driver.send(driver.build_request(3, b"x" * 101)) == [expected_error(3, 8, text)]
 
 
 def test_message_can_be_larger_than_stream_window() -> None:
-    """The window must be replenished during the message, or the client could never finish sending
-    it."""
-    driver = Http2Driver(limits=Limits(stream_window=65535))
+    """The server must replenish the window while the message is still arriving, or the client could
+    never finish sending it."""
+    driver = InMemoryHttp2Client(limits=Limits(stream_window=65535))
     message = b"x" * 200_000
     body = encode_grpc_message(message)
     lines = driver.send(driver.build_headers(1, HOLD_PATH))
@@ -201,7 +202,7 @@ GZIP_HEADER = ("grpc-encoding", "gzip")
 
 
 def test_gzip_messages_are_decompressed() -> None:
-    driver = Http2Driver()
+    driver = InMemoryHttp2Client()
     compressed = gzip.compress(b"hello" * 1000)
     body = driver.build_data(1, encode_grpc_message(compressed, 1), end=True)
     assert driver.send(driver.build_headers(1, NOW_PATH, GZIP_HEADER) + body) == expected_response(
@@ -238,9 +239,9 @@ def test_gzip_messages_are_decompressed() -> None:
     ],
 )
 def test_invalid_or_oversized_gzip_is_rejected(compressed: bytes, code: int, text: str) -> None:
-    driver = Http2Driver(limits=Limits(max_receive_message=1000))
+    driver = InMemoryHttp2Client(limits=Limits(max_receive_message=1000))
     if len(compressed) > 1000:
-        driver = Http2Driver(limits=Limits(max_receive_message=len(compressed)))
+        driver = InMemoryHttp2Client(limits=Limits(max_receive_message=len(compressed)))
         text = text.replace("1000", str(len(compressed)))
     body = driver.build_data(1, encode_grpc_message(compressed, 1), end=True)
     lines = driver.send(driver.build_headers(1, NOW_PATH, GZIP_HEADER) + body)

@@ -24,11 +24,11 @@ from tests.harness.certificates import CertificateAuthority
 from tests.harness.grpc_streams import iter_stream_messages, open_server_stream
 from tests.integration.http2.connection_driver import (
     FrameParser,
-    Http2Driver,
+    InMemoryHttp2Client,
     encode_grpc_message,
     expected_response,
 )
-from tests.integration.http2.sample_server import SampleServer, run_sample_server
+from tests.integration.http2.sample_server import SampleServerHandlers, run_sample_server
 
 CLIENT_PREFACE = frames.PREFACE + frames.encode_settings({})
 
@@ -41,7 +41,7 @@ class RawSocketClient:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
         self.parser = FrameParser()
-        self.driver = Http2Driver(handshake=False)  # only used to build requests
+        self.driver = InMemoryHttp2Client(handshake=False)  # only used to build requests
         self.lines: list[str] = []
 
     @classmethod
@@ -171,8 +171,8 @@ async def test_iterator_body_is_streamed_in_chunks() -> None:
 @pytest.mark.parametrize("is_async", [False, True])
 @async_test
 async def test_handler_can_take_over_response_writer(is_async: bool) -> None:
-    """The writer stays usable after the handler returns, until it is ended or the client
-    disconnects."""
+    """The writer stays usable after the handler returns, until the response is finished or the
+    client disconnects."""
     writers: list[ResponseWriter] = []
     disconnected = asyncio.Event()
 
@@ -210,7 +210,8 @@ async def test_handler_can_take_over_response_writer(is_async: bool) -> None:
 
 @async_test
 async def test_response_to_timed_out_request_is_discarded() -> None:
-    """The request body times out, and the handler responds after the connection has closed."""
+    """The server times out while waiting for the request body, and the handler responds after the
+    connection has closed."""
     responded = asyncio.Event()
     errors: list[BaseException] = []
 
@@ -313,7 +314,7 @@ async def test_client_that_never_reads_is_paused_then_disconnected() -> None:
         client.writer.transport.abort()
 
 
-async def wait_for_connections(sample: SampleServer) -> list[ServerSocketProtocol]:
+async def wait_for_connections(sample: SampleServerHandlers) -> list[ServerSocketProtocol]:
     await poll_until(lambda: sample.server.connections)
     return list(sample.server.connections)
 
@@ -330,8 +331,8 @@ async def test_unread_trailers_only_responses_pause_reading() -> None:
         sid = 1
         while not connection._send_buffer_full:
             for _ in range(20):
-                # Each request compresses to a few bytes, but its error repeats the long method
-                # name.
+                # Each request compresses to a few bytes, but the error response is large because it
+                # includes the long method name.
                 client.writer.write(
                     client.driver.build_headers(sid, "/t.S/" + "N" * 2000, end=True)
                 )

@@ -13,15 +13,17 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.schedulers.blocking import BlockingScheduler
 
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.integrations.apscheduler import KvorumJobStore
 
 THREAD_STATE = threading.local()
 
 
 def capture_scheduled_time(record: logging.LogRecord) -> bool:
-    """Capture the scheduled time, which APScheduler logs in the job's thread but does not pass to
-    it."""
+    """Capture a run's scheduled time from the log record.
+
+    APScheduler does not pass this time to the job, but it does log it from the job's thread.
+    """
     if record.msg.startswith("Running job"):
         THREAD_STATE.run = f"{record.args[0].id} {round(record.args[-1].timestamp())}"
     return record.levelno > logging.INFO
@@ -29,7 +31,7 @@ def capture_scheduled_time(record: logging.LogRecord) -> bool:
 
 def run_job() -> None:
     os.write(LOG_FD, f"start {THREAD_STATE.run}\n".encode())
-    time.sleep(0.05)  # so that failures hit runs in progress
+    time.sleep(0.05)  # so that some faults occur while a job is running
     os.write(LOG_FD, f"end {THREAD_STATE.run}\n".encode())
 
 
@@ -45,7 +47,7 @@ async def main() -> None:
 
 if __name__ == "__main__":
     # Disable discovery, which would bypass the test's proxies.
-    Session._discover_endpoints = lambda *_: ()
+    SharedConnectionState._discover_endpoints = lambda *_: ()
     LOG_FD = os.open(sys.argv[3], os.O_WRONLY | os.O_APPEND)
     logging.getLogger("apscheduler.executors.default").addFilter(capture_scheduled_time)
     logging.getLogger("apscheduler.executors.default").setLevel(logging.INFO)

@@ -67,8 +67,10 @@ def deduplicated_task(self: Any, entry: str) -> None:
 
 
 def freeze_if_trap_set(mode: str, body: Any) -> None:
-    """Suspend this process between recording and sending a run, if the test has created a trap
-    file."""
+    """Suspend this process after it has recorded a run, but before it sends the task to the broker.
+
+    This happens only if the test has requested it by creating a trap file.
+    """
     if body[0][0].startswith(mode):
         with suppress(FileNotFoundError):
             os.rename(f"trap-{mode}", f"trapped-{os.getpid()}")

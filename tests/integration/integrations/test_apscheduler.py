@@ -30,7 +30,7 @@ from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
 from kvorum import Client, OutcomeUnknown
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.testing import Factory
 from tests.harness.flaky_proxy import FlakyProxy
@@ -65,8 +65,8 @@ async def cancel_first_run(is_own_error: bool) -> None:
         await asyncio.sleep(60)
 
 
-class SchedulerFleet:
-    """Schedulers that share a prefix."""
+class APSchedulerGroup:
+    """A group of schedulers that store their jobs under the same key prefix."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint, self.prefix = endpoint, f"{uuid4()}/"
@@ -99,11 +99,11 @@ class SchedulerFleet:
 
 
 @pytest.fixture
-def fleet_factory() -> Iterator[Callable[[str], SchedulerFleet]]:
-    fleets: list[SchedulerFleet] = []
+def fleet_factory() -> Iterator[Callable[[str], APSchedulerGroup]]:
+    fleets: list[APSchedulerGroup] = []
     CALLS.clear()
     UNBLOCK_JOBS.clear()
-    yield lambda endpoint: fleets.append(SchedulerFleet(endpoint)) or fleets[-1]
+    yield lambda endpoint: fleets.append(APSchedulerGroup(endpoint)) or fleets[-1]
     UNBLOCK_JOBS.set()
     for fleet in fleets:
         for scheduler in fleet.schedulers:
@@ -113,7 +113,9 @@ def fleet_factory() -> Iterator[Callable[[str], SchedulerFleet]]:
 
 
 @pytest.fixture
-def fleet(fleet_factory: Callable[[str], SchedulerFleet], store: MemberProcess) -> SchedulerFleet:
+def fleet(
+    fleet_factory: Callable[[str], APSchedulerGroup], store: MemberProcess
+) -> APSchedulerGroup:
     return fleet_factory(store.endpoint)
 
 
@@ -125,8 +127,9 @@ def utc_now() -> datetime:
 
 
 @pytest.mark.parametrize("at_least_once", [[], ["*"]])
-def test_each_run_happens_once(fleet: SchedulerFleet, at_least_once: list[str]) -> None:
-    """The jobs come from a paused scheduler, so only the watch can wake the others."""
+def test_each_run_happens_once(fleet: APSchedulerGroup, at_least_once: list[str]) -> None:
+    """A paused scheduler adds the jobs, so the running schedulers can learn about them only by
+    watching the job store."""
     for _ in range(3):
         fleet.start_scheduler(at_least_once=at_least_once)
     adder, first = fleet.start_scheduler(paused=True), utc_now()
@@ -146,7 +149,7 @@ def test_each_run_happens_once(fleet: SchedulerFleet, at_least_once: list[str]) 
 
 
 def test_asyncio_scheduler_loads_store_from_entry_point(
-    fleet: SchedulerFleet, monkeypatch: pytest.MonkeyPatch
+    fleet: APSchedulerGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = "apscheduler.jobstores"
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]
@@ -167,7 +170,7 @@ def test_asyncio_scheduler_loads_store_from_entry_point(
     assert [threading.current_thread()] == CALLS
 
 
-def test_max_instances_counts_all_schedulers(fleet: SchedulerFleet) -> None:
+def test_max_instances_counts_all_schedulers(fleet: APSchedulerGroup) -> None:
     schedulers = [fleet.start_scheduler() for _ in range(3)]
     schedulers[0].add_job(
         record_and_block, "interval", seconds=0.01, max_instances=2, coalesce=True
@@ -182,7 +185,7 @@ def test_max_instances_counts_all_schedulers(fleet: SchedulerFleet) -> None:
     wait_for(lambda: len(CALLS) > 3, "more runs")
 
 
-def test_overdue_runs_respect_coalesce_and_grace_time(fleet: SchedulerFleet) -> None:
+def test_overdue_runs_respect_coalesce_and_grace_time(fleet: APSchedulerGroup) -> None:
     scheduler, missed = fleet.start_scheduler(at_least_once=["*"]), []
     scheduler.add_listener(missed.append, events.EVENT_JOB_MISSED)
     late = {"hours": 1, "next_run_time": utc_now() - 2.5 * HOUR, "end_date": utc_now()}
@@ -195,7 +198,7 @@ def test_overdue_runs_respect_coalesce_and_grace_time(fleet: SchedulerFleet) -> 
     wait_for(lambda: len(missed) == 3, "events for the missed runs")
 
 
-def test_listener_can_remove_job_during_submission(fleet: SchedulerFleet) -> None:
+def test_listener_can_remove_job_during_submission(fleet: APSchedulerGroup) -> None:
     scheduler = fleet.start_scheduler()
     scheduler.add_executor(DebugExecutor(), "inline")
     scheduler.add_listener(lambda e: scheduler.remove_job(e.job_id), events.EVENT_JOB_EXECUTED)
@@ -204,8 +207,9 @@ def test_listener_can_remove_job_during_submission(fleet: SchedulerFleet) -> Non
     assert CALLS == [None]
 
 
-def test_shutdown_during_last_run_still_removes_job(fleet: SchedulerFleet) -> None:
-    """Once it is stopping, a scheduler raises an error if it tries to remove a finished job."""
+def test_shutdown_during_last_run_still_removes_job(fleet: APSchedulerGroup) -> None:
+    """The finished job must still be removed, even though APScheduler raises an error if a
+    scheduler tries to remove a job while it is stopping."""
 
     def mark_stopped() -> None:
         scheduler.state = STATE_STOPPED
@@ -226,7 +230,7 @@ def test_shutdown_during_last_run_still_removes_job(fleet: SchedulerFleet) -> No
 # --- changes ------------------------------------------------------------------------------------
 
 
-def test_restart_keeps_schedule(fleet: SchedulerFleet) -> None:
+def test_restart_keeps_schedule(fleet: APSchedulerGroup) -> None:
     def restart_and_add_job(text: str, hours: int = 1) -> Any:
         scheduler = fleet.start_scheduler(paused=True)
         scheduler.add_job(
@@ -246,7 +250,7 @@ def test_restart_keeps_schedule(fleet: SchedulerFleet) -> None:
         first.remove()
 
 
-def test_restart_applies_new_start_date(fleet: SchedulerFleet) -> None:
+def test_restart_applies_new_start_date(fleet: APSchedulerGroup) -> None:
     scheduler = fleet.start_scheduler(paused=True)
     for year in (2998, 2999):
         start = f"{year}-01-01"
@@ -256,7 +260,7 @@ def test_restart_applies_new_start_date(fleet: SchedulerFleet) -> None:
         assert scheduler.get_job("a").next_run_time.year == year
 
 
-def test_store_accepts_client_instead_of_url(fleet: SchedulerFleet) -> None:
+def test_store_accepts_client_instead_of_url(fleet: APSchedulerGroup) -> None:
     with Client(fleet.endpoint) as db, db.lock(f"{fleet.prefix}-lock") as lock:
         store = KvorumJobStore(db.namespace(fleet.prefix), allow=[__name__])
         scheduler = BackgroundScheduler(jobstores={"default": store})
@@ -267,7 +271,7 @@ def test_store_accepts_client_instead_of_url(fleet: SchedulerFleet) -> None:
         assert db.get(lock.key)
 
 
-def test_job_update_preserves_concurrent_update(fleet: SchedulerFleet) -> None:
+def test_job_update_preserves_concurrent_update(fleet: APSchedulerGroup) -> None:
     scheduler, other = (
         fleet.start_scheduler(paused=True, zone="Asia/Tokyo"),
         fleet.start_scheduler(paused=True),
@@ -281,7 +285,7 @@ def test_job_update_preserves_concurrent_update(fleet: SchedulerFleet) -> None:
     assert (job.name, job.args, job.next_run_time) == ("renamed", ["new"], None)
 
 
-def test_job_update_does_not_repeat_claimed_run(fleet: SchedulerFleet) -> None:
+def test_job_update_does_not_repeat_claimed_run(fleet: APSchedulerGroup) -> None:
     scheduler, due = fleet.start_scheduler(), utc_now()
     scheduler.add_job(record_call, "interval", hours=1, id="a", next_run_time=due)
     wait_for(lambda: bool(CALLS), "a run")
@@ -307,7 +311,7 @@ TRIGGERS = [
 ]
 
 
-def test_triggers_survive_serialization(fleet: SchedulerFleet) -> None:
+def test_triggers_survive_serialization(fleet: APSchedulerGroup) -> None:
     def list_fire_times(trigger: Any) -> list[float]:
         timestamps, last = [], None
         start = datetime(2030, 10, 25, tzinfo=UTC)  # just before daylight saving time ends
@@ -328,7 +332,7 @@ def test_triggers_survive_serialization(fleet: SchedulerFleet) -> None:
         assert other.get_job(scheduler.add_job(record_call, trigger).id).trigger.jitter == 7
 
 
-def test_unstorable_jobs_are_rejected(fleet: SchedulerFleet) -> None:
+def test_unstorable_jobs_are_rejected(fleet: APSchedulerGroup) -> None:
     class CustomTrigger(DateTrigger):
         pass
 
@@ -346,7 +350,7 @@ def test_unstorable_jobs_are_rejected(fleet: SchedulerFleet) -> None:
 
 
 def test_malicious_stored_jobs_are_skipped(
-    fleet: SchedulerFleet, caplog: pytest.LogCaptureFixture
+    fleet: APSchedulerGroup, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet.start_scheduler(paused=True).add_job(record_call, args=["true"], id="good")
     good = fleet.db.get("jobs/good", default="").json()
@@ -354,7 +358,7 @@ def test_malicious_stored_jobs_are_skipped(
         "os.system",
         "system",
         "wait_for",
-        "SchedulerFleet",
+        "APSchedulerGroup",
         "CALLS.append",
         "record_call.__call__",
         "",
@@ -387,7 +391,7 @@ def test_malicious_stored_jobs_are_skipped(
     assert "this" not in sys.modules
 
 
-def test_single_functions_can_be_allowed(fleet: SchedulerFleet) -> None:
+def test_single_functions_can_be_allowed(fleet: APSchedulerGroup) -> None:
     scheduler = fleet.start_scheduler(allow=[f"{__name__}:record_call"])
     scheduler.add_job(record_call)
     with pytest.raises(ValueError, match="record_and_block is not allowed"):
@@ -400,10 +404,10 @@ def test_single_functions_can_be_allowed(fleet: SchedulerFleet) -> None:
 
 @pytest.mark.slow
 def test_isolated_scheduler_at_least_once_runs_are_taken_over(
-    fleet: SchedulerFleet, monkeypatch: pytest.MonkeyPatch
+    fleet: APSchedulerGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Discovery would bypass the proxy.
-    monkeypatch.setattr(Session, "_discover_endpoints", lambda *_: ())
+    # Disable endpoint discovery, which would let the client bypass the proxy.
+    monkeypatch.setattr(SharedConnectionState, "_discover_endpoints", lambda *_: ())
     with FlakyProxy(int(fleet.endpoint.rpartition(":")[2]), 0) as proxy:
         isolated = fleet.start_scheduler(
             endpoint=f"127.0.0.1:{proxy.port}", timeout=1, ttl=2, at_least_once=["r*"]
@@ -426,7 +430,7 @@ def test_isolated_scheduler_at_least_once_runs_are_taken_over(
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_claim_with_unknown_outcome_runs_job_once(fleet: SchedulerFleet, arrives: bool) -> None:
+def test_claim_with_unknown_outcome_runs_job_once(fleet: APSchedulerGroup, arrives: bool) -> None:
     scheduler = fleet.start_scheduler(paused=True)
     scheduler.add_job(record_call)
     db = scheduler._lookup_jobstore("default")._db
@@ -443,7 +447,7 @@ def test_claim_with_unknown_outcome_runs_job_once(fleet: SchedulerFleet, arrives
     assert CALLS == [None]
 
 
-def test_run_lost_by_executor_is_repeated(fleet: SchedulerFleet) -> None:
+def test_run_lost_by_executor_is_repeated(fleet: APSchedulerGroup) -> None:
     class FailOnceExecutor(ThreadPoolExecutor):
         def _do_submit_job(self, *_: object) -> None:
             self.__class__ = ThreadPoolExecutor
@@ -462,9 +466,10 @@ def test_run_lost_by_executor_is_repeated(fleet: SchedulerFleet) -> None:
 )
 @pytest.mark.slow
 def test_canceled_run_does_not_count_as_finished(
-    fleet: SchedulerFleet, at_least_once: list[str], is_own_error: bool, calls: int
+    fleet: APSchedulerGroup, at_least_once: list[str], is_own_error: bool, calls: int
 ) -> None:
-    """Two runs are claimed together, and the second one succeeds."""
+    """The scheduler claims two overdue runs at once. The first is canceled, and the second
+    succeeds."""
 
     async def main() -> None:
         scheduler = AsyncIOScheduler(
@@ -488,7 +493,7 @@ def test_canceled_run_does_not_count_as_finished(
     assert len(CALLS) == calls
 
 
-def test_scheduler_with_hung_workers_claims_no_jobs(fleet: SchedulerFleet) -> None:
+def test_scheduler_with_hung_workers_claims_no_jobs(fleet: APSchedulerGroup) -> None:
     stuck = fleet.start_scheduler(paused=True)
     stuck.remove_executor("default")
     stuck.add_executor(ThreadPoolExecutor(1))
@@ -503,11 +508,12 @@ def test_scheduler_with_hung_workers_claims_no_jobs(fleet: SchedulerFleet) -> No
 
 @pytest.mark.slow
 def test_run_that_ends_during_outage_is_not_repeated(
-    fleet_factory: Callable[[str], SchedulerFleet],
+    fleet_factory: Callable[[str], APSchedulerGroup],
     kvorum_factory: Factory,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The run ends while the server is down. It is recorded afterwards, and not repeated."""
+    """A run that finishes while the server is down is recorded once the server is back, and is not
+    repeated."""
     with kvorum_factory.member() as member:
         fleet = fleet_factory(member.endpoint)
         scheduler = fleet.start_scheduler(timeout=1, at_least_once=["*"])

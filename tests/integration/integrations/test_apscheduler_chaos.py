@@ -1,5 +1,8 @@
-"""Execute 10,000 runs in each delivery mode while killing, pausing and isolating schedulers and
-killing servers. Takes four minutes per server type, and only runs with --long."""
+"""Run jobs 10,000 times in each delivery mode while injecting faults.
+
+Schedulers are killed, paused and isolated, and servers are killed. The test takes four minutes per
+server type, and runs only with --long.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ pytestmark = pytest.mark.etcd
 
 
 class SchedulerProcess:
-    """A scheduler process that reaches each server through its own proxy."""
+    """A scheduler process that connects to each server through a separate proxy."""
 
     def __init__(self, kind: str, proxies: list[FlakyProxy], log: Path) -> None:
         url = f"etcd://{','.join(f'127.0.0.1:{proxy.port}' for proxy in proxies)}/?timeout=3"
@@ -140,7 +143,8 @@ def test_run_guarantees_hold_under_faults(
         }
     print(f"\n{server}: {results}, faults: {dict(faults)}")
     assert results["most"]["doubled"] == results["least"]["missing"] == 0
-    # The faults must have hit some runs. How many depends on how far the schedulers fall behind.
+    # Check that the faults affected at least some runs. The exact number depends on how far the
+    # schedulers fall behind.
     assert (
         0
         < results["most"]["missing"] + results["least"]["doubled"]

@@ -1,5 +1,7 @@
-"""Test the Celery beat scheduler in-process with an in-memory broker: due times, entries,
-outages."""
+"""Test how the Celery beat scheduler handles due times, schedule entries and outages.
+
+The scheduler runs in the test's process and uses an in-memory broker.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 from kvorum import AsyncClient, Client, OutcomeUnknown
-from kvorum.integrations.celery import Entries, Once, Scheduler, _RunPlan
+from kvorum.integrations.celery import Entries, Once, Scheduler, _BeatEntrySchedule
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
@@ -31,17 +33,19 @@ from tests.harness.polling import wait_for
 # --- due times ----------------------------------------------------------------------------------
 
 
-def make_plan(rule: Any, zone: str = "UTC", **options: Any) -> _RunPlan:
+def make_plan(rule: Any, zone: str = "UTC", **options: Any) -> _BeatEntrySchedule:
     app = Celery(set_as_current=False)
     app.conf.timezone = zone
-    return _RunPlan(beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app))
+    return _BeatEntrySchedule(
+        beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app)
+    )
 
 
 def parse_time_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def format_next_due_times(plan: _RunPlan, start: str, count: int) -> str:
+def format_next_due_times(plan: _BeatEntrySchedule, start: str, count: int) -> str:
     timestamps = [parse_time_ms(start)]
     plan.last_run_at = timestamps[0]
     for _ in range(count):
@@ -125,8 +129,8 @@ def test_first_run_after_long_downtime_respects_catch_up(
 # --- schedulers ---------------------------------------------------------------------------------
 
 
-class BeatHarness:
-    """Schedulers that share a prefix and a queue."""
+class CeleryBeatHarness:
+    """A group of beat schedulers that share a key prefix and a task queue."""
 
     def __init__(self, stack: ExitStack, store: MemberProcess) -> None:
         self.stack, self.name = stack, str(uuid4())
@@ -170,8 +174,10 @@ class BeatHarness:
         }
 
     def assert_stopped(self, task: str) -> None:
-        """Check that `task` is no longer sent, using runs of the ``clock`` entry to measure
-        time."""
+        """Check that `task` is no longer sent.
+
+        Instead of sleeping, this waits until the ``clock`` entry has run a few more times.
+        """
         self.wait_for_runs("clock")
         count = len(self.get_sent_messages(task))
         self.wait_for_runs("clock", 4)
@@ -179,9 +185,9 @@ class BeatHarness:
 
 
 @pytest.fixture
-def harness(store: MemberProcess) -> Iterator[BeatHarness]:
+def harness(store: MemberProcess) -> Iterator[CeleryBeatHarness]:
     with ExitStack() as stack:
-        yield BeatHarness(stack, store)
+        yield CeleryBeatHarness(stack, store)
 
 
 def make_frequent_entry(task: str, **options: Any) -> dict[str, Any]:
@@ -189,7 +195,7 @@ def make_frequent_entry(task: str, **options: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_entry_changes_apply_while_beat_runs(harness: BeatHarness) -> None:
+def test_entry_changes_apply_while_beat_runs(harness: CeleryBeatHarness) -> None:
     harness.start_beat(
         harness.create_app(clock=make_frequent_entry("clock"), fixed=make_frequent_entry("fixed"))
     )
@@ -223,7 +229,7 @@ def test_entry_changes_apply_while_beat_runs(harness: BeatHarness) -> None:
     harness.wait_for_runs("fixed")
 
 
-def test_changed_schedule_has_no_missed_runs(harness: BeatHarness) -> None:
+def test_changed_schedule_has_no_missed_runs(harness: CeleryBeatHarness) -> None:
     yesterday = datetime.now(UTC) - timedelta(days=1, seconds=1)
     harness.entries["a"] = {"task": "daily", "schedule": 86_400, "last_run_at": yesterday}
     harness.entries["b"] = {"task": "late", "schedule": crontab(0, 0, "*", 1, 1)} | {
@@ -273,7 +279,7 @@ def test_invalid_entry_is_not_stored(invalid: dict[str, Any]) -> None:
 
 
 def test_invalid_stored_values_do_not_block_other_entries(
-    harness: BeatHarness, caplog: pytest.LogCaptureFixture
+    harness: CeleryBeatHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     invalid = [b"\x80pickle", "[]", "[" * 100_000, '{"task": "a", "schedule": {"hour": 99}}']
     invalid += [
@@ -295,7 +301,7 @@ def test_invalid_stored_values_do_not_block_other_entries(
     assert "Not leading" not in caplog.text
 
 
-def test_invalid_and_disabled_entries_can_be_found(harness: BeatHarness) -> None:
+def test_invalid_and_disabled_entries_can_be_found(harness: CeleryBeatHarness) -> None:
     harness.db.put("entries/junk", "x")
     harness.entries.disable("ghost")
     with pytest.raises(ValueError, match="entry 'junk' is invalid"):
@@ -305,7 +311,7 @@ def test_invalid_and_disabled_entries_can_be_found(harness: BeatHarness) -> None
     assert not harness.entries
 
 
-def test_invalid_setting_is_named_in_startup_error(harness: BeatHarness) -> None:
+def test_invalid_setting_is_named_in_startup_error(harness: CeleryBeatHarness) -> None:
     with pytest.raises(ValueError, match=r"beat_schedule\['a'\] is invalid"):
         harness.start_beat(
             harness.create_app(
@@ -325,8 +331,9 @@ def test_invalid_setting_is_named_in_startup_error(harness: BeatHarness) -> None
     harness.wait_for_runs("a")
 
 
-def test_rolling_deployment_follows_leader_config(harness: BeatHarness) -> None:
-    """Only the leader's entries run, and a restored entry does not catch up on skipped runs."""
+def test_rolling_deployment_follows_leader_config(harness: CeleryBeatHarness) -> None:
+    """Only the entries in the current leader's configuration run. If an entry is removed and later
+    added back, it does not make up for the runs that it missed."""
     harness.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
     new = {"clock": make_frequent_entry("clock"), "new": make_frequent_entry("new")}
     leader = harness.start_beat(harness.create_app(**new))
@@ -346,7 +353,7 @@ def test_rolling_deployment_follows_leader_config(harness: BeatHarness) -> None:
 
 
 def test_leader_without_broker_steps_down(
-    harness: BeatHarness, caplog: pytest.LogCaptureFixture
+    harness: CeleryBeatHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.start_beat(
         harness.create_app(f"amqp://127.0.0.1:{free_port()}", a=make_frequent_entry("a"))
@@ -362,7 +369,7 @@ def test_leader_without_broker_steps_down(
 
 
 @pytest.mark.slow
-def test_leader_with_hung_broker_is_replaced(harness: BeatHarness) -> None:
+def test_leader_with_hung_broker_is_replaced(harness: CeleryBeatHarness) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         app = harness.create_app(
             f"redis://127.0.0.1:{silent.getsockname()[1]}", a=make_frequent_entry("a")
@@ -382,7 +389,7 @@ def test_leader_with_hung_broker_is_replaced(harness: BeatHarness) -> None:
     assert harness.get_run_intervals("a") == {50}
 
 
-def test_custom_schedule_controls_when_runs_are_due(harness: BeatHarness) -> None:
+def test_custom_schedule_controls_when_runs_are_due(harness: CeleryBeatHarness) -> None:
     is_open = Event()
 
     class GatedSchedule(schedule):
@@ -408,8 +415,9 @@ def test_custom_schedule_controls_when_runs_are_due(harness: BeatHarness) -> Non
     harness.wait_for_runs("added")
 
 
-def test_due_custom_schedule_run_survives_leader_change(harness: BeatHarness) -> None:
-    """The schedule reports that it is due only once, to a leader that cannot reach the broker."""
+def test_due_custom_schedule_run_survives_leader_change(harness: CeleryBeatHarness) -> None:
+    """The schedule is due only once, at a time when the leader cannot reach the broker. The next
+    leader must send the task."""
     results = iter([False, False, True])  # the first call only validates the schedule
 
     class DueOnceSchedule(BaseSchedule):
@@ -425,7 +433,7 @@ def test_due_custom_schedule_run_survives_leader_change(harness: BeatHarness) ->
 
 
 @pytest.mark.parametrize("client_class", [Client, AsyncClient])
-def test_url_setting_accepts_client(harness: BeatHarness, client_class: Any) -> None:
+def test_url_setting_accepts_client(harness: CeleryBeatHarness, client_class: Any) -> None:
     app, client = (
         harness.create_app(a=make_frequent_entry("a")),
         client_class(harness.url).typed(dict[str, int]),
@@ -449,12 +457,12 @@ def intercept_commits(scheduler: Scheduler, wrapper: Callable[[Callable[[], Any]
 
 @pytest.mark.parametrize("at_least_once", [False, True])
 def test_lost_responses_neither_duplicate_nor_drop_runs(
-    harness: BeatHarness, at_least_once: bool
+    harness: CeleryBeatHarness, at_least_once: bool
 ) -> None:
     calls = iter(range(10**6))
 
     def unreliable_commit(commit: Callable[[], Any]) -> Any:
-        step = next(calls) % 3  # lose the request, lose the response, succeed
+        step = next(calls) % 3  # 0: lose the request, 1: lose the response, 2: succeed
         result = commit() if step else None
         if step < 2:
             raise OutcomeUnknown("lost")
@@ -470,8 +478,9 @@ def test_lost_responses_neither_duplicate_nor_drop_runs(
     assert harness.get_run_intervals("a") == {50}
 
 
-def test_former_leader_cannot_record_runs(harness: BeatHarness) -> None:
-    """The scheduler still believes that it is the leader, and no other has recorded the run."""
+def test_former_leader_cannot_record_runs(harness: CeleryBeatHarness) -> None:
+    """A former leader cannot record a run, even if it still believes that it is the leader and no
+    other scheduler has recorded that run."""
     results = []
 
     def commit_after_losing_leadership(commit: Callable[[], Any]) -> Any:
@@ -487,7 +496,7 @@ def test_former_leader_cannot_record_runs(harness: BeatHarness) -> None:
     assert not any(results)
 
 
-def test_shutdown_sends_recorded_run(harness: BeatHarness) -> None:
+def test_shutdown_sends_recorded_run(harness: CeleryBeatHarness) -> None:
     recorded = Event()
 
     def commit_and_wait_for_close(commit: Callable[[], Any]) -> Any:
@@ -531,7 +540,7 @@ class FlaskStyleTask(Task):
     ],
 )
 def test_once_task_ignores_duplicate_deliveries(
-    harness: BeatHarness, bases: tuple[type, ...]
+    harness: CeleryBeatHarness, bases: tuple[type, ...]
 ) -> None:
     runs: list[object] = []
     started, finish = Event(), Event()

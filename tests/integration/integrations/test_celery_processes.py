@@ -1,5 +1,7 @@
-"""Run real beat processes, a worker and a broker, and inject faults between recording a run and
-sending it."""
+"""Tests with real Celery beat processes, a worker and a broker.
+
+Faults are injected after the leader has recorded a run, but before it sends the task to the broker.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ from tests.harness.process_cluster import start_cluster
 DELIVERY_MODES: Final = ("most", "least")
 
 
-class RunCounts(NamedTuple):
+class ScheduledRunCounts(NamedTuple):
     scheduled: int
     missing: int
     duplicated: int
@@ -99,7 +101,8 @@ class CeleryDeployment:
         wait_for(lambda: len(self.list_candidates()) == len(self.beats), "standbys", interval=0.1)
 
     def freeze_leader(self, mode: str) -> BeatProcess:
-        """Return the leader, frozen between recording a run and sending it."""
+        """Suspend the leader after it records a run and before it sends the task. Return the
+        leader."""
         (self.directory / f"trap-{mode}").touch()
         trapped = wait_for(lambda: next(self.directory.glob("trapped-*"), None), "trapped leader")
         trapped.unlink()
@@ -139,7 +142,8 @@ class CeleryDeployment:
         return {entry.key: entry.json()["due"] for entry in self.db.namespace("runs/").range()}
 
     def wait_for_runs(self) -> None:
-        """Wait until every entry has run again. On a busy machine, the leader may be behind."""
+        """Wait until every entry has run again. On a busy machine, the leader may be behind
+        schedule."""
         wait_for(
             lambda: len(self.get_last_due_times()) == len(self.conf["beat_schedule"]), "records"
         )
@@ -152,8 +156,9 @@ class CeleryDeployment:
         path = self.directory / file
         return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
 
-    def stop_and_count_runs(self) -> dict[str, RunCounts]:
-        """Stop beat, wait for the worker, and compare what it received with the schedule."""
+    def stop_and_count_runs(self) -> dict[str, ScheduledRunCounts]:
+        """Stop the beat processes, wait for the worker to finish, and compare the tasks that it
+        received with the schedule."""
         self.wait_for_candidates()
         self.wait_for_runs()
         for beat in self.beats:
@@ -179,7 +184,7 @@ class CeleryDeployment:
             totals[mode] = [a + b for a, b in zip(totals[mode], counts, strict=True)]
         runs = {tuple(line) for line in self.read_log_rows("received")}
         assert len(runs) == len({run[:2] for run in runs}) == len({run[2] for run in runs})
-        return {mode: RunCounts(*counts) for mode, counts in totals.items()}
+        return {mode: ScheduledRunCounts(*counts) for mode, counts in totals.items()}
 
     def count_dropped_duplicates(self) -> int:
         """Check that `Once` executed each run exactly once, and return how many duplicates it
@@ -207,7 +212,11 @@ def run_deployment(
     interval: float,
     ttl: int,
 ) -> Iterator[CeleryDeployment]:
-    """Start a deployment. Both modes catch up on overdue runs, so only a fault can lose a run."""
+    """Start a deployment.
+
+    Overdue runs are still sent in both delivery modes, so a missing run can only be caused by an
+    injected fault.
+    """
     schedule = {
         f"{mode}-{number}": {
             "task": "once" if mode == "least" and number == 0 else "plain",
@@ -248,7 +257,8 @@ def test_run_guarantees_hold_under_faults(
     binary: str, members: MemberFactory, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     servers = [members(request.getfixturevalue(binary), name=name) for name in "abc"]
-    # Clients must not discover a way around the isolation.
+    # Advertise an unreachable address, so that an isolated client cannot use endpoint discovery to
+    # bypass its proxies.
     start_cluster(servers, "--unsafe-no-fsync", "--advertise-client-urls=http://127.0.0.1:1")
     faults: Counter[str] = Counter()
     with run_deployment(tmp_path, servers, beats=3, entries=12, interval=0.25, ttl=3) as deployment:

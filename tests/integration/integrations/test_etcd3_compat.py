@@ -1,6 +1,6 @@
-"""kvorum-etcd3 behaves like python-etcd3, and survives failing servers.
+"""Tests that kvorum-etcd3 behaves like python-etcd3, and keeps working when servers fail.
 
-tests/interop/test_python_etcd3.py runs that project's own suite.
+python-etcd3's own test suite is run by tests/interop/test_python_etcd3.py.
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ def test_watches_match_python_etcd3(etcd: etcd3.Etcd3Client, key: str) -> None:
 def test_watch_callbacks_run_serially_and_survive_exceptions(
     etcd: etcd3.Etcd3Client, key: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Callbacks never overlap, keep running after an exception, and their threads end with the
-    watch."""
+    """A client runs its watch callbacks one at a time, and keeps calling a callback that has raised
+    an exception. Each callback's thread exits when its watch ends."""
     seen: SimpleQueue[tuple[bytes, bool, threading.Thread]] = SimpleQueue()
     barrier = threading.Barrier(2)
 
@@ -300,8 +300,9 @@ def test_single_endpoint_client_fails_over(members: MemberFactory, server: Path)
                 per_member_call()
 
         next(member for member in etcd.members if member.name == "a").remove()
-        # etcd's leader silently drops a membership change until it has finished the previous one,
-        # which a follower may confirm earlier. A write in between waits for the leader.
+        # etcd's leader silently drops a membership change if it has not yet applied the previous
+        # one, and a follower may acknowledge a change before the leader has applied it. Write a key
+        # between the changes to let the leader catch up.
         etcd.put("removed", "")
         added = etcd.add_member([f"http://127.0.0.1:{free_port()}"])
         etcd.put("added", "")
@@ -312,7 +313,8 @@ def test_single_endpoint_client_fails_over(members: MemberFactory, server: Path)
 
 
 def try_create_key(etcd: etcd3.MultiEndpointEtcd3Client, key: str) -> bool:
-    """Try to create a key. A write that was forwarded to a paused leader is lost."""
+    """Try to create a key, and return whether the request succeeded. It times out if it is
+    forwarded to a paused leader."""
     etcd.timeout = 1
     with suppress(exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError):
         etcd.put_if_not_exists(key, "")

@@ -53,7 +53,10 @@ def noop() -> None: ...
 
 
 def load_unnamed_zone(zone: str) -> ZoneInfo:
-    """Load a zone as tzlocal does when /etc/localtime is not a symlink, as in many containers."""
+    """Load a time zone from a file, so that it has no name.
+
+    tzlocal does this when /etc/localtime is not a symlink, which is the case in many containers.
+    """
     with (files("pytz") / "zoneinfo" / zone).open("rb") as file:
         return ZoneInfo.from_file(file, key="local")
 
@@ -125,7 +128,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.fixture
 def local_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Set a local time zone that has rules but no name."""
+    """Set a local time zone that has daylight saving rules but no IANA name."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
         time.tzset()
@@ -147,7 +150,7 @@ def test_due_times_match_builtin_celery_scheduler(clock: SimpleNamespace, zone: 
         expected: list[float] = []
         builtin = beat.Scheduler(app)
         builtin.apply_entry = lambda *_, to=expected, **__: to.append(clock.now)
-        plan = kvorum_celery._RunPlan(
+        plan = kvorum_celery._BeatEntrySchedule(
             beat.ScheduleEntry(name, "task", schedule=make_schedule(app), app=app)
         )
         plan.last_run_at = round(START_TIMESTAMP * 1000)
@@ -187,7 +190,8 @@ ENTRIES: dict[str, tuple[dict[str, Any], bool]] = {
     ),
     "custom schedule": ({"schedule": DoubleIntervalSchedule(0.02)}, False),
 }
-"""Entries, and whether `Entries` can store them. All of them work in ``beat_schedule``."""
+"""Schedule entries, each with a flag that says whether the `Entries` class can store it. All of
+them work in ``beat_schedule``."""
 
 
 @pytest.mark.slow
@@ -244,7 +248,8 @@ def build_triggers(zone: Any) -> dict[str, Any]:
         "cron": CronTrigger(hour=2, minute=30, **start),
         "calendar": CalendarIntervalTrigger(days=2, hour=3, **start),
         "or": OrTrigger([CronTrigger(hour=1, **start), CronTrigger(day=27, hour=9, **start)]),
-        # After the first run, APScheduler itself hangs unless the combined triggers always agree.
+        # The combined triggers must always fire at the same times. Otherwise APScheduler itself
+        # hangs after the first run.
         "and": AndTrigger([CronTrigger(hour=4, **start), CronTrigger(day="*", hour=4, **start)]),
         "custom": CustomIntervalTrigger(days=1, **start),
     }
@@ -291,7 +296,7 @@ def test_triggers_match_apscheduler_memory_store(
                 run_times[name] = None
         while FakeDatetime.current < SIMULATION_END:
             FakeDatetime.current += timedelta(hours=12)
-            for _ in range(len(run_times) + 1):  # a slow round claims only one job
+            for _ in range(len(run_times) + 1):  # a slow pass may claim only one job
                 settle()
                 scheduler._process_jobs()
         scheduler.shutdown()
@@ -323,7 +328,7 @@ class FireAndForgetExecutor(BaseExecutor):
         asyncio.get_running_loop().call_soon(self._run_job_success, job.id, [])
 
 
-class Color(enum.StrEnum):
+class SampleColorEnum(enum.StrEnum):
     RED = "red"
 
 
@@ -334,7 +339,7 @@ JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
     "inline": (DebugExecutor, append_to_file, [], True),
     "custom executor": (FireAndForgetExecutor, append_to_file, [], True),
     "tuple": (None, append_to_file, [(1, 2)], False),
-    "enum": (None, append_to_file, [Color.RED], False),
+    "enum": (None, append_to_file, [SampleColorEnum.RED], False),
     "subclass of dict": (None, append_to_file, [OrderedDict(a=1)], False),
     "partial": (None, partial(append_to_file, value=1), [], False),
     "wrapper": (
@@ -344,7 +349,8 @@ JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
         False,
     ),
 }
-"""The executor, the function, its extra arguments, and whether the job can be stored."""
+"""Each case lists an executor, a job function, the function's extra arguments, and whether the job
+can be stored."""
 
 
 @pytest.mark.slow

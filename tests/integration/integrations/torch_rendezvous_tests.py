@@ -1,7 +1,8 @@
-"""The backend for torchrun, with the real PyTorch. Run these tests with `make torch`.
+"""Test the rendezvous backend for torchrun against a real PyTorch installation.
 
-The file's name keeps pytest from collecting it elsewhere. Importing PyTorch takes seconds, so most
-tests use threads as nodes, and only the last two start torchrun.
+Run these tests with `make torch`. The file name does not start with ``test_``, so other pytest runs
+skip it. Importing PyTorch takes several seconds, so most tests simulate nodes with threads, and
+only the last two start torchrun.
 """
 
 from __future__ import annotations
@@ -66,9 +67,11 @@ def db(server: MemberProcess, job: str) -> Iterator[Client]:
 
 @pytest.fixture
 def node(server: MemberProcess, job: str, members: MemberFactory) -> Iterator[NodeFactory]:
-    """Return a factory that creates handlers as torchrun does, ranked in order of creation.
+    """Return a factory that creates rendezvous handlers as torchrun does. Nodes are ranked in the
+    order in which they are created.
 
-    Depends on ``members`` so that heartbeats stop before the test's own servers do.
+    This fixture depends on ``members`` so that it is torn down first. That stops the heartbeats
+    before any servers that the test started are stopped.
     """
     handlers = []
 
@@ -291,7 +294,8 @@ def test_documentation_examples_run(
     )
 
 
-# Inserted into the documented training loop to report progress and slow it down during the test.
+# This code is inserted into the training loop from the documentation. It reports progress and slows
+# the loop down.
 PROGRESS_SNIPPET = """\
     if step % 10 == 1:
         with open("progress", "a") as file:
@@ -302,8 +306,8 @@ PROGRESS_SNIPPET = """\
 """
 
 
-class TrainingJob:
-    """Runs the documented training script on nodes with two workers each."""
+class TorchTrainingJob:
+    """Runs the training script from the documentation on several nodes, each with two workers."""
 
     def __init__(
         self, directory: Path, environment: dict[str, str], servers: list[MemberProcess]
@@ -335,8 +339,8 @@ class TrainingJob:
         self.nodes[process.pid] = process
 
     def wait_for_new_workers(self, after: str) -> dict[int, tuple[int, int]]:
-        """Wait until four new workers have saved a checkpoint. Return the process IDs of each
-        rank's worker and node."""
+        """Wait until four new workers have saved a checkpoint. Return a mapping from each rank to
+        its (worker PID, node PID)."""
 
         def find_new_workers() -> dict[int, tuple[int, int]] | None:
             assert all(node.poll() is None for node in self.nodes.values()), self.read_output()
@@ -381,7 +385,7 @@ def test_training_survives_loss_of_worker_server_and_rank_0_node(
     start_cluster(servers)
     first = wait_for_leader(servers)
     servers.sort(key=lambda server: server is not first)  # clients start with the first one
-    training = TrainingJob(tmp_path, environment, servers)
+    training = TorchTrainingJob(tmp_path, environment, servers)
     with closing(training):
         training.add_node()
         training.add_node()

@@ -26,7 +26,8 @@ def proxy(module_members: MemberFactory, member: MemberProcess) -> MemberProcess
 
 @pytest.fixture(autouse=True)
 def proxy_log_check(members: MemberFactory, module_members: MemberFactory) -> Iterator[None]:
-    """Check the proxy logs, the only place where task errors and unawaited coroutines appear."""
+    """Check the proxy logs after each test. Errors in background tasks and warnings about unawaited
+    coroutines are not reported anywhere else."""
     yield
     for process in (*members.members, *module_members.members):
         if isinstance(process, ProxyProcess):

@@ -71,7 +71,10 @@ def start_grpc_proxy(
 
 
 def get_startup_error(members: MemberFactory, command: str, *flags: str) -> str:
-    """Return the error line of a command that fails to start. Only usage text may follow it."""
+    """Run a command that is expected to fail at startup, and return its error line.
+
+    Assert that nothing but usage text follows that line.
+    """
     process = create_proxy_process(members, command, *flags)
     process.spawn()
     assert process.wait_exit() not in (0, None)
@@ -166,7 +169,10 @@ class WatchStream:
         return response
 
     async def collect_revisions(self, last: int) -> list[int]:
-        """Return the revisions of all events up to ``last``. Other responses are errors."""
+        """Return the revisions of all events up to revision ``last``.
+
+        Fail if a response contains no events.
+        """
         revisions = [0]
         while revisions[-1] < last:
             response = await self.receive()
@@ -176,8 +182,10 @@ class WatchStream:
 
 
 async def enable_auth(server: MemberProcess) -> None:
-    """Enable auth with the users root, a and b. Users a and b can access only the key of their
-    name."""
+    """Enable auth and create the users "root", "a" and "b".
+
+    User "a" can access only the key "a", and user "b" only the key "b".
+    """
     async with RpcClient(server) as client:
         for name in ("root", "a", "b"):
             await client("UserAdd", name=name, password="secret")

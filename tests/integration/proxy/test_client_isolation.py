@@ -45,7 +45,8 @@ async def test_watches_can_exceed_member_stream_limit(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> None:
-    """This holds even while the proxy cancels more watches than the stream reset limit allows."""
+    """The lock is released immediately, even while the proxy has a backlog of watches to cancel
+    because the member limits the rate of HTTP/2 stream resets."""
     member = start_single_member(members)  # the shared member sends frequent progress events
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(member) as direct, RpcClient(proxy) as waiter:
@@ -85,7 +86,8 @@ async def test_password_guessing_does_not_block_logins(members: MemberFactory) -
 @pytest.mark.slow
 @async_test
 async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory) -> None:
-    """The member reads expensive writes from a connection one at a time."""
+    """A member reads expensive writes from each connection one at a time, so the proxy must not let
+    other clients' calls queue up behind them."""
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(member) as direct, RpcClient(proxy) as attacker, RpcClient(proxy) as other:
@@ -235,7 +237,7 @@ async def test_large_reads_wait_for_memory(members: MemberFactory, is_cached: bo
         ]
         for response in await asyncio.gather(*reads):
             assert [kv.key for kv in response.kvs] == [b"%02d" % number for number in range(10)]
-        with pytest.raises(RpcError, match=errors.ResponseExceedsBudget.message):
+        with pytest.raises(RpcError, match=errors.ResponseExceedsMemoryBudget.message):
             await client("Range", key=b"0", range_end=b"9")
 
 

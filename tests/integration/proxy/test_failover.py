@@ -116,7 +116,7 @@ async def test_failover_loses_no_writes_or_events(
         FailoverWorkload(),
         1500 if long else 150,
     )
-    # The gateway knows nothing about calls, so its clients have to notice a member that hangs.
+    # The gateway only forwards TCP traffic, so clients must detect a hung member themselves.
     limits = Limits(keepalive_interval=6.0, keepalive_timeout=2.0, handshake_timeout=2.0)
     client = RpcClient(start_gateway_or_proxy(members, command, cluster), limits=limits)
     async with client, asyncio.TaskGroup() as group:
@@ -193,7 +193,8 @@ async def test_watch_creation_survives_member_failure(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_watch_streams_survive_quorum_loss(members: MemberFactory) -> None:
-    """If the proxy reopened the watch, its start revision would already be compacted."""
+    """The proxy must keep its watch on the member open. It would be unable to reopen the watch,
+    because the start revision has been compacted."""
     survivor, *others = start_three_members(members)
     async with RpcClient(start_grpc_proxy(members, [survivor])) as client:
         quiet = await client.watch(b"quiet")

@@ -226,7 +226,8 @@ async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_pat
 def test_endpoint_equal_to_listen_address_is_rejected(
     members: MemberFactory, command: str, host: str
 ) -> None:
-    """CVE-2020-15114: the proxy would connect to itself until it ran out of file descriptors."""
+    """Regression test for CVE-2020-15114. Without this check, the proxy would keep connecting to
+    itself until it ran out of file descriptors."""
     port = free_port()
     flags = f"--listen-addr=127.0.0.1:{port}", f"--endpoints=127.0.0.1:9,{host}:{port}"
     assert f"{host}:{port} is the same as --listen-addr" in get_startup_error(

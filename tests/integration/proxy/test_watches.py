@@ -296,7 +296,8 @@ async def test_oversized_event_ends_stream(members: MemberFactory, member: Membe
 async def test_disconnect_with_many_watches_does_not_disrupt_other_clients(
     members: MemberFactory,
 ) -> None:
-    """A member closes a connection that resets more than 2,000 calls at once."""
+    """The proxy must cancel the client's watches gradually. If it reset more than 2,000 calls at
+    once, the member would close the connection, which other clients share."""
     member = start_single_member(members)  # the shared member sends frequent progress events
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(proxy) as staying:

@@ -42,7 +42,7 @@ def test_parties_are_released_together_async(store: MemberProcess, name: str) ->
 
 
 def test_extra_parties_wait_for_next_round(store: MemberProcess, name: str) -> None:
-    """Six callers pass a barrier for two parties in three rounds."""
+    """Six callers wait at a two-party barrier, and are released in three rounds of two."""
 
     def wait_at_barrier(db: Client, _: int) -> int:
         return Barrier(db, name, parties=2).wait(timeout=30)

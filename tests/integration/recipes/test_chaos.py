@@ -123,7 +123,8 @@ class RecipeWorkload:
         self.jobs.append(job)
 
     def consume_job(self, db: Client) -> None:
-        # The timeout lets the worker notice the end of the test. Only it can cause these errors.
+        # The timeout lets the worker notice that the test has ended. The errors suppressed here
+        # occur only when that timeout expires.
         with (
             suppress(WaitTimeout, Unavailable),
             self._record_intervals() as intervals,
@@ -136,7 +137,11 @@ class RecipeWorkload:
         self.counter_values.append(Counter(db, "counter").add())
 
     def try_rate_limiter(self, db: Client) -> None:
-        """Request a permit without waiting. A short call shows precisely when it was counted."""
+        """Request a permit without waiting.
+
+        The call returns quickly, so its start and end times show precisely when the permit was
+        granted.
+        """
         start = monotonic()
         with suppress(WaitTimeout, Unavailable):
             RateLimiter(db, "rate", RATE_LIMIT, per=RATE_PERIOD_SECONDS).wait(timeout=0)
@@ -191,9 +196,10 @@ class RecipeWorkload:
 
 
 def inject_faults(cluster: Cluster, seconds: float, rng: random.Random) -> Tally[str]:
-    """Inject each kind of fault at least once, into one member or a majority (an outage).
+    """Inject each kind of fault at least once.
 
-    The sleeps set the duration of each fault and of the pause between faults.
+    A fault affects either one member or a majority of the members, which causes an outage. The
+    sleeps set the duration of each fault and of the pause between faults.
     """
     fault_counts: Tally[str] = Tally()
     end, sleep = monotonic() + seconds, threading.Event().wait
@@ -229,7 +235,11 @@ def check_holder_limits(intervals: list[OwnershipInterval]) -> None:
 
 
 def check_rate_limit(permits: list[tuple[float, float]]) -> None:
-    """Check the rate limit, given that each call was counted between its start and end times."""
+    """Check that the rate limit was never exceeded.
+
+    Each item of `permits` holds the start and end times of a call. The permit was granted at some
+    point between the two.
+    """
     for first, _ in permits:
         assert (
             sum(first <= start and end < first + RATE_PERIOD_SECONDS for start, end in permits)

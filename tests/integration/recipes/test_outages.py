@@ -15,7 +15,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, OutcomeUnknown, Unavailable, WaitTimeout
 from kvorum.client.rpc_methods import TXN
-from kvorum.client.session import SendStep
+from kvorum.client.session import RpcAttemptStep
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.recipes import (
@@ -64,17 +64,17 @@ def member(kvorum_factory: Factory) -> Iterator[Member]:
 
 
 @dataclass
-class MailJob:
+class SampleJobPayload:
     to: str
 
 
 def test_recipes_accept_typed_clients(db: Client, name: str) -> None:
     for kind, call in RECIPE_CALLS.items():
-        call(db.typed(MailJob), f"{name}/{kind}", timeout=20)
-    mails = Queue(db.typed(MailJob), name)
-    mails.put(MailJob("ada"))
+        call(db.typed(SampleJobPayload), f"{name}/{kind}", timeout=20)
+    mails = Queue(db.typed(SampleJobPayload), name)
+    mails.put(SampleJobPayload("ada"))
     with mails.take() as job:
-        assert job.value == MailJob("ada")
+        assert job.value == SampleJobPayload("ada")
 
 
 @pytest.mark.parametrize("kind", RECIPE_CALLS)
@@ -155,10 +155,11 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
 def test_barrier_party_detects_missed_release(
     db: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The party is released and its key is deleted before it next checks. It must not rejoin."""
+    """The barrier releases a waiting party, but the party's key is deleted before the party
+    notices. The party must still detect the release instead of joining the barrier again."""
     send = db._transport._send
 
-    def release_and_delete(request: SendStep) -> Any:
+    def release_and_delete(request: RpcAttemptStep) -> Any:
         response = send(request)
         monkeypatch.undo()
         if keys := [entry.key for entry in db.range(prefix=f"{name}/")]:
@@ -176,20 +177,22 @@ def test_barrier_party_detects_missed_release(
 
 
 class ResponseDropper:
-    """Drops the response to the client's transaction number `txn_index`, counting from 0.
+    """Drops the response to one of the client's transactions, selected by the zero-based
+    `txn_index`.
 
-    With `delay_request`, the request is also held back until `deliver_delayed_request` is called.
+    If `delay_request` is set, the request is also held back until `deliver_delayed_request` is
+    called.
     """
 
     def __init__(self, db: Client, txn_index: int, *, delay_request: bool) -> None:
         self.has_dropped = False
         self.on_drop: Callable[[], object] = lambda: None
         self._remaining, self._delay_request = txn_index, delay_request
-        self._delayed_request: SendStep | None = None
+        self._delayed_request: RpcAttemptStep | None = None
         self._send = db._transport._send
         db._transport._send = self._send_or_drop  # type: ignore[method-assign]
 
-    def _send_or_drop(self, request: SendStep) -> Any:
+    def _send_or_drop(self, request: RpcAttemptStep) -> Any:
         self._remaining -= request.path == TXN.path
         if self._remaining >= 0 or self.has_dropped:
             return self._send(request)

@@ -1,4 +1,5 @@
-"""Each partition has one owner. Rebalancing spreads partitions evenly and moves few of them."""
+"""Each partition has one owner. Rebalancing spreads the partitions evenly while reassigning only a
+few of them."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from tests.harness.polling import wait_for
 ROUNDS = 4
 
 
-class ExclusionChecker:
+class MutualExclusionChecker:
     """A critical section that fails if a writer overlaps with any other holder."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class ExclusionChecker:
 
 
 def test_writer_has_exclusive_access(store: MemberProcess, name: str) -> None:
-    checker = ExclusionChecker()
+    checker = MutualExclusionChecker()
 
     def lock_repeatedly(db: Client, kind: str) -> list[int]:
         lock = ReadWriteLock(db, name)
@@ -63,7 +63,7 @@ def test_writer_has_exclusive_access(store: MemberProcess, name: str) -> None:
 
 
 def test_writer_has_exclusive_access_async(store: MemberProcess, name: str) -> None:
-    checker = ExclusionChecker()
+    checker = MutualExclusionChecker()
 
     async def lock_repeatedly(db: AsyncClient, kind: str) -> None:
         lock = AsyncReadWriteLock(db, name)
@@ -111,7 +111,7 @@ def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
 
 
 def test_lock_respects_keys_of_etcd_go_recipe(db: Client, name: str) -> None:
-    """etcd's Go recipe names its keys after a timestamp."""
+    """etcd's Go recipe uses timestamps in its key names."""
     lock = ReadWriteLock(db, name)
     db.put(f"{name}/read/1766224800000000000", "")
     with pytest.raises(WaitTimeout), lock.write(timeout=0):

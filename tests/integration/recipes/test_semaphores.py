@@ -18,7 +18,7 @@ PERMITS = 3
 
 
 def test_number_of_holders_equals_permits(store: MemberProcess, name: str) -> None:
-    """All permits can be held at the same time, but never more."""
+    """The number of concurrent holders reaches the number of permits, but never exceeds it."""
     free = threading.Semaphore(PERMITS)
     holders_barrier = threading.Barrier(PERMITS, timeout=30)
     # Without this barrier, one worker could fall a round behind and wait forever for other holders.

@@ -14,7 +14,7 @@ from kvorum.member.ipc.connection import DisconnectedError, ProcessConnection
 from tests.harness.embedded_member import async_test
 
 
-class ConnectionPair:
+class IpcConnectionPair:
     """Both ends of a connection, and the notifications that the remote end has received."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class ConnectionPair:
         self.local = ProcessConnection(loop, {}, self.disconnected.set)
         self.remote = ProcessConnection(loop, handlers, lambda: None)
 
-    async def open(self) -> ConnectionPair:
+    async def open(self) -> IpcConnectionPair:
         loop = asyncio.get_running_loop()
         for sock, end in zip(socket.socketpair(), (self.local, self.remote), strict=True):
             await loop.create_connection(lambda end=end: end, sock=sock)  # type: ignore[misc]
@@ -55,7 +55,7 @@ class ConnectionPair:
 
 @async_test
 async def test_messages_arrive_in_order() -> None:
-    pair = await ConnectionPair().open()
+    pair = await IpcConnectionPair().open()
     large = b"x" * 3_000_000
     for number in range(100):
         pair.local.notify("tell", number, large if number == 50 else {"a": [1.5, None, "é"]})
@@ -67,7 +67,7 @@ async def test_messages_arrive_in_order() -> None:
 
 @async_test
 async def test_handler_errors_reach_caller() -> None:
-    pair = await ConnectionPair().open()
+    pair = await IpcConnectionPair().open()
     with pytest.raises(errors.Compacted):
         await pair.local.request("refuse", True)
     with pytest.raises(EtcdError, match="something of its own") as raised:
@@ -82,7 +82,7 @@ async def test_handler_errors_reach_caller() -> None:
 
 @async_test
 async def test_canceling_request_cancels_handler() -> None:
-    pair = await ConnectionPair().open()
+    pair = await IpcConnectionPair().open()
     request = asyncio.create_task(pair.local.request("later"))
     await pair.waiting.wait()
     request.cancel()
@@ -91,7 +91,7 @@ async def test_canceling_request_cancels_handler() -> None:
 
 @async_test
 async def test_disconnect_fails_pending_and_new_requests() -> None:
-    pair = await ConnectionPair().open()
+    pair = await IpcConnectionPair().open()
     request = asyncio.create_task(pair.local.request("later"))
     await pair.waiting.wait()
     pair.remote.close()
@@ -105,7 +105,7 @@ async def test_disconnect_fails_pending_and_new_requests() -> None:
 
 @async_test
 async def test_request_while_disconnected_leaks_no_future() -> None:
-    connection = ConnectionPair().local
+    connection = IpcConnectionPair().local
     with pytest.raises(DisconnectedError):
         await connection.request("double", 1)
     assert not connection._pending_requests

@@ -1,4 +1,4 @@
-"""Reading a member's files from another process returns the same data as the member does."""
+"""Another process that reads a member's files sees the same data as the member itself."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum import Client
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
 from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
-from kvorum.member.mvcc.readonly_store import ReadOnlyStore
+from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 from kvorum.pb import mvccpb
 from kvorum.testing import Factory, Member
 from tests.harness.polling import wait_for
@@ -26,13 +26,13 @@ def member(kvorum_factory: Factory) -> Iterator[Member]:
         yield started
 
 
-def open_readonly_store(member: Member) -> ReadOnlyStore:
+def open_readonly_store(member: Member) -> CrossProcessStoreReader:
     [path] = (member._directory / "data").rglob(DB_FILE_NAME)
     tables = ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
-    return ReadOnlyStore(ReadOnlyDatabase(path), tables)
+    return CrossProcessStoreReader(ReadOnlyDatabase(path), tables)
 
 
-def wait_for_revision(reader: ReadOnlyStore, revision: int) -> None:
+def wait_for_revision(reader: CrossProcessStoreReader, revision: int) -> None:
     """Wait until a revision is committed."""
 
     def has_revision() -> bool:
@@ -42,7 +42,7 @@ def wait_for_revision(reader: ReadOnlyStore, revision: int) -> None:
     wait_for(has_revision, "commit")
 
 
-def read_all_keys(reader: ReadOnlyStore, revision: int) -> dict[bytes, bytes]:
+def read_all_keys(reader: CrossProcessStoreReader, revision: int) -> dict[bytes, bytes]:
     kvs = reader.store.range_kvs(b"\0", b"\0", rev=revision).kvs
     return {kv.key: kv.value for kv in map(mvccpb.KeyValue.FromString, kvs)}
 

@@ -1,6 +1,6 @@
 """Known differences between etcd 3.7, which Kvorum follows, and the etcd 3.5 reference server.
 
-Each entry relaxes the comparison only as far as it describes. Most entries convert the 3.5 response
+Each entry relaxes the comparison only in the stated way. Most entries convert the 3.5 response
 to the exact bytes that 3.7 must return.
 
 Keys-only lease: 3.5 includes leases in a keys_only range. 3.7 omits them unless the range is sorted
@@ -45,7 +45,7 @@ Many keys compared: transactions whose comparisons cover more than 10,000 keys i
 sent. etcd executes them, blocking all other requests, while Kvorum rejects them. A transaction with
 the maximum number of comparisons therefore compares only single keys.
 
-Both releases sort ties in an unstable order. See ``response_comparison.py``.
+Neither release uses a stable sort, so ties can be reordered. See ``response_comparison.py``.
 
 Two requests are never sent because they crash both releases: a transaction that deletes a key with
 an open or inverted range and also puts it with ignore_value or ignore_lease, and an alarm request
@@ -64,7 +64,8 @@ COMPACTED_ERROR = RpcResult(
     b"", "OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted"
 )
 EMPTY_KEY_ERROR = RpcResult(b"", "INVALID_ARGUMENT", "etcdserver: key is not provided")
-# The prefixes for unary and streaming methods. Since 3.6, a colon follows the second prefix.
+# The prefixes of the parse error messages for unary and streaming methods, respectively. Since 3.6,
+# a colon follows the second prefix.
 PARSE_ERROR_PREFIXES = (
     "grpc: error unmarshalling request: ",
     "grpc: failed to unmarshal the received message",
@@ -124,12 +125,13 @@ def _count_fallible_operations(txn: Any) -> int:
 class CompactionHashTracker:
     """Tracks the hashes that 3.7 may return for revisions up to the compact revision.
 
-    A newer server caches the hashes of its recent compactions until it restarts. Each hash is
-    cached when its compaction finishes, which clients cannot observe. See "Hash at compaction"
+    etcd 3.7 caches the hashes of its recent compactions until it restarts. A hash is cached when
+    its compaction finishes, and clients cannot tell when that happens. See "Hash at compaction"
     above.
 
-    Revisions at which the store was empty are an exception: HashKV then includes old history that
-    the compaction's own hash omits.
+    The cached hash must equal the hash that HashKV returned before the compaction, unless the store
+    was empty at that revision. In that case, HashKV includes old history that the cached hash
+    omits.
     """
 
     def __init__(self) -> None:
@@ -161,7 +163,7 @@ class CompactionHashTracker:
         if response.hash_revision != request.revision:
             return False
         if response.compact_revision == request.revision:
-            return True  # not a cached hash, and 3.5 returns none to compare it with
+            return True  # freshly computed, and 3.5 has no hash to compare it with
         recorded = self._hashes.get(request.revision)
         return (
             recorded is None

@@ -72,7 +72,10 @@ def make_delete_request(model: StoreModel, key: bytes | None = None) -> Any:
 
 
 def make_txn_request(model: StoreModel) -> Any:
-    """Return a random transaction with up to two levels of nesting that does not crash etcd."""
+    """Return a random transaction with up to two levels of nesting.
+
+    Transactions that would crash etcd are never generated.
+    """
     if model.percent_chance(1.5):
         return _make_txn_at_op_limit(model)
     txn = _make_nested_txn(model, depth=0, used_keys=None if model.percent_chance(12) else set())
@@ -81,7 +84,10 @@ def make_txn_request(model: StoreModel) -> Any:
 
 
 def _make_nested_txn(model: StoreModel, depth: int, used_keys: set[bytes] | None) -> Any:
-    """Return a random transaction whose writes avoid ``used_keys``. None allows duplicate keys."""
+    """Return a random transaction that does not write to any key in ``used_keys``.
+
+    If ``used_keys`` is None, the transaction may write to the same key more than once.
+    """
     txn = pb.TxnRequest(
         compare=[make_txn_compare(model) for _ in range(model.rng.choice([0, 1, 1, 2, 3]))]
     )
@@ -155,8 +161,11 @@ def make_txn_compare(model: StoreModel) -> Any:
 
 
 def _set_compare_operand(model: StoreModel, comparison: Any, key: bytes) -> None:
-    """Set the operand, usually in the field that matches the target and close to the actual
-    value."""
+    """Set the value that the comparison tests against.
+
+    Usually, the value is close to the key's actual state, and is stored in the field that
+    corresponds to the comparison's target.
+    """
     matches_target = comparison.target in range(5) and model.percent_chance(95)
     name = _COMPARE_FIELDS[comparison.target if matches_target else model.rng.randrange(5)]
     current = model.live_kvs.get(key)

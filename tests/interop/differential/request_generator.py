@@ -46,7 +46,8 @@ class RequestGenerator:
     def generate_batch(self, count: int) -> list[RequestStep]:
         """Return about ``count`` steps.
 
-        A compaction always comes first in a batch, when the model knows about every open watch.
+        Compactions are generated only at the start of a batch, because the model knows about every
+        open watch at that point.
         """
         self._steps_until_compaction -= count
         steps: list[RequestStep] = []
@@ -104,8 +105,8 @@ class RequestGenerator:
     def _generate_compaction(self) -> list[RequestStep]:
         """Return the steps for a compaction.
 
-        They first trigger an event on every watch that may be catching up, so that timing does not
-        decide whether the watch is canceled.
+        Before compacting, the steps trigger an event on every watch that might still be catching
+        up. Otherwise, it would depend on timing whether the compaction cancels such a watch.
         """
         model = self.model
         span = model.revision - model.compacted

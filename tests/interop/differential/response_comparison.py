@@ -1,12 +1,14 @@
-"""Compare two servers' responses to a step, with as little normalization as possible.
+"""Compare the responses that two servers return for a step, with as little normalization as
+possible.
 
 The comparison ignores the cluster ID, member ID and Raft term in headers, the order of unordered
 lists (all leases, or a lease's keys), and small differences in a lease's remaining TTL.
 
-Both etcd releases use Go's unstable sort. Ties stay in key order for up to 6 elements in 3.5 (Go
-1.16), and for up to 12 in newer releases. If a larger result is sorted by anything but the key,
-each run of ties is therefore sorted by key before the comparison. If the limit truncated the
-result, only the sort field of the last run is compared.
+Both etcd releases use Go's unstable sort. Items with equal sort values stay in key order only in
+small results: up to 6 items in 3.5 (Go 1.16), and up to 12 in newer releases. In larger results,
+each group of tied items is therefore sorted by key before the comparison. If the request's limit
+truncated the result, the servers may have returned different items from the last group, so only the
+sort values of that group are compared.
 """
 
 from __future__ import annotations
@@ -172,8 +174,9 @@ def _normalize_range_response(request: Any, response: Any, options: _Normalizati
         known_differences.drop_keys_only_leases(request, response)
     sort_field = _SORT_FIELDS.get(request.sort_target)
     hidden = sort_field == "value" and request.keys_only
-    # Normalizing a truncated result, or a keys-only result sorted by value, loses information. Both
-    # sides must then use the same threshold.
+    # Normalization discards information if the result is truncated, or if it is keys-only and
+    # sorted by value. In those cases, use the same size threshold for both servers, so that either
+    # both responses are normalized or neither is.
     max_stable = _MAX_STABLE_SORT_OLD if response.more or hidden else options.max_stable
     if sort_field is None or response.count <= max_stable or not response.kvs:
         return
@@ -193,7 +196,10 @@ def _normalize_range_response(request: Any, response: Any, options: _Normalizati
 
 
 def _normalize_keys_only_value_sort(response: Any) -> None:
-    """Discard the order of a keys-only result sorted by value, because ties cannot be detected."""
+    """Discard the order of a keys-only result that is sorted by value.
+
+    The response contains no values, so there is no way to tell which items are tied.
+    """
     ordered = [] if response.more else sorted(response.kvs, key=lambda kv: kv.key)
     _replace_kvs(response, ordered)
 

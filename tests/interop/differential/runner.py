@@ -23,7 +23,7 @@ from tests.interop.differential.response_comparison import (
     diff_watch_sessions,
     get_response_type,
 )
-from tests.interop.differential.server_driver import ServerDriver
+from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.steps import RequestStep, StepKind, truncate_quoted_strings
 from tests.interop.differential.store_model import LEASE_IDS, UNKNOWN_LEASE_IDS
 
@@ -50,7 +50,9 @@ class ResponseMismatchError(AssertionError):
 class DifferentialRunner:
     """Runs two servers in lockstep, one chunk of steps at a time."""
 
-    def __init__(self, old: ServerDriver, new: ServerDriver, *, keep_going: bool = False) -> None:
+    def __init__(
+        self, old: ServerStepRunner, new: ServerStepRunner, *, keep_going: bool = False
+    ) -> None:
         self._keep_going = keep_going
         self.old = old
         self.new = new
@@ -96,7 +98,11 @@ class DifferentialRunner:
     def _report_mismatch(
         self, position: int, step: RequestStep, old: RpcResult, new: RpcResult
     ) -> None:
-        """Raise the mismatch or, with ``keep_going``, record the first mismatch of each kind."""
+        """Raise `ResponseMismatchError`.
+
+        If ``keep_going`` is set, record the mismatch instead, unless one of the same kind has
+        already been recorded.
+        """
         mismatch = ResponseMismatchError(
             position, step, _format_reply(step, old), _format_reply(step, new)
         )
@@ -165,7 +171,7 @@ class DifferentialRunner:
         self.run_steps(
             [_make_call_step(LEASE_REVOKE, request) for request in revokes if request.ID < 0]
         )
-        list(self._pool.map(ServerDriver.restart, (self.old, self.new)))
+        list(self._pool.map(ServerStepRunner.restart, (self.old, self.new)))
 
     def close(self) -> None:
         self._pool.shutdown()

@@ -55,7 +55,7 @@ class KeepAliveStream:
         self._stream.close()
 
 
-class ServerDriver:
+class ServerStepRunner:
     """Runs steps on one server in order, and keeps all of its watch sessions.
 
     ``newer`` means that the server behaves like 3.7. ``calls`` replaces the function that sends
@@ -182,8 +182,11 @@ class ServerDriver:
         return self.keep_alive_stream.send_and_receive(step.request)
 
     def _grant_and_revoke_lease(self, step: RequestStep) -> RpcResult:
-        """Grant a lease and revoke it. If the server chose the ID, keep only its sign in the
-        reply."""
+        """Grant a lease and revoke it.
+
+        Server-generated lease IDs differ between servers, so the returned reply keeps only the sign
+        of such an ID.
+        """
         granted = self.client.call_raw(LEASE_GRANT.path, step.request)
         if not granted.ok:
             return granted
@@ -218,7 +221,9 @@ class ServerDriver:
     def _wait_for_history(self) -> None:
         self.history_session.wait_for_revision(self.revision)
 
-    _STEP_HANDLERS: ClassVar[dict[StepKind, Callable[[ServerDriver, RequestStep], RpcResult]]] = {
+    _STEP_HANDLERS: ClassVar[
+        dict[StepKind, Callable[[ServerStepRunner, RequestStep], RpcResult]]
+    ] = {
         StepKind.CALL: _run_unary_call,
         StepKind.WATCH_CREATE: _create_watch,
         StepKind.WATCH_CANCEL: _cancel_watch,

@@ -16,7 +16,7 @@ def shrink_failing_sequence(
     The last step exposed the failure, so it is always kept. The search first tries increasingly
     long suffixes, and then removes progressively smaller chunks.
     """
-    predicate = _BudgetedPredicate(fails, budget)
+    predicate = _AttemptLimitedShrinkPredicate(fails, budget)
     remaining = _find_short_failing_suffix(list(steps), predicate)
     size = len(remaining) // 2
     while size >= 1 and predicate.attempts_left > 0:
@@ -25,7 +25,7 @@ def shrink_failing_sequence(
     return remaining
 
 
-class _BudgetedPredicate:
+class _AttemptLimitedShrinkPredicate:
     """Wraps the failure predicate, and returns False once all attempts are used up."""
 
     def __init__(self, fails: Callable[[list[T]], bool], max_attempts: int) -> None:
@@ -39,7 +39,7 @@ class _BudgetedPredicate:
         return self._fails(candidate)
 
 
-def _find_short_failing_suffix(steps: list[T], fails: _BudgetedPredicate) -> list[T]:
+def _find_short_failing_suffix(steps: list[T], fails: _AttemptLimitedShrinkPredicate) -> list[T]:
     length = 1
     while length < len(steps):
         if fails(steps[-length:]):
@@ -48,7 +48,9 @@ def _find_short_failing_suffix(steps: list[T], fails: _BudgetedPredicate) -> lis
     return steps
 
 
-def _remove_unneeded_chunks(steps: list[T], size: int, fails: _BudgetedPredicate) -> list[T]:
+def _remove_unneeded_chunks(
+    steps: list[T], size: int, fails: _AttemptLimitedShrinkPredicate
+) -> list[T]:
     start = 0
     while start < len(steps) - 1:
         end = min(start + size, len(steps) - 1)

@@ -31,7 +31,8 @@ UNKNOWN_LEASE_IDS = [77, 1 << 50, -77]
 
 @dataclass(slots=True)
 class OpenWatch:
-    """A watch that the generator created. ``catching_up`` means that it may not be synced yet."""
+    """A watch that the generator created. If ``catching_up`` is set, the watch might still be
+    receiving past events."""
 
     stream: int
     watch_id: int
@@ -65,8 +66,11 @@ class StoreModel:
         return self.rng.choice(KEY_POOL)
 
     def pick_range_end(self, key: bytes) -> bytes:
-        """Return a range end for a single key, a prefix, or an open, normal, inverted or empty
-        range."""
+        """Return a random range end for ``key``.
+
+        The resulting range is a single key, a prefix, or an open-ended, bounded, inverted or empty
+        range.
+        """
         roll = self.rng.random()
         if roll < 0.35:
             return b""

@@ -17,13 +17,13 @@ from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 from tests.interop.differential import random_kv_requests
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
-from tests.interop.differential.server_driver import ServerDriver
+from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.shrink import shrink_failing_sequence
 from tests.interop.differential.steps import RequestStep
 
 DEFAULT_STEP_COUNT = 2_000
-"""Each run generates different steps. 1,001 steps detect every fault in
-`test_mutation_detection`."""
+"""The default can be small, because each run generates different steps, and 1,001 steps are enough
+to detect every fault that `test_mutation_detection` injects."""
 RANGE_STREAM_PATH = "/etcdserverpb.KV/RangeStream"
 SERVER_FLAGS = ["--snapshot-count=800", "--log-level=warn", "--unsafe-no-fsync"]
 
@@ -40,7 +40,7 @@ def make_runner(
     pair = [members(binary, flags=SERVER_FLAGS) for binary in (reference, tested)]
     start_members(pair)
     newer = get_etcd_major_minor(tested) > get_etcd_major_minor(reference)
-    targets = ServerDriver(pair[0]), ServerDriver(pair[1], newer=newer)
+    targets = ServerStepRunner(pair[0]), ServerStepRunner(pair[1], newer=newer)
     return DifferentialRunner(*targets, keep_going=keep_going)
 
 
@@ -92,7 +92,7 @@ def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_c
     runner.compare_state()
 
 
-def check_range_stream(target: ServerDriver, generator: RequestGenerator) -> None:
+def check_range_stream(target: ServerStepRunner, generator: RequestGenerator) -> None:
     """Check that RangeStream, which 3.5 lacks, returns the same results as Range."""
     compared = 0
     for _ in range(200):

@@ -26,7 +26,7 @@ from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.differential import watch_checker
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
-from tests.interop.differential.server_driver import ServerDriver
+from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.steps import RequestStep
 
 pytestmark = pytest.mark.interpreted_only
@@ -153,13 +153,13 @@ def runner_factory(
     """A factory for runners that compare two fresh etcd servers."""
 
     def make_runner(
-        configure: Callable[[ServerDriver], None] = lambda target: None, **options: Any
+        configure: Callable[[ServerStepRunner], None] = lambda target: None, **options: Any
     ) -> DifferentialRunner:
         members = [module_members(etcd35.etcd, flags=SERVER_FLAGS) for _ in range(2)]
         start_members(members)
-        tested = ServerDriver(members[1], **options)
+        tested = ServerStepRunner(members[1], **options)
         configure(tested)
-        return DifferentialRunner(ServerDriver(members[0]), tested)
+        return DifferentialRunner(ServerStepRunner(members[0]), tested)
 
     return make_runner
 
@@ -195,7 +195,7 @@ class WatchEventMutator:
         self.mutate = mutate
         self.mutated = False
 
-    def install(self, target: ServerDriver) -> None:
+    def install(self, target: ServerStepRunner) -> None:
         original = target.open_watch_session
 
         def open_patched_session() -> Any:

@@ -1,8 +1,9 @@
 """Track watch streams on the client side, and check that each watch receives the right events.
 
-The expected events are derived from the member's full history, which a watch on all keys delivers.
-A test therefore waits only while events are pending. Missing, duplicate and unexpected events are
-detected on each server separately, before the two servers are compared.
+A separate watch on all keys records the member's full history, and the expected events of every
+other watch are derived from that history. A test therefore has to wait only until the expected
+events have arrived. Missing, duplicate and unexpected events are detected on each server
+separately, before the two servers are compared.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class WatchState:
     expected: int = 0
     scanned: int = 0
     fragment_open: bool = False
-    progress_revision: int = 0  # no more events may arrive at or below this revision
+    progress_revision: int = 0  # all later events must have a higher revision
     stream_closed: bool = False
 
     @property
@@ -105,8 +106,11 @@ class WatchState:
         self.received += 1
 
     def _check_response_revisions(self, response: Any) -> None:
-        """Check that only fragments split a revision, and that no event is newer than the
-        header."""
+        """Check the revisions in a watch response.
+
+        The events of one revision may span several responses only if those responses are fragments.
+        No event may have a higher revision than the response header.
+        """
         if not response.events:
             return
         first = response.events[0].kv.mod_revision
@@ -121,7 +125,8 @@ class WatchState:
         self.fragment_open = response.fragment
 
     def update_expected_count(self, history: list[HistoryEvent]) -> None:
-        """Add the matching events in the unscanned part of ``history`` to ``expected``."""
+        """Scan the new events in ``history``, and increase ``expected`` by the number that match
+        this watch."""
         if self.starts_before_compaction or self.is_rejected or self.closed is not None:
             return
         for position in range(self.scanned, len(history)):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.loadgen.load_generators import ClosedLoopGenerator, LoadSession
+from bench.loadgen.load_generators import ClosedLoopGenerator, LoadConnectionGroup
 from bench.loadgen.request_templates import MixedReadWriteSource
-from bench.server_process import MemberProcess, ServerProgram
+from bench.server_process import MemberProcess, ServerExecutable
 from tests.harness.server_binaries import EtcdBinaries
 
 # A short election timeout speeds up restarts, and a low bcrypt cost speeds up logins.
@@ -17,15 +17,15 @@ FAST_FLAGS = ("--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cos
 
 
 @pytest.fixture(scope="session")
-def etcd_program(etcd35: EtcdBinaries) -> ServerProgram:
-    return ServerProgram("etcd", (str(etcd35.etcd), *FAST_FLAGS))
+def etcd_program(etcd35: EtcdBinaries) -> ServerExecutable:
+    return ServerExecutable("etcd", (str(etcd35.etcd), *FAST_FLAGS))
 
 
 @pytest.fixture(scope="module")
 def etcd(
-    etcd_program: ServerProgram, tmp_path_factory: pytest.TempPathFactory
+    etcd_program: ServerExecutable, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[MemberProcess]:
-    """An etcd shared by the module. Each test must use its own keys."""
+    """An etcd server shared by all tests in the module. Each test must use its own keys."""
     member = MemberProcess(etcd_program, tmp_path_factory.mktemp("etcd"))
     member.start()
     yield member
@@ -33,8 +33,8 @@ def etcd(
 
 
 @pytest.fixture
-def disposable_etcd(etcd_program: ServerProgram, tmp_path: Path) -> Iterator[MemberProcess]:
-    """An etcd that the test may kill."""
+def disposable_etcd(etcd_program: ServerExecutable, tmp_path: Path) -> Iterator[MemberProcess]:
+    """An etcd server that the test is free to kill."""
     member = MemberProcess(etcd_program, tmp_path / "etcd")
     member.start()
     yield member
@@ -43,11 +43,11 @@ def disposable_etcd(etcd_program: ServerProgram, tmp_path: Path) -> Iterator[Mem
 
 @pytest.fixture
 def extended_phases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend each phase of a closed loop until every kind of request has had a reply. On a busy
-    machine, one sync can take longer than a short phase."""
+    """Make the closed-loop load generator extend each phase until it has received a response to
+    every kind of request. On a busy machine, a single fsync can take longer than a short phase."""
     original = ClosedLoopGenerator._run_until
 
-    def has_all_response_types(load: LoadSession) -> bool:
+    def has_all_response_types(load: LoadConnectionGroup) -> bool:
         if isinstance(load.source, MixedReadWriteSource):
             return set(map(load.source.is_write, load.timings.streams)) == {False, True}
         return bool(load.timings.streams)

@@ -22,7 +22,7 @@ RESPONSE_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
 OK_TRAILERS = [("grpc-status", "0"), ("grpc-message", "")]
 
 
-class FakeServer:
+class ServerFrameEncoder:
     """Encode the frames that a server would send."""
 
     def __init__(self) -> None:
@@ -50,12 +50,12 @@ def connection() -> Http2Connection:
 
 
 @pytest.fixture
-def server() -> FakeServer:
-    return FakeServer()
+def server() -> ServerFrameEncoder:
+    return ServerFrameEncoder()
 
 
 def test_successful_responses_are_counted_despite_hpack_indexing(
-    connection: Http2Connection, server: FakeServer
+    connection: Http2Connection, server: ServerFrameEncoder
 ) -> None:
     completed = [connection.feed(server.encode_response(stream)) for stream in (1, 3, 5)]
     assert completed == [[1], [3], [5]]
@@ -63,7 +63,7 @@ def test_successful_responses_are_counted_despite_hpack_indexing(
     assert connection.received_bytes == 3 * len(add_grpc_prefix(b"reply"))
 
 
-FAILED_RESPONSES: dict[str, tuple[Callable[[FakeServer], bytes], StreamFailure]] = {
+FAILED_RESPONSES: dict[str, tuple[Callable[[ServerFrameEncoder], bytes], StreamFailure]] = {
     "error in the trailers": (
         lambda server: (
             server.encode_headers(1, RESPONSE_HEADERS)
@@ -125,7 +125,7 @@ FAILED_RESPONSES: dict[str, tuple[Callable[[FakeServer], bytes], StreamFailure]]
 @pytest.mark.parametrize("name", FAILED_RESPONSES)
 @pytest.mark.parametrize("after_successes", [False, True])
 def test_failed_response_never_counts_as_success(
-    connection: Http2Connection, server: FakeServer, name: str, after_successes: bool
+    connection: Http2Connection, server: ServerFrameEncoder, name: str, after_successes: bool
 ) -> None:
     encode_failure, expected = FAILED_RESPONSES[name]
     if after_successes:
@@ -135,7 +135,7 @@ def test_failed_response_never_counts_as_success(
 
 
 def test_no_error_reset_after_complete_response_is_ignored(
-    connection: Http2Connection, server: FakeServer
+    connection: Http2Connection, server: ServerFrameEncoder
 ) -> None:
     """Go's server resets the stream if it responds before the request has ended."""
     reset = encode_frame(RST_STREAM, 0, 1, b"\0\0\0\0")
@@ -146,7 +146,8 @@ def test_no_error_reset_after_complete_response_is_ignored(
 def test_same_trailer_bytes_can_mean_error_after_hpack_table_change(
     connection: Http2Connection,
 ) -> None:
-    """HPACK index 62 means grpc-status 0 only until another field is added to the dynamic table."""
+    """HPACK index 62 refers to the newest entry in the dynamic table. It stops meaning
+    ``grpc-status: 0`` as soon as another field is added."""
     encoder = hpack.Encoder()
     headers = encoder.encode(RESPONSE_HEADERS)
     insert = encoder.encode([("grpc-status", "0")])

@@ -10,7 +10,7 @@ from bench import gateway_load
 from bench.loadgen import grpc_client as api
 from bench.loadgen import request_templates
 from bench.loadgen.grpc_client import GrpcClient
-from bench.loadgen.load_generators import ClosedLoopGenerator, LoadSession
+from bench.loadgen.load_generators import ClosedLoopGenerator, LoadConnectionGroup
 from bench.loadgen.request_templates import VALUE, RequestSource
 from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.loadgen.watch_keepalive_load import WatchFanOutLoad
@@ -39,8 +39,8 @@ MEASUREMENT_SECONDS = (0.2, 5.0, 60.0)
 
 def make_load(
     loop: EpollLoop, member: MemberProcess, source: RequestSource, *, indexed: bool = False
-) -> LoadSession:
-    return LoadSession(loop, [member.port], 3, source, indexed)
+) -> LoadConnectionGroup:
+    return LoadConnectionGroup(loop, [member.port], 3, source, indexed)
 
 
 @pytest.mark.parametrize("indexed", [False, True])

@@ -14,7 +14,7 @@ from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS
 from bench.runner import WorkloadResult, WorkloadRunner
-from bench.server_process import ServerProgram
+from bench.server_process import ServerExecutable
 from bench.workloads import BenchmarkSettings, count_overload_rejections, list_standard_workloads
 
 SHORT_RUN_SETTINGS = BenchmarkSettings(rounds=2, seconds=0.15, warm_up=0.02)
@@ -46,9 +46,9 @@ def test_rejections_are_counted_and_other_failures_raise() -> None:
 @pytest.mark.parametrize("name", ["mixed-80-20", "put-rate-50", "get-token"])
 @pytest.mark.usefixtures("extended_phases")
 def test_runner_collects_samples_from_two_servers(
-    etcd_program: ServerProgram, tmp_path: Path, name: str
+    etcd_program: ServerExecutable, tmp_path: Path, name: str
 ) -> None:
-    other = ServerProgram("other", etcd_program.command)
+    other = ServerExecutable("other", etcd_program.command)
     runner = WorkloadRunner([etcd_program, other], tmp_path, SHORT_RUN_SETTINGS, ignore_progress)
     (workload,) = command.filter_workloads([name], list_standard_workloads())
     outcome = runner.run(workload)
@@ -64,7 +64,7 @@ def test_runner_collects_samples_from_two_servers(
 
 
 @pytest.mark.usefixtures("extended_phases")
-def test_command_writes_json_report(etcd_program: ServerProgram, tmp_path: Path) -> None:
+def test_command_writes_json_report(etcd_program: ServerExecutable, tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     binary = etcd_program.command[0]
     arguments = ["--only", "get-linearizable", "--quick", "--json", str(path)]

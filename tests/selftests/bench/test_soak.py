@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from bench import soak
-from bench.server_process import MemberProcess, ServerProgram
+from bench.server_process import MemberProcess, ServerExecutable
 from bench.soak_checks import (
-    CheckResult,
     ResourceSample,
-    SoakLimits,
+    SoakCheckResult,
+    SoakPassThresholds,
     SoakStats,
     check_resource_growth,
     format_check_results,
     run_soak_checks,
 )
-from bench.soak_workloads import WatchEventTracker
+from bench.soak_workloads import WriteToEventMatcher
 
-LIMITS = SoakLimits()
+LIMITS = SoakPassThresholds()
 BASELINE = ResourceSample(
     at=0,
     resident=100,
@@ -45,7 +45,7 @@ def make_samples(**slopes: float) -> list[ResourceSample]:
     ]
 
 
-def list_failed_rules(rules: list[CheckResult]) -> list[str]:
+def list_failed_rules(rules: list[SoakCheckResult]) -> list[str]:
     return [rule.name for rule in rules if not rule.passed]
 
 
@@ -89,7 +89,7 @@ def test_every_fault_fails_the_run_and_first_ten_are_reported() -> None:
 
 def test_lost_repeated_and_unexpected_events_are_detected() -> None:
     findings = SoakStats()
-    tracker = WatchEventTracker(findings)
+    tracker = WriteToEventMatcher(findings)
     tracker.record_write(5, sent_at=1.0)
     tracker.record_event(7, 1.0)
     tracker.record_event(7, 1.0)
@@ -106,7 +106,7 @@ def test_lost_repeated_and_unexpected_events_are_detected() -> None:
 
 
 def test_short_soak_of_etcd_passes(
-    etcd_program: ServerProgram,
+    etcd_program: ServerExecutable,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -114,7 +114,7 @@ def test_short_soak_of_etcd_passes(
     monkeypatch.setattr(soak, "LEASE_SECONDS", (2,))
     monkeypatch.setattr(soak, "LEASE_RENEWALS", 1)
     # A busy machine may not reach the target request rate.
-    monkeypatch.setattr(soak, "SoakLimits", partial(SoakLimits, rate_share=0.0))
+    monkeypatch.setattr(soak, "SoakPassThresholds", partial(SoakPassThresholds, rate_share=0.0))
     arguments = ["--minutes", "0.04", "--rate", "200", "--keys", "50", "--max-p99", "3"]
     arguments += ["--kvorum", etcd_program.command[0], "--data-root", str(tmp_path / "data")]
     arguments += ["--json", str(tmp_path / "results.json"), "--max-worst", "10"]

@@ -1,4 +1,5 @@
-"""During a flood, event loop iterations stay short and other clients are served promptly.
+"""While a client floods the server, event loop iterations stay short and other clients are served
+promptly.
 
 The test counts function calls and iterations instead of seconds, so it is machine-independent.
 """
@@ -15,7 +16,7 @@ from typing import Final
 import pytest
 
 from bench.loadgen.http2_frames import PREFACE
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.targets import TARGETS
 from fuzz.targets.http1_case import Http1Case
 from fuzz.targets.http2_frames import Http2Case
@@ -35,7 +36,8 @@ MAX_LATENCY_ITERATIONS: Final = 100
 """Limit on event loop iterations between a normal client's request and its response."""
 
 REQUESTS_AFTER_FLOOD: Final = 30
-"""Requests to send after the last byte of a flood, while the server works off the backlog."""
+"""How many more requests to send after a flood has ended, while the server is still processing the
+backlog."""
 
 
 class FloodClient:
@@ -97,7 +99,9 @@ async def warm_up(client: MemberClient, port: int) -> None:
     paths = [rpc.path for rpc in COMPARED_RPCS if rpc.kind is StreamingKind.UNARY]
     calls = (client.unary(path, b"") for path in paths)
     await asyncio.gather(*calls, return_exceptions=True)
-    flood = FloodClient(port, generate_gateway_request(ChoiceSource(), METHODS[RANGE.path]).pieces)
+    flood = FloodClient(
+        port, generate_gateway_request(ReplayableRandomSource(), METHODS[RANGE.path]).pieces
+    )
     await client.call(RANGE, key=b"canary")
     await flood.stop()
 
@@ -110,7 +114,7 @@ async def measure_during_floods(
         await warm_up(client, port)
         for number in range(CASE_COUNTS[name]):
             case = TARGETS[name].generate_case(
-                ChoiceSource(random.Random(f"{SEED} {name} {number}"))
+                ReplayableRandomSource(random.Random(f"{SEED} {name} {number}"))
             )
             chunks = encode_case(case)
             counter, flood = LoopIterationCounter(), FloodClient(port, chunks)

@@ -1,4 +1,5 @@
-"""Check that every mutation still applies, and that the fuzzer detects one of them.
+"""Check that every mutation (a deliberate bug) can still be injected into the code, and that the
+fuzzer detects a sample mutation.
 
 ``python -m fuzz --bugs`` runs the fuzzer against all mutations.
 """

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from fuzz.choice_source import ChoiceSource
+from fuzz.choice_source import ReplayableRandomSource
 from fuzz.shrink import shrink_choices
 from fuzz.targets import TARGETS
 
@@ -15,9 +15,9 @@ from fuzz.targets import TARGETS
 def test_recorded_choices_reproduce_the_same_case(name: str) -> None:
     target = TARGETS[name]
     for seed in range(50):
-        original = ChoiceSource(random.Random(seed))
+        original = ReplayableRandomSource(random.Random(seed))
         case = target.generate_case(original)
-        assert target.generate_case(ChoiceSource(replay=original.drawn)) == case
+        assert target.generate_case(ReplayableRandomSource(replay=original.drawn)) == case
 
 
 def test_shrink_keeps_only_what_triggers_the_failure() -> None:

@@ -1,4 +1,4 @@
-"""Tests for which violations the fuzzer reports."""
+"""Test how the fuzzer decides which violations to report."""
 
 from __future__ import annotations
 

@@ -26,7 +26,8 @@ REDUCED_CASE_COUNTS |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
 
 @pytest.fixture(scope="module")
 def fuzz_context() -> Iterator[FixtureConfig]:
-    """Without etcd 3.7, responses are not compared, but all other checks still run."""
+    """The fuzzer's configuration. If etcd 3.7 is not available, responses are not compared with
+    etcd's, but all other checks still run."""
     template = ForkServerClient()
     yield FixtureConfig(
         template, ensure_etcd37()[0] if is_etcd37_built() else None, max_latency=float("inf")

@@ -34,7 +34,7 @@ from kvorum.testing.linearizability import SearchLimitExceededError, check
 KEYS = [b"a", b"b", b"c", b"d"]
 
 
-class HistoryGenerator:
+class LinearizableHistoryGenerator:
     """Generate linearizable histories by executing operations sequentially and giving them
     overlapping time intervals."""
 
@@ -153,7 +153,7 @@ def _is_valid_order(order: tuple[Operation, ...]) -> bool:
 @pytest.mark.parametrize("unknown_rate", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("seed", range(6))
 def test_sequentially_executed_history_is_linearizable(seed: int, unknown_rate: float) -> None:
-    history = HistoryGenerator(seed, unknown_rate=unknown_rate).generate(400)
+    history = LinearizableHistoryGenerator(seed, unknown_rate=unknown_rate).generate(400)
     result = check(history)
     assert result.ok, result.explanation
     assert len(result.order) >= sum(op.result is not None for op in history)
@@ -161,14 +161,14 @@ def test_sequentially_executed_history_is_linearizable(seed: int, unknown_rate: 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_history_without_revisions_is_linearizable(seed: int) -> None:
-    history = HistoryGenerator(seed, unknown_rate=0.02, revisions=False).generate(80)
+    history = LinearizableHistoryGenerator(seed, unknown_rate=0.02, revisions=False).generate(80)
     result = check(history)
     assert result.ok, result.explanation
 
 
 def test_checker_handles_3000_operations() -> None:
     """This takes seconds, whereas a brute-force search would never finish."""
-    history = HistoryGenerator(1, unknown_rate=0.02).generate(3_000, overlap=10)
+    history = LinearizableHistoryGenerator(1, unknown_rate=0.02).generate(3_000, overlap=10)
     result = check(history)
     assert result.ok, result.explanation
 
@@ -256,11 +256,12 @@ def test_watch_events_constrain_the_order() -> None:
     assert not check(timed_out, events=[Event("delete", KeyValue(b"a", b"", mod=2))]).ok
 
 
-# Using the events that members applied
+# Checks that also use the events applied by the members
 
 
 def make_unacknowledged_puts(count: int) -> tuple[list[Operation], dict[int, tuple[Event, ...]]]:
-    """Return a history of unacknowledged puts and a final read, and the events per revision."""
+    """Return a history and the events of each revision. The history consists of unacknowledged puts
+    followed by one read."""
     timed_out = [Operation(n, Put(b"a", b"%d" % n), 0, 1) for n in range(count)]
     state, applied = KeyspaceState(), {}
     for operation in random.Random(1).sample(timed_out, count):
@@ -410,7 +411,8 @@ def flip_txn_branch(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """Make a read start after a newer revision than its own was acknowledged."""
+    """Delay a read so that it starts after a revision newer than the one it returned has been
+    acknowledged."""
     newest = max(op.result.revision for op in history if op.result is not None)
     for index, op in enumerate(history):
         if isinstance(op.result, GetResult) and 0 < op.result.revision < newest:
@@ -421,7 +423,8 @@ def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_write_earlier(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """Make a write end before the write of the previous revision starts."""
+    """Move a write back in time, so that it ends before the start of the write that created the
+    previous revision."""
     for index, op in enumerate(history):
         if isinstance(op.result, PutResult) and op.result.revision > 10:
             copy = list(history)
@@ -438,8 +441,9 @@ def drop_write(rng: random.Random, history: list[Operation]) -> list[Operation] 
     dropped = rng.choice(puts)
     newest = max(op.result.revision for op in history if op.result is not None)
     revision = dropped.result.revision  # type: ignore[union-attr]
-    # A put detaches its key from a lease. Without the put, revoking that lease could have deleted
-    # the key and used the put's revision.
+    # Keep the put if a lease revocation reported the same revision, because the history might still
+    # be valid without it. The put may have detached its key from that lease. Without the put, the
+    # revocation would delete the key and create that revision itself.
     revoke_revisions = {op.result.revision for op in history if isinstance(op.result, RevokeResult)}
     if revision == newest or revision in revoke_revisions:
         return None
@@ -465,7 +469,7 @@ MUTATORS = [
 @given(seed=st.integers(0, 1_000_000))
 @pytest.mark.slow
 def test_mutated_history_is_rejected(mutate, seed: int) -> None:  # type: ignore[no-untyped-def]
-    generator = HistoryGenerator(seed)
+    generator = LinearizableHistoryGenerator(seed)
     mutated = mutate(random.Random(seed), generator.generate(60))
     if mutated is not None:
         for applied in ({}, generator.applied):
@@ -481,7 +485,7 @@ def test_mutated_history_is_rejected(mutate, seed: int) -> None:  # type: ignore
     revisions=st.booleans(),
 )
 def test_checker_agrees_with_brute_force_on_small_histories(seed, mutate, revisions) -> None:  # type: ignore[no-untyped-def]
-    generator = HistoryGenerator(seed, unknown_rate=0.3, revisions=revisions, keys=2)
+    generator = LinearizableHistoryGenerator(seed, unknown_rate=0.3, revisions=revisions, keys=2)
     history = generator.generate(5)
     assert check(history, applied=generator.applied).ok
     if mutate is not None and revisions and any(op.result is not None for op in history):

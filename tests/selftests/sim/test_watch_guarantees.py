@@ -89,7 +89,7 @@ def test_resumed_watch_passes(seed: int) -> None:
     assert check_watch(second, writes, until=max(writes)) == []
 
 
-# Mutations of valid watches. Each returns the guarantees that it may violate.
+# Functions that corrupt a valid watch. Each returns the guarantees that its change could violate.
 
 
 def _find_event_responses(watch: Watch, min_events: int = 1) -> list[int]:

@@ -8,14 +8,14 @@ from itertools import count
 import pytest
 
 from kvorum.autocluster.bootstrap_protocol import (
-    NodeStage,
-    NodeStatus,
+    NodeLifecycleStage,
+    NodeStatusMessage,
     PersistentNodeState,
     advance_bootstrap,
 )
 from kvorum.autocluster.membership_policy import (
     MemberHealth,
-    NodePreferences,
+    NodeJoinOptions,
     plan_membership_change,
 )
 from kvorum.autocluster.node_addresses import NodeAddressList
@@ -30,10 +30,10 @@ class BootstrapSimulation:
         self.addresses = tuple(addresses)
         self._counter = count()
         self.nodes = {
-            address: NodeStatus(address, self._make_empty_state(), self.addresses, 3)
+            address: NodeStatusMessage(address, self._make_empty_state(), self.addresses, 3)
             for address in self.addresses
         }
-        self._received: dict[str, dict[str, NodeStatus | str]] = {
+        self._received: dict[str, dict[str, NodeStatusMessage | str]] = {
             address: {} for address in self.addresses
         }
         self.created_clusters: set[str] = set()
@@ -72,7 +72,8 @@ def test_changing_views_and_crashes_end_in_exactly_one_cluster() -> None:
     for seed in range(300):
         simulation = BootstrapSimulation(seed, "abcde")
         rng = simulation.random
-        # Nodes with the same view can agree. Some of these views overlap in only one node.
+        # A node's view is the list of addresses that it knows. Nodes with the same view can agree
+        # to create a cluster. Some of these views have only one node in common.
         views = [tuple("abc"), tuple("cde"), tuple("bcd"), tuple("ab"), simulation.addresses]
         for _ in range(400):
             if rng.random() < 0.04:
@@ -85,9 +86,10 @@ def test_changing_views_and_crashes_end_in_exactly_one_cluster() -> None:
         simulation.converge()
         assert len(simulation.created_clusters) == 1, seed
         stages = [node.state.stage for node in simulation.nodes.values()]
-        assert (stages.count(NodeStage.BOOTSTRAPPING), stages.count(NodeStage.STANDBY)) == (3, 2), (
-            seed
-        )
+        assert (
+            stages.count(NodeLifecycleStage.BOOTSTRAPPING),
+            stages.count(NodeLifecycleStage.STANDBY),
+        ) == (3, 2), seed
     assert 30 < created_during_faults < 300, (
         "some runs, but not all, must bootstrap during the faults"
     )
@@ -102,13 +104,15 @@ def test_one_surviving_data_dir_prevents_second_cluster(survivor: str) -> None:
         simulation.restart(address, wipe=True)
     simulation.converge()
     assert len(simulation.created_clusters) == 1
-    assert {simulation.nodes[address].state.stage for address in others} == {NodeStage.STANDBY}
+    assert {simulation.nodes[address].state.stage for address in others} == {
+        NodeLifecycleStage.STANDBY
+    }
 
 
 def test_accepted_proposal_is_kept_if_coordinator_loses_its_data() -> None:
     """The coordinator may already have committed and started the cluster with the third node."""
     simulation = BootstrapSimulation(0, "abc")
-    while simulation.nodes["b"].state.stage is NodeStage.EMPTY:
+    while simulation.nodes["b"].state.stage is NodeLifecycleStage.EMPTY:
         for address in "ab":
             simulation.step(address, loss_rate=0)
     accepted_state = simulation.nodes["b"].state
@@ -126,11 +130,15 @@ def test_node_that_may_not_bootstrap_blocks_cluster_creation() -> None:
 
 def test_empty_node_refuses_to_choose_between_two_clusters() -> None:
     others = {
-        address: NodeStatus(address, PersistentNodeState(address, NodeStage.MEMBER, address))
+        address: NodeStatusMessage(
+            address, PersistentNodeState(address, NodeLifecycleStage.MEMBER, address)
+        )
         for address in "bc"
     }
     with pytest.raises(SetupError, match="b and c belong to different clusters"):
-        advance_bootstrap(NodeStatus("a", PersistentNodeState("a"), tuple("abc"), 3), others, "new")
+        advance_bootstrap(
+            NodeStatusMessage("a", PersistentNodeState("a"), tuple("abc"), 3), others, "new"
+        )
 
 
 A, B, C, D = (MemberHealth(number, address) for number, address in enumerate("abcd"))
@@ -159,11 +167,11 @@ def test_policy_picks_next_membership_change(
     member_states: list[MemberHealth], standbys: str, expected: str | None
 ) -> None:
     requests = [
-        NodePreferences(member.address, 3, is_leaving=member.is_leaving)
+        NodeJoinOptions(member.address, 3, is_leaving=member.is_leaving)
         for member in member_states
         if not member.downtime
     ]
-    requests += [NodePreferences(address, 3) for address in standbys]
+    requests += [NodeJoinOptions(address, 3) for address in standbys]
     change = plan_membership_change(member_states, requests, leader=A.id, replace_after=60)
     assert (change and f"{change.action} {change.address}") == expected
 
@@ -194,13 +202,14 @@ def test_policy_picks_next_membership_change(
     ],
 )
 def test_resizing_converges_to_expected_voters(voters: str, running: str, expected: str) -> None:
-    """``a3-`` is node a with ``members=3``, and the dash means that it is leaving.
+    """In ``running``, ``a3`` stands for node "a" configured with ``members=3``. A trailing dash
+    means that the node is leaving.
 
-    Each node lists ``members`` addresses. The first node is the leader. Voters that are not running
-    have been down for 5 seconds.
+    A node with ``members=n`` is given the first n addresses. The first node in ``running`` is the
+    leader. Voters that are not running have been down for 5 seconds.
     """
     requests = [
-        NodePreferences(spec[0], int(spec[1]), "abcde"[: int(spec[1])], "-" in spec)
+        NodeJoinOptions(spec[0], int(spec[1]), "abcde"[: int(spec[1])], "-" in spec)
         for spec in running.split()
     ]
     leaves = {request.address: request.is_leaving for request in requests}

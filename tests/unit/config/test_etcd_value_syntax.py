@@ -50,8 +50,8 @@ FLAG_VALUES: Final = {
         "",
     ],
 }
-"""Values for one flag of each type. For values that Kvorum rejects deliberately, see
-`test_invalid_urls_are_rejected`."""
+"""Sample values to try, using one flag of each type. For values that Kvorum rejects deliberately,
+see `test_invalid_urls_are_rejected`."""
 
 YAML_PREFIXES: Final = (
     "snapshot-count: ",
@@ -142,7 +142,8 @@ def test_kvorum_accepts_the_same_flag_values_as_etcd(flag: str, etcd37_binary: P
 def test_kvorum_accepts_every_config_file_that_etcd_accepts(
     etcd37_binary: Path, tmp_path: Path
 ) -> None:
-    """Kvorum may be more lenient. For example, it accepts a number where etcd requires quotes."""
+    """Kvorum is allowed to be more lenient than etcd. For example, it accepts a bare number where
+    etcd requires a quoted string."""
 
     def is_accepted_by_etcd(path: Path) -> bool:
         command = [etcd37_binary, f"--config-file={path}"]

@@ -53,7 +53,8 @@ def is_setting(row: dict[str, Any]) -> bool:
 
 
 DEFAULT_OVERRIDES = {"cors": ""}
-"""Kvorum's default differs because etcd's lets any web page read and modify keys."""
+"""Defaults that differ from etcd's. With etcd's default for ``cors``, any web page can read and
+modify keys."""
 
 SETTING_FLAGS = [row for row in ETCD_FLAGS if is_setting(row)]
 

@@ -32,7 +32,7 @@ def test_generated_typed_kwargs_are_up_to_date() -> None:
 def test_every_default_is_a_valid_argument() -> None:
     """Each default has its setting's type and is accepted unchanged."""
     for setting in all_settings():
-        if setting.default != "":  # an empty default may not be one of the valid choices
+        if setting.default != "":  # an empty default is not always a valid choice
             assert setting.kind.from_python(setting.default) == setting.default, setting.name
 
 

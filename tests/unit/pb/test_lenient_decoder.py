@@ -1,5 +1,5 @@
-"""Tests for the lenient protobuf decoder, which reads log entries that etcd accepts but upb
-rejects."""
+"""Tests for the lenient protobuf decoder. It reads log entries that etcd accepts but that upb, the
+protobuf library's parser, rejects."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BOUNDARY_VALUES: dict[int, list[Any]] = {
     7: [True, False],
     8: [0, 1, 7, -1],
 }
-"""Boundary values for each field `cpp_type`."""
+"""Boundary values for each protobuf field type, keyed by `cpp_type`."""
 
 
 def make_random_message(rng: random.Random, message_type: Any, depth: int = 0) -> Any:
@@ -54,7 +54,8 @@ def make_random_message(rng: random.Random, message_type: Any, depth: int = 0) -
 
 @pytest.mark.parametrize("seed", range(40))
 def test_valid_messages_decode_like_upb(seed: int) -> None:
-    """Cover every field of a log entry. An unexpected field type would raise `KeyError` here."""
+    """The random messages cover every field of a log entry. A field of an unsupported type would
+    make this test fail with `KeyError`."""
     message = make_random_message(random.Random(seed), ENTRY_TYPE)
     data = message.SerializeToString()
     assert (

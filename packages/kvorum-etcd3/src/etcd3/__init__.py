@@ -1,7 +1,7 @@
 """The interface of python-etcd3, implemented on Kvorum's client."""
 
 from etcd3 import etcdrpc
-from etcd3._endpoints import Endpoint
+from etcd3._connection_settings import Endpoint
 from etcd3.client import Etcd3Client, MultiEndpointEtcd3Client, Transactions, client
 from etcd3.exceptions import Etcd3Exception
 from etcd3.leases import Lease

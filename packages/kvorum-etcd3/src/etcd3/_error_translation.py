@@ -47,7 +47,8 @@ def _to_etcd3_exception(error: Error) -> Exception:
     if isinstance(error, Unavailable | OutcomeUnknown):
         return exceptions.ConnectionFailedError(f"etcd connection failed: {error}")
     status = error.code if error.code in Code.__members__ else "UNKNOWN"
-    # Code that catches grpc.RpcError has already imported grpc, so it is not imported here.
+    # There is no need to import grpc here: any application that catches grpc.RpcError has already
+    # imported it.
     grpc = sys.modules.get("grpc")
     if grpc is None:
         return exceptions.RpcError(Code[status], error.message)

@@ -9,7 +9,12 @@ from time import monotonic
 from typing import IO, TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar
 
 from etcd3 import transactions
-from etcd3._endpoints import CertificateFiles, Endpoint, GrpcOptions, build_client_settings
+from etcd3._connection_settings import (
+    CertificateFiles,
+    Endpoint,
+    GrpcOptions,
+    build_client_settings,
+)
 from etcd3._error_translation import translate_errors
 from etcd3.events import Event
 from etcd3.exceptions import WatchTimedOut
@@ -22,10 +27,10 @@ from etcd3.watch import WatchCallback, Watcher, WatchResponse
 from kvorum.client import rpc_methods
 from kvorum.client.blocking.admin import Cluster
 from kvorum.client.blocking.transport import Transport
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.results import StrOrBytes
 from kvorum.client.rpc_methods import RpcMethod
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath
 from kvorum.common.key_ranges import ALL_KEYS, prefix_range
 from kvorum.pb import etcdserverpb as pb
@@ -42,7 +47,8 @@ _MAINTENANCE_TIMEOUT_SECONDS: Final = 3600.0
 _HASH: Final = RpcMethod("/etcdserverpb.Maintenance/Hash", pb.HashResponse, True, local=True)
 _LIST_ALARMS: Final = rpc_methods.ALARM._replace(retryable=True)
 _GRANT_ONCE: Final = rpc_methods.LEASE_GRANT._replace(retryable=False)
-"""Grants with an explicit ID are not retried: a retry would fail if the first attempt succeeded."""
+"""A request to grant a lease with an explicit ID is not retried, because the retry would fail if
+the first attempt had succeeded."""
 
 _SORT_ORDERS: Final = {None: "NONE", "ascend": "ASCEND", "descend": "DESCEND"}
 _SORT_TARGETS: Final = {None: "KEY"} | {
@@ -100,11 +106,12 @@ class Alarm:
 
 
 class MultiEndpointEtcd3Client:
-    """A client for several servers of one cluster. Threads can share it.
+    """A thread-safe client that connects to several servers in the same cluster.
 
-    It always fails over, regardless of ``failover``, and also uses the addresses that the members
-    advertise. ``timeout`` limits each call, including retries, in seconds; None means 5. With a
-    ``user``, the client logs in immediately. Otherwise, it connects when it is first used.
+    The client always fails over, regardless of ``failover``, and also uses the addresses that the
+    members advertise. ``timeout`` is the time limit in seconds for each call, including its
+    retries. If it is None, the limit is 5 seconds. If ``user`` is given, the client logs in
+    immediately. Otherwise, it connects when it is first used.
     """
 
     def __init__(
@@ -117,12 +124,12 @@ class MultiEndpointEtcd3Client:
     ) -> None:
         endpoint_list = list(endpoints or ())
         with translate_errors():
-            self._session = Session(
+            self._session = SharedConnectionState(
                 build_client_settings(
                     endpoint_list, user, password, timeout or DEFAULT_TIMEOUT_SECONDS
                 )
             )
-        self._view = SessionView(self._session)
+        self._view = SessionWithOptions(self._session)
         self._transport = Transport(self._session)
         self._only_endpoint = self._session.endpoint if len(endpoint_list) == 1 else None
         """The endpoint, if exactly one was specified. Member-specific calls must go there."""
@@ -279,7 +286,8 @@ class MultiEndpointEtcd3Client:
     def delete(
         self, key: StrOrBytes, prev_kv: bool = False, return_response: bool = False
     ) -> bool | pb.DeleteRangeResponse:
-        """Delete a key. Return whether it existed, or with ``return_response``, etcd's response."""
+        """Delete a key, and return whether it existed. If ``return_response`` is set, return etcd's
+        response instead."""
         response = self._send_request(
             rpc_methods.DELETE, Delete(key, prev_kv=prev_kv).build_request()
         )
@@ -300,10 +308,12 @@ class MultiEndpointEtcd3Client:
         success: Iterable[Operation] | None = None,
         failure: Iterable[Operation] | None = None,
     ) -> tuple[bool, list[Any]]:
-        """Atomically run ``success`` if all conditions are true, and otherwise ``failure``.
+        """Atomically run the ``success`` operations if all conditions are true, or the ``failure``
+        operations if they are not.
 
-        Return whether they were true, and one result per operation: a list of values with their
-        metadata for a get, and etcd's ``ResponseOp`` for all others.
+        Return whether the conditions were true, and a list with one result per operation. The
+        result of a get is a list of values with their metadata. The result of any other operation
+        is etcd's ``ResponseOp``.
         """
         response = self._send_request(
             rpc_methods.TXN, Txn(compare, success, failure).build_request()
@@ -330,7 +340,7 @@ class MultiEndpointEtcd3Client:
         return iter(watch), watch.cancel
 
     def watch(self, key: StrOrBytes, **options: Any) -> tuple[Iterator[Event], CancelFunction]:
-        """Like `watch_response`, but iterate over single events."""
+        """Like `watch_response`, but iterate over individual events."""
         responses, cancel = self.watch_response(key, **options)
         return (event for response in responses for event in response.events), cancel
 
@@ -405,7 +415,8 @@ class MultiEndpointEtcd3Client:
         self._send_request(rpc_methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
 
     def refresh_lease(self, lease_id: int) -> Iterator[pb.LeaseKeepAliveResponse]:
-        """Renew a lease. Return one response, whose ``TTL`` is 0 if the lease has ended."""
+        """Renew a lease. Return an iterator with a single response, whose ``TTL`` is 0 if the lease
+        has expired or been revoked."""
         return iter(
             [self._send_request(rpc_methods.KEEP_ALIVE, pb.LeaseKeepAliveRequest(ID=lease_id))]
         )
@@ -417,7 +428,8 @@ class MultiEndpointEtcd3Client:
         )
 
     def lock(self, name: str, ttl: int = 60) -> Lock:
-        """Return a lock, without acquiring it. It expires ``ttl`` seconds after each refresh."""
+        """Return a lock without acquiring it. Once acquired, the lock expires unless it is
+        refreshed at least every ``ttl`` seconds."""
         return Lock(name, ttl, etcd_client=self)
 
     # --- the cluster ----------------------------------------------------------------------------
@@ -480,7 +492,8 @@ class MultiEndpointEtcd3Client:
         send(rpc_methods.COMPACT, pb.CompactionRequest(revision=revision, physical=physical))
 
     def snapshot(self, file_obj: IO[bytes]) -> None:
-        """Write a backup to a binary file. It is first saved in a temporary file and verified."""
+        """Download a snapshot to a temporary file, verify it, and then copy it to the binary file
+        ``file_obj``."""
         from shutil import copyfileobj
         from tempfile import TemporaryDirectory
 
@@ -499,7 +512,8 @@ class MultiEndpointEtcd3Client:
         return self._send_alarm_request(rpc_methods.ALARM, "DEACTIVATE", member_id, pb.NOSPACE)
 
     def list_alarms(self, member_id: int = 0, alarm_type: str = "none") -> Iterator[Alarm]:
-        """Return the active alarms: all of them, or with ``"no space"``, only that type."""
+        """Return the active alarms. If ``alarm_type`` is ``"no space"``, return only alarms of that
+        type."""
         kind = _lookup_choice("alarm_type", alarm_type, _ALARM_TYPES)
         return iter(self._send_alarm_request(_LIST_ALARMS, "GET", member_id, kind))
 
@@ -513,10 +527,11 @@ class MultiEndpointEtcd3Client:
 
 
 class Etcd3Client(MultiEndpointEtcd3Client):
-    """A client that starts with one server, and fails over to the other members of its cluster.
+    """A client that initially connects to one server, and fails over to the other members of that
+    server's cluster.
 
-    ``ca_cert`` is the file with the CA certificate. ``cert_key`` and ``cert_cert`` are the files of
-    the client's own certificate. Any of them turns on TLS.
+    ``ca_cert`` is the path of the CA certificate. ``cert_key`` and ``cert_cert`` are the paths of
+    the client's private key and certificate. Setting any of these enables TLS.
     """
 
     def __init__(

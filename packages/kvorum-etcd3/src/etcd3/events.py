@@ -33,5 +33,5 @@ class DeleteEvent(Event):
 
 
 def new_event(event: mvccpb.Event) -> Event:
-    """Return a `PutEvent` or a `DeleteEvent` for etcd's message."""
+    """Wrap a protobuf event from etcd in a `PutEvent` or a `DeleteEvent`."""
     return DeleteEvent(event) if event.type == mvccpb.Event.DELETE else PutEvent(event)

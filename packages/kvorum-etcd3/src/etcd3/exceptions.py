@@ -28,7 +28,8 @@ class NoServerAvailableError(Etcd3Exception):
 
 
 class PreconditionFailedError(Etcd3Exception):
-    """Raised when the cluster's state rules out a request, for example if a lease ID is taken."""
+    """Raised when a request is not valid in the cluster's current state, for example because the
+    lease ID is already in use."""
 
 
 class RevisionCompactedError(Etcd3Exception):

@@ -26,12 +26,13 @@ class Lease:
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[pb.LeaseKeepAliveResponse]:
-        """Renew the lease. Return one response, whose ``TTL`` is 0 if the lease has ended."""
+        """Renew the lease, and return a list with a single response. The response's ``TTL`` is 0 if
+        the lease has expired or been revoked."""
         return list(self.etcd_client.refresh_lease(self.id))
 
     @property
     def remaining_ttl(self) -> int:
-        """Seconds until the lease expires, or -1 if it has ended."""
+        """Seconds until the lease expires, or -1 if it has already expired or been revoked."""
         return self.etcd_client.get_lease_info(self.id).TTL
 
     @property

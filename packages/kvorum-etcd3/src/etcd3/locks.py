@@ -43,7 +43,8 @@ class Lock:
             if remaining is not None and remaining <= 0:
                 return False
             try:
-                # Watch from the attempt's revision, so that a release since then is not missed.
+                # Watch from the revision of the failed attempt, in case the lock has been released
+                # in the meantime.
                 self.etcd_client.watch_once(self.key, remaining, start_revision=revision + 1)
             except WatchTimedOut:
                 if deadline is not None and monotonic() >= deadline:
@@ -53,7 +54,8 @@ class Lock:
         return True
 
     def _try_acquire(self) -> int:
-        """Try to create the key. Return 0 on success, or else a revision at which it existed."""
+        """Try to create the lock's key. Return 0 on success. If the key already exists, return a
+        revision at which it existed."""
         lease = self.etcd_client.lease(self.ttl)
         txn = Txn([Create(self.key) == 0], [Put(self.key, self.uuid, lease)], [Get(self.key)])
         try:
@@ -75,7 +77,8 @@ class Lock:
         return self.etcd_client.transaction([Value(self.key) == self.uuid], [Delete(self.key)])[0]
 
     def refresh(self) -> list[pb.LeaseKeepAliveResponse]:
-        """Renew the lock's lease, like `Lease.refresh`. Raises ValueError before `acquire`."""
+        """Renew the lock's lease, like `Lease.refresh`. Raises ValueError if it is called before
+        `acquire`."""
         if self.lease is None:
             raise ValueError(f"the lock {self.name!r} has not been acquired")
         return self.lease.refresh()
@@ -85,7 +88,8 @@ class Lock:
         return self.etcd_client.get(self.key)[0] == self.uuid
 
     def __enter__(self) -> Self:
-        # python-etcd3 gives up after ten seconds, and then runs the block without the lock.
+        # Wait indefinitely. This differs from python-etcd3, which gives up after ten seconds and
+        # then runs the block without holding the lock.
         self.acquire(timeout=None)
         return self
 

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class Member:
-    """A member, as it was when it was listed. Its name is empty until it has started."""
+    """A cluster member at the time the member list was fetched. The name is empty if the member has
+    not started yet."""
 
     id: int
     name: str
@@ -30,5 +31,6 @@ class Member:
 
     @property
     def active_alarms(self) -> Iterator[Alarm]:
-        """The alarms that the servers report for this member's ID. etcd reports all alarms."""
+        """The active alarms, requested with this member's ID. Note that etcd ignores the ID and
+        returns the alarms of all members."""
         return self.etcd_client.list_alarms(member_id=self.id)

@@ -46,7 +46,8 @@ class BaseCompare:
         return f"<{type(self).__name__} of {self.key!r}, op={self.op}, value={self.value!r}>"
 
     def build_message(self) -> pb.Compare:
-        """Return etcd's message. Raises ValueError if this has not been compared with anything."""
+        """Return the condition as a protobuf ``Compare`` message. Raises ValueError if no
+        comparison operator has been applied yet."""
         if self.op is None:
             raise ValueError(f"the condition on {self.key!r} needs one of ==, !=, < and >")
         operand = to_bytes(self.value) if self._field == "value" else int(self.value)
@@ -61,19 +62,19 @@ class Value(BaseCompare):
 
 
 class Version(BaseCompare):
-    """How many times the key has been written since it was created, or 0."""
+    """How many times the key has been written since it was created, or 0 if it does not exist."""
 
     _target, _field = "VERSION", "version"
 
 
 class Create(BaseCompare):
-    """The revision at which the key was created, or 0."""
+    """The revision at which the key was created, or 0 if the key does not exist."""
 
     _target, _field = "CREATE", "create_revision"
 
 
 class Mod(BaseCompare):
-    """The revision of the key's last write, or 0."""
+    """The revision at which the key was last written, or 0 if the key does not exist."""
 
     _target, _field = "MOD", "mod_revision"
 

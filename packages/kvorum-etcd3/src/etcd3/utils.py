@@ -25,7 +25,7 @@ def prefix_range_end(prefix: bytes) -> bytes:
 
 
 def increment_last_byte(byte_string: bytes) -> bytes:
-    """Return the same as `prefix_range_end`. This is its name in python-etcd3 0.12."""
+    """Call `prefix_range_end`. This alias exists because python-etcd3 0.12 uses this name."""
     return prefix_range_end(byte_string)
 
 

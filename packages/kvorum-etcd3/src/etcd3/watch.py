@@ -1,4 +1,4 @@
-"""Watches, which continue on another server without missing or repeating an event."""
+"""Watches. If a server fails, they resume on another without missing or repeating events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from etcd3.exceptions import WatchTimedOut
 from etcd3.utils import to_bytes
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.blocking.watch_stream import WatchStream
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.results import StrOrBytes
 from kvorum.client.session import DeadlineExceeded
 from kvorum.pb import etcdserverpb as pb
@@ -37,19 +37,20 @@ _EVENT_TYPE_BY_FILTER: Final[dict[int, int]] = {
 
 @dataclass
 class WatchResponse:
-    """Events that arrived together. A progress notification has none."""
+    """A batch of events that arrived together. The batch is empty for a progress notification."""
 
     header: pb.ResponseHeader
     events: list[Event]
 
 
 class Watch:
-    """A watch on its own connection. Only one thread may iterate over it, but any can cancel it."""
+    """A watch with its own connection. Only one thread may iterate over it, but any thread can
+    cancel it."""
 
     def __init__(
         self,
         transport: Transport,
-        view: SessionView,
+        view: SessionWithOptions,
         key: StrOrBytes,
         *,
         range_end: StrOrBytes | None = None,
@@ -115,7 +116,7 @@ class Watch:
 class Watcher:
     """The watches of one client."""
 
-    def __init__(self, transport: Transport, view: SessionView) -> None:
+    def __init__(self, transport: Transport, view: SessionWithOptions) -> None:
         self._transport = transport
         self._view = view
         self._ids = count()

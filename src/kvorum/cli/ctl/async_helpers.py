@@ -12,9 +12,9 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import RANGE_STREAM
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import ClientSettings
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.pb import etcdserverpb as pb
@@ -26,9 +26,9 @@ class ClusterConnections:
     """Connections to one cluster, with the settings for them."""
 
     def __init__(self, settings: ClientSettings) -> None:
-        self.session = Session(settings)
+        self.session = SharedConnectionState(settings)
         self.transport = Transport(self.session)
-        self.view = SessionView(self.session)
+        self.view = SessionWithOptions(self.session)
 
 
 def run_with_connections(

@@ -10,7 +10,7 @@ from kvorum.cli.ctl.printer import check_output_format, print_response
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_BAD_CONNECTION, CommandError
 from kvorum.client.blocking.transport import Transport
-from kvorum.client.session import Endpoint, Session
+from kvorum.client.session import Endpoint, SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint, parse_login
 
 if TYPE_CHECKING:
@@ -38,7 +38,9 @@ class Connection:
         self.timeout: float = invocation["command-timeout"]
         self.tls = TlsFlags.from_invocation(invocation)
         self.endpoints: list[str] = list(invocation["endpoints"])
-        self.session = Session(make_client_settings(invocation, self.endpoints, self.tls))
+        self.session = SharedConnectionState(
+            make_client_settings(invocation, self.endpoints, self.tls)
+        )
         self._transport = Transport(self.session)
         self._max_request_bytes: int = invocation["max-request-bytes"] or _MAX_REQUEST_BYTES
         self._max_response_bytes: int = invocation["max-recv-bytes"] or _MAX_RESPONSE_BYTES

@@ -42,7 +42,7 @@ _MAX_TXN_BYTES: Final = 1 << 20
 """Maximum number of operations and bytes in a transaction, by etcd's default limits."""
 
 
-class KeyEvent(NamedTuple):
+class KeyHistoryEvent(NamedTuple):
     """A key was written or deleted."""
 
     revision: int
@@ -113,13 +113,13 @@ def _find_start_revision(connection: Connection, seconds: float, newest: int) ->
 
 async def _fetch_key_events(
     connections: ClusterConnections, prefix: bytes, after: int, until: int
-) -> list[KeyEvent]:
+) -> list[KeyHistoryEvent]:
     """Return the changes of keys after one revision, up to another."""
-    events: list[KeyEvent] = []
+    events: list[KeyHistoryEvent] = []
 
     def record_events(response: pb.WatchResponse) -> None:
         events.extend(
-            KeyEvent(event.kv.mod_revision, event.kv.key, bool(event.type))
+            KeyHistoryEvent(event.kv.mod_revision, event.kv.key, bool(event.type))
             for event in response.events
         )
 
@@ -140,7 +140,7 @@ async def _fetch_key_events(
 
 
 def _fetch_revision_authors(
-    connection: Connection, events: Sequence[KeyEvent]
+    connection: Connection, events: Sequence[KeyHistoryEvent]
 ) -> dict[int, insightpb.Writer]:
     """Return who wrote each revision. Empty for etcd, which does not record it."""
     revisions = sorted({event.revision for event in events})
@@ -160,11 +160,11 @@ def _fetch_revision_authors(
 
 
 def format_history(
-    events: Sequence[KeyEvent], writers: dict[int, insightpb.Writer]
+    events: Sequence[KeyHistoryEvent], writers: dict[int, insightpb.Writer]
 ) -> Iterator[str]:
     """Yield one line for each group of changes that a user made in the same second."""
 
-    def get_group_key(event: KeyEvent) -> tuple[str, str, bool]:
+    def get_group_key(event: KeyHistoryEvent) -> tuple[str, str, bool]:
         writer = writers.get(event.revision, insightpb.Writer())
         time_text = _format_utc(writer.time / 1000) if writer.HasField("time") else ""
         return time_text, writer.user, event.is_deleted

@@ -19,7 +19,7 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_BAD_INPUT, CommandError
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
 from kvorum.cli.framework.progress_bar import ProgressBar
-from kvorum.client.operations.kv import BatchWriter
+from kvorum.client.operations.kv import BatchPutWriter
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN
 from kvorum.common.types import KeyValuePair
 from kvorum.pb import mvccpb
@@ -64,7 +64,7 @@ def run_import(invocation: Invocation) -> int:
     async def write_batches(connections: ClusterConnections) -> None:
         # `IDEMPOTENT_TXN` is retried after an outage, because writing the same values twice is
         # harmless.
-        batches = BatchWriter(connections.view, pairs, None, method=IDEMPOTENT_TXN)
+        batches = BatchPutWriter(connections.view, pairs, None, method=IDEMPOTENT_TXN)
         while await connections.transport.run(batches.write_batch()):
             bar.advance(batches.written - bar.done, len(pairs) - batches.written)
 

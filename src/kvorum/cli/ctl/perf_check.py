@@ -35,7 +35,7 @@ _CLEANUP_TIMEOUT_SECONDS: Final = 60.0
 takes longer than most commands."""
 
 
-class LoadProfile(NamedTuple):
+class PerfCheckLoadProfile(NamedTuple):
     clients: int
     rate: int
     """The writes per second that ``check perf`` requires."""
@@ -44,10 +44,10 @@ class LoadProfile(NamedTuple):
 
 
 _LOAD_PROFILES: Final = {
-    "s": LoadProfile(50, 150, 10_000),
-    "m": LoadProfile(200, 1000, 100_000),
-    "l": LoadProfile(500, 8000, 1_000_000),
-    "xl": LoadProfile(1000, 15_000, 3_000_000),
+    "s": PerfCheckLoadProfile(50, 150, 10_000),
+    "m": PerfCheckLoadProfile(200, 1000, 100_000),
+    "l": PerfCheckLoadProfile(500, 8000, 1_000_000),
+    "xl": PerfCheckLoadProfile(1000, 15_000, 3_000_000),
 }
 """The loads of etcdctl's checks."""
 _MIN_THROUGHPUT_RATIO: Final = 0.9
@@ -109,7 +109,7 @@ def run_check_datascale(invocation: Invocation) -> int:
     return run_with_connections(invocation, measure_memory)
 
 
-def _get_load_profile(invocation: Invocation) -> LoadProfile:
+def _get_load_profile(invocation: Invocation) -> PerfCheckLoadProfile:
     name = invocation["load"]
     if name not in _LOAD_PROFILES:
         raise CommandError(f"unknown load option {name}", EXIT_UNSUPPORTED)
@@ -142,7 +142,7 @@ async def _require_empty_prefix(
 async def _generate_write_load(
     connections: ClusterConnections,
     key_range: RequestRange,
-    load: LoadProfile,
+    load: PerfCheckLoadProfile,
     *,
     count: int,
     rate: int,
@@ -217,7 +217,7 @@ def _print_error_counts(results: LoadTestResults) -> None:
         sys.stdout.write(f"FAIL: ERROR({escape_for_terminal(text)}) -> {count}\n")
 
 
-def _report_perf_results(results: LoadTestResults, load: LoadProfile) -> int:
+def _report_perf_results(results: LoadTestResults, load: PerfCheckLoadProfile) -> int:
     rate = len(results.latencies) / results.elapsed
     slowest = max(results.latencies)
     deviation = pstdev(results.latencies)

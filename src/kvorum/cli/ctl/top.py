@@ -56,7 +56,7 @@ _TABLE_HEADERS: Final = (
 )
 
 
-class MemberSample(NamedTuple):
+class MemberMetricsSample(NamedTuple):
     """One member's response at one moment."""
 
     time: float
@@ -85,7 +85,7 @@ async def _run_refresh_loop(
     if is_live:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin, lambda: _on_keypress(quit_requested))
-    sampler = MemberSampler(invocation, connections)
+    sampler = MemberMetricsSampler(invocation, connections)
     try:
         # Rates need two samples, so the first one is not shown.
         await sampler.sample_all()
@@ -110,7 +110,7 @@ def _on_keypress(quit_requested: asyncio.Event) -> None:
         quit_requested.set()
 
 
-class MemberSampler:
+class MemberMetricsSampler:
     """The latest and the previous sample of each member by address, from which rates are computed.
     ``members`` has all members of the cluster."""
 
@@ -118,8 +118,8 @@ class MemberSampler:
         self._invocation = invocation
         self._connections = connections
         self.members: list[pb.Member] = []
-        self.previous: dict[str, MemberSample] = {}
-        self.latest: dict[str, MemberSample | Error] = {}
+        self.previous: dict[str, MemberMetricsSample] = {}
+        self.latest: dict[str, MemberMetricsSample | Error] = {}
         self._names: dict[str, str] = {}
         self._clock_offsets: dict[int, float] | None = {}
         """How much each member's clock differs, by member ID. None if no member can tell."""
@@ -156,7 +156,7 @@ class MemberSampler:
         with_offset = (member for member in response.members if member.HasField("clock_offset"))
         self._clock_offsets = {member.id: member.clock_offset for member in with_offset}
 
-    async def _sample_member(self, address: str) -> MemberSample | Error:
+    async def _sample_member(self, address: str) -> MemberMetricsSample | Error:
         url = parse_endpoint_url(address, TlsFlags.from_invocation(self._invocation))
         endpoint = Endpoint(url, is_configured=True)
         session, timeout = self._connections.session, self._connections.view.timeout
@@ -166,7 +166,7 @@ class MemberSampler:
             metrics = await asyncio.to_thread(scrape_metrics, self._invocation, url)
         except Error as error:
             return error
-        return MemberSample(monotonic(), status, metrics)
+        return MemberMetricsSample(monotonic(), status, metrics)
 
     def format_table(self) -> Iterator[str]:
         samples = [sample for sample in self.latest.values() if not isinstance(sample, Error)]
@@ -211,7 +211,7 @@ class MemberSampler:
         )
 
 
-def format_rates(before: MemberSample, sample: MemberSample) -> list[str]:
+def format_rates(before: MemberMetricsSample, sample: MemberMetricsSample) -> list[str]:
     """Return requests per second, failed requests per second, mean disk latencies and CPU use
     between two samples of a member."""
     seconds = sample.time - before.time

@@ -19,9 +19,9 @@ from kvorum.common import log
 from kvorum.config import ServerConfig
 from kvorum.config.server_config import format_single_member_cluster
 from kvorum.embed import Member
-from kvorum.embed.exit_reporter import REFRESH_INTERVAL_SECONDS, ExitReporter
+from kvorum.embed.exit_reporter import REFRESH_INTERVAL_SECONDS, MemberExitReporter
 from kvorum.member.backend import DB_FILE_NAME, BackendError
-from kvorum.member.ipc.exit_report import ExitReport
+from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.member.server.errors import (
     BadInitialClusterError,
     DiscoveryError,
@@ -50,11 +50,11 @@ class MemberDiedError(Exception):
     """Raised when a running member cannot continue. The exception's cause is the reason."""
 
 
-def run_member(config: ServerConfig, on_error: Callable[[ExitReport], None]) -> int:
+def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None]) -> int:
     """Run a member until a signal arrives, which then terminates the process. Otherwise, return the
     exit code: 0 if the member was removed from its cluster, and 1 after an error. ``on_error``
     is called with the reason for an error."""
-    exit_reporter = ExitReporter(config)
+    exit_reporter = MemberExitReporter(config)
     exit_reporter.withdraw_previous_report()
 
     def write_report(cause: BaseException) -> None:
@@ -72,7 +72,7 @@ def run_member(config: ServerConfig, on_error: Callable[[ExitReport], None]) -> 
 
 
 async def _serve_with_restarts(
-    config: ServerConfig, exit_reporter: ExitReporter
+    config: ServerConfig, exit_reporter: MemberExitReporter
 ) -> signal.Signals | None:
     """Run a member. Return the signal that stopped it, or None if it was removed from its cluster.
 

@@ -20,7 +20,7 @@ from kvorum.config.logging_setup import configure_logging
 from kvorum.config.startup_log_fields import build_startup_log_fields
 
 if TYPE_CHECKING:
-    from kvorum.member.ipc.exit_report import ExitReport
+    from kvorum.member.ipc.exit_report import MemberExitReport
 
 USAGE_HINT = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
 
@@ -28,7 +28,7 @@ lg = log.get_logger()
 
 
 def start_from_args(
-    args: list[str], on_error: Callable[[ExitReport], None] = lambda _: None
+    args: list[str], on_error: Callable[[MemberExitReport], None] = lambda _: None
 ) -> int:
     """Run ``kvorum`` with these arguments. Return the exit code: 0 for help, version and a clean
     exit, 1 for invalid settings or a failed start, and 2 for an invalid command line. If the member
@@ -81,7 +81,7 @@ def _report_bad_settings(args: list[str], error: ConfigError) -> int:
 
 
 def _prepare_and_run(
-    args: list[str], loaded: ResolvedConfig, on_error: Callable[[ExitReport], None]
+    args: list[str], loaded: ResolvedConfig, on_error: Callable[[MemberExitReport], None]
 ) -> int:
     lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
     for level, msg, fields in loaded.notices:

@@ -26,7 +26,7 @@ from kvorum.cli.up.member_certificate import (
     renew_certificate_if_due,
     write_member_certificate,
 )
-from kvorum.cli.up.member_dir import ClusterAccess, MemberDir
+from kvorum.cli.up.member_dir import AdminConnectionSettings, MemberDir
 from kvorum.cli.up.member_replacement import (
     RETRY_INTERVAL_SECONDS,
     LinePrinter,
@@ -205,7 +205,7 @@ def expects_more_members(voters: int, *, is_new: bool) -> bool:
     return is_new or voters < 3
 
 
-def _find_unresponsive_members(access: ClusterAccess, members: list[Member]) -> list[str]:
+def _find_unresponsive_members(access: AdminConnectionSettings, members: list[Member]) -> list[str]:
     """Probe the members concurrently, and return the names of those that do not respond."""
     with ThreadPoolExecutor() as pool:
         running = list(

@@ -18,7 +18,7 @@ from kvorum.cli.up.default_settings import (
 )
 from kvorum.cli.up.errors import SetupError
 from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
-from kvorum.cli.up.member_dir import ClusterAccess, MemberDir, write_private_file
+from kvorum.cli.up.member_dir import AdminConnectionSettings, MemberDir, write_private_file
 from kvorum.cli.up.member_replacement import LinePrinter
 from kvorum.client import Client
 from kvorum.common.fsync import durable_rename
@@ -59,7 +59,7 @@ def bootstrap_cluster(
     # The settings refer to the certificate, so the member would not start without it.
     write_member_certificate(member_dir, load_member_config(member_dir.draft_config_file))
     local_url = str(addresses.listen_url.local_url)
-    access = ClusterAccess(local_url, ADMIN_USER, secrets.token_hex(16), cacert)
+    access = AdminConnectionSettings(local_url, ADMIN_USER, secrets.token_hex(16), cacert)
     write_private_file(member_dir.access_file, access.format_env_file())
     # An interrupted attempt may have left data, whose passwords differ from the access file.
     shutil.rmtree(member_dir.bootstrap_data_dir, ignore_errors=True)
@@ -97,7 +97,7 @@ def load_settings_with_client_url(path: str, url: str) -> dict[str, Any]:
 
 
 def _initialize_data_dir(
-    member_dir: MemberDir, access: ClusterAccess, print_line: LinePrinter
+    member_dir: MemberDir, access: AdminConnectionSettings, print_line: LinePrinter
 ) -> None:
     """Run the member briefly on a private socket, and create the users."""
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
@@ -117,7 +117,7 @@ def _initialize_data_dir(
 
 
 def _create_users_and_enable_auth(
-    client: Client, access: ClusterAccess, print_line: LinePrinter
+    client: Client, access: AdminConnectionSettings, print_line: LinePrinter
 ) -> None:
     password = secrets.token_hex(10)
     client.auth.add_role("root")

@@ -7,11 +7,11 @@ from contextlib import contextmanager
 
 from kvorum.cli.up.errors import SetupError
 from kvorum.config import ServerConfig
-from kvorum.member.ipc.exit_report import ExitReport
+from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.net.urls import URL
 
 
-def format_exit_report(report: ExitReport) -> str:
+def format_exit_report(report: MemberExitReport) -> str:
     """Return the reason and the advice, for the terminal."""
     from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
     from kvorum.sidecar.insight.rules.stopped_members import (
@@ -33,10 +33,10 @@ def report_listen_failure(config: ServerConfig, url: URL) -> Iterator[None]:
         yield
     except SetupError as setup_error:
         if isinstance(reason := setup_error.__context__, OSError):
-            from kvorum.embed.exit_reporter import ExitReporter
+            from kvorum.embed.exit_reporter import MemberExitReporter
             from kvorum.member.server.errors import ListenError
 
             error = ListenError(url, reason)
             error.__cause__ = reason
-            ExitReporter(config).report_exit(error)
+            MemberExitReporter(config).report_exit(error)
         raise

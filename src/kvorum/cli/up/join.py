@@ -21,7 +21,7 @@ from kvorum.cli.up.join_crypto import generate_private_key
 from kvorum.cli.up.join_token import JoinToken
 from kvorum.cli.up.member_certificate import load_ca
 from kvorum.cli.up.member_dir import (
-    ClusterAccess,
+    AdminConnectionSettings,
     MemberDir,
     read_text_or_empty,
     write_private_file,
@@ -50,7 +50,7 @@ _STABILIZATION_SECONDS: Final = 8.0
 """How long a healthy cluster may reject new members after a membership change."""
 
 
-class VerifiedServerInfo(NamedTuple):
+class VerifiedJoinServer(NamedTuple):
     """The result of verifying the identity of the server named in a join token."""
 
     ca_certificate: str
@@ -59,7 +59,7 @@ class VerifiedServerInfo(NamedTuple):
     """This machine's address, as the server sees it."""
 
 
-def verify_server_identity(token: JoinToken) -> VerifiedServerInfo:
+def verify_server_identity(token: JoinToken) -> VerifiedJoinServer:
     """Connect to the token's server, and check its identity without sending it any secret. Raises
     SetupError."""
     host, _, port = token.address.rpartition(":")
@@ -68,7 +68,7 @@ def verify_server_identity(token: JoinToken) -> VerifiedServerInfo:
             (host.strip("[]"), int(port)), _CONNECT_TIMEOUT_SECONDS
         ) as sock:
             local_host = str(sock.getsockname()[0])
-            return VerifiedServerInfo(
+            return VerifiedJoinServer(
                 _fetch_ca_certificate(sock, token) if token.has_tls else "", local_host
             )
     except ssl.SSLError as error:
@@ -113,11 +113,11 @@ def _make_wrong_cluster_error(token: JoinToken, reason: str) -> SetupError:
 def fetch_cluster_secrets(
     member_dir: MemberDir,
     token: JoinToken,
-    server: VerifiedServerInfo,
+    server: VerifiedJoinServer,
     machine: str,
     *,
     print_line: LinePrinter,
-) -> ClusterAccess:
+) -> AdminConnectionSettings:
     """Get the cluster's secrets, unless this machine has them already, and use up the token in
     either case. Raises SetupError and client errors."""
     from kvorum.client import Client
@@ -146,14 +146,14 @@ def fetch_cluster_secrets(
 
 def _save_cluster_secrets(
     member_dir: MemberDir, token: JoinToken, secrets: join_approval.ClusterSecrets
-) -> ClusterAccess:
+) -> AdminConnectionSettings:
     if secrets.ca.certificate:
         write_private_file(member_dir.ca_cert_file, secrets.ca.certificate)
         write_private_file(member_dir.ca_key_file, secrets.ca.key)
     if secrets.backups:
         backup_setup.stage_backup_config(member_dir, backup_setup.BackupConfig(*secrets.backups))
     cacert = member_dir.ca_cert_file if token.has_tls else ""
-    access = ClusterAccess(token.url, secrets.user, secrets.password, cacert)
+    access = AdminConnectionSettings(token.url, secrets.user, secrets.password, cacert)
     # Write this file last: if it exists, the next attempt assumes that all secrets were saved.
     write_private_file(member_dir.access_file, access.format_env_file())
     return access
@@ -190,7 +190,10 @@ class NewMemberSpec(NamedTuple):
 
 
 def add_to_cluster(
-    member_dir: MemberDir, access: ClusterAccess, spec: NewMemberSpec, print_line: LinePrinter
+    member_dir: MemberDir,
+    access: AdminConnectionSettings,
+    spec: NewMemberSpec,
+    print_line: LinePrinter,
 ) -> tuple[str, str]:
     """Add this machine's member, which has no data yet, to the cluster. Return its name, and all
     members in the form of ``--initial-cluster``. Raises SetupError and client errors."""

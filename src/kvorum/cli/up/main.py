@@ -35,10 +35,10 @@ from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.config.resolve_defaults import detect_default_host
-from kvorum.member.ipc.exit_report import ExitReport
+from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
 
-MemberRunner = Callable[[list[str], Callable[[ExitReport], None]], int]
+MemberRunner = Callable[[list[str], Callable[[MemberExitReport], None]], int]
 """Runs ``kvorum`` with these flags until it stops, and returns its exit code. The callback is
 called with the reason if the member stops because of an error."""
 
@@ -353,9 +353,9 @@ def _run_member(member_dir: MemberDir, run_member: MemberRunner) -> int:
     """Run the member like ``kvorum --config-file``, and return the exit code. The log is in a file,
     so a failure is also reported in the terminal."""
     log_offset = _get_file_size(member_dir.log_file)
-    reports: list[ExitReport] = []
+    reports: list[MemberExitReport] = []
 
-    def on_exit_report(report: ExitReport) -> None:
+    def on_exit_report(report: MemberExitReport) -> None:
         reports.append(report)
         _report_failure(
             f"{exit_message.format_exit_report(report)}\nIts log is {member_dir.log_file}"

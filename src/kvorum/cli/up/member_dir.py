@@ -25,7 +25,7 @@ SYSTEM_DIR: Final = "/var/lib/kvorum"
 _ACCESS_FILE_LOCK: Final = threading.Lock()
 
 
-class ClusterAccess(NamedTuple):
+class AdminConnectionSettings(NamedTuple):
     """The endpoints and credentials of a cluster's administrator. They are stored as etcdctl's
     variables, so that a shell, systemd or ``docker --env-file`` can read them for etcdctl."""
 
@@ -97,19 +97,19 @@ class MemberDir:
     def has_member(self) -> bool:
         return os.path.exists(self.config_file) and os.path.exists(self.data_dir)
 
-    def load_access(self) -> ClusterAccess | None:
+    def load_access(self) -> AdminConnectionSettings | None:
         """Return the cluster's credentials; None if they are missing or this user cannot read
         them."""
         variables = {MEMBERS_VARIABLE: "", **read_env_file_or_empty(self.access_file)}
         try:
-            return ClusterAccess(
-                *(variables[_get_env_name(name)] for name in ClusterAccess._fields)
+            return AdminConnectionSettings(
+                *(variables[_get_env_name(name)] for name in AdminConnectionSettings._fields)
             )
         except KeyError:
             return None
 
     def update_access(self, **changes: str) -> None:
-        """Change fields of `ClusterAccess` in its file, and keep all other lines. Raises
+        """Change fields of `AdminConnectionSettings` in its file, and keep all other lines. Raises
         OSError."""
         updates = {_get_env_name(name): value for name, value in changes.items()}
         with _ACCESS_FILE_LOCK:

@@ -40,7 +40,7 @@ from kvorum.member.bootstrap.initial_cluster import (
     check_advertised_peer_urls,
     validate_initial_cluster,
 )
-from kvorum.member.bootstrap.url_match import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.membership import ClusterMember
 from kvorum.member.membership.v2store import encode_v2_store
 from kvorum.member.mvcc.offline_reader import read_last_revision
@@ -143,7 +143,7 @@ def _parse_initial_cluster(invocation: Invocation) -> InitialCluster:
 
 
 async def _check_advertised_urls(advertised: tuple[URL, ...], cluster: InitialCluster) -> None:
-    await check_advertised_peer_urls(advertised, cluster, UrlMatcher(DnsResolver()))
+    await check_advertised_peer_urls(advertised, cluster, UrlListComparator(DnsResolver()))
 
 
 def restore_data_dir(

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, overload
 from kvorum.client import rpc_methods
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Error, InvalidRequest, Unavailable
-from kvorum.client.namespace import MISSING, KeyNamespace, MissingType, key_to_str
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.namespace import MISSING, KeyNamespace, OmittedArgumentType, key_to_str
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.results import Member, MemberStatus, Permission, PermissionType, StrOrBytes
 from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.session import Endpoint
@@ -28,7 +28,7 @@ _DEFRAGMENT_TIMEOUT_SECONDS: Final = 3600.0
 
 
 class _AdminBase:
-    def __init__(self, transport: Transport, view: SessionView) -> None:
+    def __init__(self, transport: Transport, view: SessionWithOptions) -> None:
         self._transport = transport
         self._view = view
 
@@ -146,7 +146,7 @@ class AsyncAuth(_AdminBase):
         *,
         prefix: StrOrBytes | None = None,
         start: StrOrBytes | None = None,
-        end: StrOrBytes | MissingType | None = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> None:
         """Grant a role ``"read"``, ``"write"`` or ``"readwrite"`` access to a key, to all keys with
         a `prefix`, or to the keys from `start` up to `end`."""
@@ -173,7 +173,7 @@ class AsyncAuth(_AdminBase):
         *,
         prefix: StrOrBytes | None = None,
         start: StrOrBytes | None = None,
-        end: StrOrBytes | MissingType | None = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> None:
         """Revoke a permission. Specify the same key, `prefix`, or `start` and `end` as when it was
         granted."""

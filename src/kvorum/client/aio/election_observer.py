@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvorum.client.aio.range_cache import RangeCache
 from kvorum.client.aio.transport import Transport
 from kvorum.client.namespace import RequestRange
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.results import Entry
 
@@ -14,7 +14,9 @@ class ElectionObserver:
     """Yields the leader's entry after each change. The leader is the candidate whose key is the
     oldest."""
 
-    def __init__(self, transport: Transport, view: SessionView, key_range: RequestRange) -> None:
+    def __init__(
+        self, transport: Transport, view: SessionWithOptions, key_range: RequestRange
+    ) -> None:
         self._cache = RangeCache(transport, view, key_range)
         self._last_reported: Entry | None = None
         self.force_report = True

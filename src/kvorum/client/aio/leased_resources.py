@@ -38,7 +38,7 @@ from kvorum.client.errors import (
     WaitTimeout,
 )
 from kvorum.client.lease import Lease, Lock, boottime
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.transactions import commit
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import StrOrBytes
@@ -61,7 +61,7 @@ _HELD_LOCKS: Final[dict[tuple[object, bytes], Lock]] = {}
 class LeaseBackedResource(Resource[T]):
     """A resource that depends on a lease. The lease is renewed until it is released or lost."""
 
-    def __init__(self, transport: Transport, view: SessionView, ttl: int) -> None:
+    def __init__(self, transport: Transport, view: SessionWithOptions, ttl: int) -> None:
         self.lease = Lease(0, check_int("ttl", ttl, 1), 0.0)
         self._transport = transport
         self._view = view
@@ -181,7 +181,7 @@ class LockResource(LeaseBackedResource[Lock]):
     def __init__(
         self,
         transport: Transport,
-        view: SessionView,
+        view: SessionWithOptions,
         name: StrOrBytes,
         value: StrOrBytes,
         *,
@@ -321,7 +321,13 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
     is left alone."""
 
     def __init__(
-        self, transport: Transport, view: SessionView, key: StrOrBytes, value: object, *, ttl: int
+        self,
+        transport: Transport,
+        view: SessionWithOptions,
+        key: StrOrBytes,
+        value: object,
+        *,
+        ttl: int,
     ) -> None:
         self._transport = transport
         self._view = view

@@ -12,7 +12,7 @@ from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.errors import Compacted
 from kvorum.client.namespace import RequestRange
-from kvorum.client.operations.kv import RangePaginator, SessionView
+from kvorum.client.operations.kv import RangePaginator, SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, WatchEvent
 from kvorum.client.rpc_methods import RANGE
@@ -28,7 +28,9 @@ class RangeCache:
     was read.
     """
 
-    def __init__(self, transport: Transport, view: SessionView, key_range: RequestRange) -> None:
+    def __init__(
+        self, transport: Transport, view: SessionWithOptions, key_range: RequestRange
+    ) -> None:
         self.entries: dict[str, Entry[Any]] = {}
         self.revision = 0
         self.lock = Lock()

@@ -13,7 +13,7 @@ from typing import IO, Final
 from kvorum.bolt.reader import BoltFile
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import SNAPSHOT
 from kvorum.common.fsync import durable_rename
 from kvorum.http2.client.calls import StreamCall
@@ -26,7 +26,7 @@ _HASH_BYTES: Final = hashlib.sha256().digest_size
 
 async def save_snapshot(
     transport: Transport,
-    view: SessionView,
+    view: SessionWithOptions,
     path: str | os.PathLike[str],
     on_chunk: Callable[[pb.SnapshotResponse], object] | None = None,
 ) -> int:

@@ -10,7 +10,13 @@ from typing import Any, Final, TypeVar
 
 from kvorum.client.aio.background_runner import BackgroundRunner
 from kvorum.client.rpc_methods import TXN
-from kvorum.client.session import KEEP_STREAM_OPEN, Plan, SendStep, Session, format_unclosed_warning
+from kvorum.client.session import (
+    KEEP_STREAM_OPEN,
+    Plan,
+    RpcAttemptStep,
+    SharedConnectionState,
+    format_unclosed_warning,
+)
 from kvorum.common.errors import Code
 from kvorum.http2.client.calls import StreamCall, UnaryCall
 from kvorum.http2.client.channel import Channel
@@ -42,7 +48,7 @@ class Transport:
     _loop: asyncio.AbstractEventLoop | None = None
     """Set on the class because `__del__` reads it, even if an interrupt stopped `__init__`."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SharedConnectionState) -> None:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
@@ -61,7 +67,7 @@ class Transport:
         try:
             step = next(plan)
             while True:
-                if type(step) is SendStep:
+                if type(step) is RpcAttemptStep:
                     url = step.endpoint.url
                     channel = self._channels.get(url) or self._open_channel(url)
                     call: UnaryCall | None = None
@@ -170,7 +176,7 @@ async def _close_channels(channels: dict[URL, Channel]) -> None:
         await channel.close()
 
 
-async def _call_streaming(channel: Channel, step: SendStep) -> Any:
+async def _call_streaming(channel: Channel, step: RpcAttemptStep) -> Any:
     try:
         async with asyncio.timeout(step.timeout):
             return await _send_and_receive(
@@ -180,7 +186,7 @@ async def _call_streaming(channel: Channel, step: SendStep) -> Any:
         raise RpcError(Code.DEADLINE_EXCEEDED, "no response in time") from None
 
 
-async def _send_and_receive(call: StreamCall, step: SendStep) -> Any:
+async def _send_and_receive(call: StreamCall, step: RpcAttemptStep) -> Any:
     try:
         await call.send(step.message)
         if step.half_close:

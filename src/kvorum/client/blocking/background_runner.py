@@ -19,7 +19,7 @@ from typing import Any, Final, Generic, TypeVar
 from kvorum.client.aio.resource_lifecycle import OWNER_POLL_SECONDS
 from kvorum.client.aio.transport import Transport
 from kvorum.client.blocking import gevent_support
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ class BackgroundRunner:
     """An event loop in a thread, with its own connections. The thread has no reference to this
     object, so it can notice when nothing else has one."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SharedConnectionState) -> None:
         self.transport = Transport(session)
         # Windows' default loop would take over the application's wakeup socket for signals.
         new_loop = (

@@ -17,14 +17,20 @@ from kvorum.client.blocking.admin import Auth, Cluster
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
-from kvorum.client.namespace import MISSING, KeyNamespace, MissingType, RequestRange, key_to_bytes
+from kvorum.client.namespace import (
+    MISSING,
+    KeyNamespace,
+    OmittedArgumentType,
+    RequestRange,
+    key_to_bytes,
+)
 from kvorum.client.operations import kv, transactions
-from kvorum.client.operations.kv import BatchWriter, RangePaginator, SessionView
+from kvorum.client.operations.kv import BatchPutWriter, RangePaginator, SessionWithOptions
 from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.operations.transactions import ConflictBackoff, TxnGuard
 from kvorum.client.results import CommitResult, Entry, StrOrBytes, V, WatchEvent
 from kvorum.client.rpc_methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
 from kvorum.client.txn_ops import Delete, Key, Put, TxnOp
 from kvorum.pb import etcdserverpb as pb
@@ -49,7 +55,7 @@ class Transaction(Generic[V]):
     together at the end, or not at all.
     """
 
-    def __init__(self, transport: Transport, view: SessionView) -> None:
+    def __init__(self, transport: Transport, view: SessionWithOptions) -> None:
         self._transport = transport
         self._view = view
         self._revision = 0
@@ -150,7 +156,7 @@ class Client(Generic[V]):
         settings = resolve_settings(
             endpoints, (user, password), (cacert, cert, key), tls=tls, timeout=timeout
         )
-        self._view = SessionView(Session(settings))
+        self._view = SessionWithOptions(SharedConnectionState(settings))
         self._transport = Transport(self._view.session)
 
     def __repr__(self) -> str:
@@ -260,7 +266,7 @@ class Client(Generic[V]):
         The keys are written in several batches. If the call fails, some of them may have been
         written.
         """
-        writer = BatchWriter(self._view, pairs, lease)
+        writer = BatchPutWriter(self._view, pairs, lease)
         while self._transport.run(writer.write_batch()):
             pass
         return writer.written
@@ -277,7 +283,7 @@ class Client(Generic[V]):
         *,
         prefix: StrOrBytes | None = None,
         start: StrOrBytes | None = None,
-        end: StrOrBytes | MissingType | None = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
         retry: bool = False,
     ) -> int:
         """Delete a key, all keys with a `prefix`, or the keys from `start` up to `end`. Return how
@@ -315,9 +321,9 @@ class Client(Generic[V]):
     def range(
         self,
         *,
-        prefix: StrOrBytes | MissingType = MISSING,
-        start: StrOrBytes | MissingType = MISSING,
-        end: StrOrBytes | MissingType | None = MISSING,
+        prefix: StrOrBytes | OmittedArgumentType = MISSING,
+        start: StrOrBytes | OmittedArgumentType = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
         revision: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
@@ -346,9 +352,9 @@ class Client(Generic[V]):
     def count(
         self,
         *,
-        prefix: StrOrBytes | MissingType = MISSING,
-        start: StrOrBytes | MissingType = MISSING,
-        end: StrOrBytes | MissingType | None = MISSING,
+        prefix: StrOrBytes | OmittedArgumentType = MISSING,
+        start: StrOrBytes | OmittedArgumentType = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> int:
         """Return the number of keys: all of them, those with a `prefix`, or those from `start` up
         to `end`."""
@@ -434,11 +440,11 @@ class Client(Generic[V]):
     ) -> Watch[WatchEvent[V]]: ...
     def watch(
         self,
-        key: StrOrBytes | MissingType = MISSING,
+        key: StrOrBytes | OmittedArgumentType = MISSING,
         *,
-        prefix: StrOrBytes | MissingType = MISSING,
-        start: StrOrBytes | MissingType = MISSING,
-        end: StrOrBytes | MissingType | None = MISSING,
+        prefix: StrOrBytes | OmittedArgumentType = MISSING,
+        start: StrOrBytes | OmittedArgumentType = MISSING,
+        end: StrOrBytes | OmittedArgumentType | None = MISSING,
         after: int | None = None,
         previous: bool = False,
     ) -> Watch[WatchEvent[V]]:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.client.session import DeadlineExceeded, SendStep
+from kvorum.client.session import DeadlineExceeded, RpcAttemptStep
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.common.errors import Code
 from kvorum.http2.client.connection import (
@@ -100,7 +100,7 @@ class Connection:
             return False
         return self._core.usable
 
-    def call(self, step: SendStep) -> bytes:
+    def call(self, step: RpcAttemptStep) -> bytes:
         """Make a call and return its response, or the last one if several are expected."""
         messages: list[bytes] = []
         status: list[tuple[int, str]] = []
@@ -139,7 +139,10 @@ class Connection:
         return messages[-1]
 
     def start_call(
-        self, step: SendStep, on_message: Callable[[bytes], None], on_done: Callable[..., None]
+        self,
+        step: RpcAttemptStep,
+        on_message: Callable[[bytes], None],
+        on_done: Callable[..., None],
     ) -> ClientCall:
         """Start a call without a time limit."""
         block = self._header_blocks.get(step.path, step.metadata, None)

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from kvorum.client.blocking.connection import Connection
-from kvorum.client.blocking.streaming_calls import StreamingCall
+from kvorum.client.blocking.stream_primitives import StreamingCall
 from kvorum.client.session import (
     KEEP_STREAM_OPEN,
     DeadlineExceeded,
     Plan,
-    SendStep,
-    Session,
+    RpcAttemptStep,
+    SharedConnectionState,
     format_unclosed_warning,
 )
 from kvorum.common.errors import Code
@@ -40,7 +40,7 @@ class Transport:
     _pid = 0
     """The ID of the process that created the transport, or 0 until ``__init__`` has finished."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SharedConnectionState) -> None:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
@@ -58,7 +58,7 @@ class Transport:
         try:
             step = next(plan)
             while True:
-                if type(step) is SendStep:
+                if type(step) is RpcAttemptStep:
                     try:
                         response = self._send(step)
                     except RpcError as error:
@@ -71,7 +71,7 @@ class Transport:
         except StopIteration as stop:
             return stop.value  # type: ignore[no-any-return]
 
-    def _send(self, step: SendStep) -> Any:
+    def _send(self, step: RpcAttemptStep) -> Any:
         if self._pid != os.getpid():
             self._reset_after_fork()
         if self._closed:
@@ -91,7 +91,7 @@ class Transport:
             else:
                 connection.close()
 
-    def _open_stream(self, step: SendStep) -> tuple[StreamingCall, bytes]:
+    def _open_stream(self, step: RpcAttemptStep) -> tuple[StreamingCall, bytes]:
         """Start a streaming call on its own connection."""
         connection = self._connect(step)
         try:
@@ -105,7 +105,7 @@ class Transport:
         self._streams.add(stream)
         return stream, first_response
 
-    def _connect(self, step: SendStep) -> Connection:
+    def _connect(self, step: RpcAttemptStep) -> Connection:
         session, settings = self.session, self.session.settings
         timeout = min(step.timeout, settings.connect_timeout)
         return Connection(step.endpoint.url, settings.credentials, session.limits, timeout)

@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from time import monotonic
 from typing import Final
 
-from kvorum.client.blocking.streaming_calls import (
+from kvorum.client.blocking.stream_primitives import (
     READABLE_AFTER_INTERRUPT,
     Flag,
     StreamHandle,
@@ -23,8 +23,13 @@ from kvorum.client.blocking.streaming_calls import (
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import OutcomeUnknown, Unavailable, is_transient, to_client_error
 from kvorum.client.namespace import RequestRange
-from kvorum.client.operations.kv import SessionView
-from kvorum.client.operations.watch import PROGRESS_REQUEST, NextWatchAction, WatchBatch, WatchState
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.operations.watch import (
+    PROGRESS_REQUEST,
+    NextWatchAction,
+    WatchBatch,
+    WatchPositionTracker,
+)
 from kvorum.client.results import WatchEvent
 from kvorum.client.session import DeadlineExceeded
 from kvorum.http2.core.grpc_headers import RpcError
@@ -35,13 +40,13 @@ _RECONNECT_DELAYS_SECONDS: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 """Seconds between attempts to reach a server. The last value is used for all further attempts."""
 
 
-class WatchStream(WatchState):
+class WatchStream(WatchPositionTracker):
     """A stream of changes to a key range. Only one caller may `read`, but any may `close`."""
 
     def __init__(
         self,
         transport: Transport,
-        view: SessionView,
+        view: SessionWithOptions,
         key_range: RequestRange,
         *,
         after: int | None = None,

@@ -12,7 +12,7 @@ from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, ke
 from kvorum.client.operations.shared_leases import SharedLeasePool, resolve_lease_id
 from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, TXN, RpcMethod
-from kvorum.client.session import Plan, Session
+from kvorum.client.session import Plan, SharedConnectionState
 from kvorum.client.validation import check_int, check_seconds
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
@@ -43,16 +43,17 @@ _PUT_OVERHEAD_BYTES: Final = 32
 """The maximum size of a write in a request, without its key and value."""
 
 
-class SessionView:
+class SessionWithOptions:
     """One client's options, such as its namespace and timeout, on top of a shared session."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SharedConnectionState) -> None:
         self.session = session
         self.leases = SharedLeasePool(session)
         self.namespace = KeyNamespace(key_to_bytes(session.settings.prefix))
         self.timeout = session.settings.timeout
         self.deadline: float | None = None
-        """When the caller stops waiting for a lock or a recipe (see `Session.call`)."""
+        """When the caller stops waiting for a lock or a recipe (see
+        `SharedConnectionState.call`)."""
         self.serializable = False
         self.model: Any = bytes
         """The type of the values in the application."""
@@ -61,7 +62,7 @@ class SessionView:
         suffix = f", {key_to_str(self.namespace.prefix)!r}" if self.namespace.prefix else ""
         return ", ".join(map(str, self.session.settings.urls)) + suffix
 
-    def replace(self, **settings: Any) -> SessionView:
+    def replace(self, **settings: Any) -> SessionWithOptions:
         """Return a view with other settings, on the same connections. None keeps the current
         setting."""
         view = copy(self)
@@ -141,7 +142,7 @@ class SessionView:
 
 
 def get(
-    view: SessionView, key: StrOrBytes, default: object, revision: int | None
+    view: SessionWithOptions, key: StrOrBytes, default: object, revision: int | None
 ) -> Plan[Entry[Any] | None]:
     request = pb.RangeRequest(key=view.namespace.to_server_key(key))
     # Created even if it is not needed, so that an invalid default always raises an error.
@@ -157,7 +158,7 @@ def get(
     return default_entry
 
 
-def list_contenders(view: SessionView, name: StrOrBytes) -> Plan[list[str]]:
+def list_contenders(view: SessionWithOptions, name: StrOrBytes) -> Plan[list[str]]:
     """Return the values in the queue of a lock or an election, starting with the oldest."""
     key, end = view.namespace.lock_queue_range(name)
     response = yield from view.read_range(pb.RangeRequest(key=key, range_end=end))
@@ -166,7 +167,7 @@ def list_contenders(view: SessionView, name: StrOrBytes) -> Plan[list[str]]:
 
 
 def put(
-    view: SessionView,
+    view: SessionWithOptions,
     key: StrOrBytes,
     value: object,
     *,
@@ -190,7 +191,10 @@ def put(
 
 
 def call_with_shared_leases(
-    view: SessionView, method: RpcMethod[M], request: Message, puts: list[tuple[int, pb.PutRequest]]
+    view: SessionWithOptions,
+    method: RpcMethod[M],
+    request: Message,
+    puts: list[tuple[int, pb.PutRequest]],
 ) -> Plan[M]:
     """Send a request in which these ``puts`` get shared leases, each with its lifetime. If a shared
     lease does not exist any more, somebody has revoked it, and the second attempt uses a new
@@ -226,7 +230,7 @@ class RangePaginator:
 
     def __init__(
         self,
-        view: SessionView,
+        view: SessionWithOptions,
         key_range: RequestRange,
         *,
         revision: int | None,
@@ -271,12 +275,12 @@ class RangePaginator:
         )
 
 
-class BatchWriter:
+class BatchPutWriter:
     """Writes pairs in order, many in each transaction. ``method`` is used to send them."""
 
     def __init__(
         self,
-        view: SessionView,
+        view: SessionWithOptions,
         pairs: Mapping[str, Any] | Iterable[tuple[StrOrBytes, Any]],
         lease: Lease | int | None,
         *,

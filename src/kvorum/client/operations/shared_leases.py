@@ -7,7 +7,7 @@ from typing import Final
 from kvorum.client.errors import LeaseLost
 from kvorum.client.lease import Lease, boottime
 from kvorum.client.rpc_methods import LEASE_GRANT
-from kvorum.client.session import Plan, Session
+from kvorum.client.session import Plan, SharedConnectionState
 from kvorum.client.validation import INT64_MAX, INT64_MIN, check_int
 from kvorum.pb import etcdserverpb as pb
 
@@ -21,7 +21,7 @@ class SharedLeasePool:
     """The newest lease for each lifetime. A key shares it if the remaining time is sufficient. A
     key therefore lives for at least its ``ttl``, and up to about a tenth longer."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SharedConnectionState) -> None:
         self._session = session
         self._leases: dict[int, list[float]] = {}
         """By lifetime: the ID, the time after which it is too old to share, and how many more keys

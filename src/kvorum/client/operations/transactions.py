@@ -11,7 +11,7 @@ from kvorum.client.errors import LeaseLost, WaitTimeout
 from kvorum.client.lease import Lock
 from kvorum.client.operations.kv import (
     TTL_AND_LEASE_MESSAGE,
-    SessionView,
+    SessionWithOptions,
     call_with_shared_leases,
     resolve_delete_range,
 )
@@ -41,7 +41,7 @@ _MAX_BACKOFF_SECONDS: Final = 0.2
 
 
 def commit(
-    view: SessionView,
+    view: SessionWithOptions,
     ops: tuple[TxnOp[Any], ...],
     when: TxnGuard | Iterable[TxnGuard],
     otherwise: TxnOp[Any] | Iterable[TxnOp[Any]],
@@ -85,7 +85,7 @@ def _find_puts_with_ttl(
     return puts
 
 
-def _build_compare(view: SessionView, guard: TxnGuard) -> pb.Compare:
+def _build_compare(view: SessionWithOptions, guard: TxnGuard) -> pb.Compare:
     if isinstance(guard, Lock):
         return pb.Compare(key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token)
     if isinstance(guard, Entry):
@@ -105,7 +105,7 @@ def _build_compare(view: SessionView, guard: TxnGuard) -> pb.Compare:
     return compare
 
 
-def _build_request_op(view: SessionView, op: TxnOp[Any]) -> pb.RequestOp:
+def _build_request_op(view: SessionWithOptions, op: TxnOp[Any]) -> pb.RequestOp:
     if isinstance(op, Put):
         put = pb.PutRequest(
             key=view.encode_writable_key(op.key),
@@ -123,7 +123,9 @@ def _build_request_op(view: SessionView, op: TxnOp[Any]) -> pb.RequestOp:
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
 
 
-def _build_commit_result(view: SessionView, txn_response: pb.TxnResponse) -> CommitResult[Any]:
+def _build_commit_result(
+    view: SessionWithOptions, txn_response: pb.TxnResponse
+) -> CommitResult[Any]:
     entries = {}
     deleted = 0
     for response in txn_response.responses:
@@ -137,7 +139,7 @@ def _build_commit_result(view: SessionView, txn_response: pb.TxnResponse) -> Com
 class ConflictBackoff:
     """Randomized exponential backoff for a transaction that conflicts with other clients."""
 
-    def __init__(self, view: SessionView) -> None:
+    def __init__(self, view: SessionWithOptions) -> None:
         self._deadline = monotonic() + view.timeout
         self._max_delay = 0.001
 

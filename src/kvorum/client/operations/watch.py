@@ -8,7 +8,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from kvorum.client.errors import INVALID_TOKEN_MESSAGES, AccessDenied, Compacted, InvalidRequest
 from kvorum.client.namespace import RequestRange
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.results import WatchEvent
 from kvorum.client.rpc_methods import WATCH
 from kvorum.client.session import Plan
@@ -38,13 +38,13 @@ class NextWatchAction(Enum):
     RECONNECT = "the call has ended: open another one"
 
 
-class WatchState:
+class WatchPositionTracker:
     """Tracks which changes to a key range have been received: those after a revision, or, if
     ``after`` is None, those from now on."""
 
     def __init__(
         self,
-        view: SessionView,
+        view: SessionWithOptions,
         key_range: RequestRange,
         *,
         after: int | None = None,

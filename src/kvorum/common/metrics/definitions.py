@@ -1,4 +1,4 @@
-"""All metrics of a member, with etcd's names. Each member has one `MemberMetrics`::
+"""All metrics of a member, with etcd's names. Each member has one `MemberMetricGroups`::
 
     telemetry.mvcc.puts.value += 1
     telemetry.disk.wal_fsync.observe(seconds)
@@ -20,7 +20,7 @@ from kvorum.common.metrics.types import (
     exponential_buckets,
 )
 
-__all__ = ["Counter", "Gauge", "Histogram", "MemberMetrics", "MetricFamily"]
+__all__ = ["Counter", "Gauge", "Histogram", "MemberMetricGroups", "MetricFamily"]
 
 # The names, types and labels of metrics that start with ``etcd`` are etcd's, even where they look
 # wrong, such as a gauge whose name ends in ``_total``. Dashboards and alerts rely on them.
@@ -192,7 +192,7 @@ class SnapshotFileMetrics:
         )
 
 
-class ClientMetrics:
+class ClientTrafficMetrics:
     """Client traffic, and the loop that sends watch events."""
 
     def __init__(self, r: MetricRegistry) -> None:
@@ -351,7 +351,7 @@ class ServerMetrics:
         )
 
 
-class MemoryMetrics:
+class MemoryBudgetMetrics:
     """The memory budget for requests and responses in progress."""
 
     def __init__(self, r: MetricRegistry) -> None:
@@ -569,7 +569,7 @@ def _register_placeholder_metrics(r: MetricRegistry) -> None:
     r.gauge("etcd_grpc_proxy_cache_misses_total", "Misses in the cache.")
 
 
-class MemberMetrics:
+class MemberMetricGroups:
     """All metrics of one member, in groups. Each part of the member receives only its own group."""
 
     def __init__(self, *, extensive: bool = False) -> None:
@@ -580,9 +580,9 @@ class MemberMetrics:
         self.peer = PeerMetrics(r)
         self.transfer = SnapshotTransferMetrics(r)
         self.snap = SnapshotFileMetrics(r)
-        self.client = ClientMetrics(r)
+        self.client = ClientTrafficMetrics(r)
         self.server = ServerMetrics(r)
-        self.memory = MemoryMetrics(r)
+        self.memory = MemoryBudgetMetrics(r)
         self.lease = LeaseMetrics(r)
         self.disk = DiskMetrics(r)
         self.mvcc = MvccMetrics(r)

@@ -18,7 +18,7 @@ from kvorum.http2.client.connection import (
     explain_handshake_failure,
     format_connect_error,
 )
-from kvorum.http2.core.call_deadlines import DeadlineTimer
+from kvorum.http2.core.call_deadlines import CallDeadlineTimer
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.core.limits import Limits
 from kvorum.net.dialer import Dialer
@@ -132,7 +132,7 @@ class Channel:
         self._failure_message = format_connect_error(url, "the server closed the connection")
         self._retry_at = 0.0
         self._header_cache = RequestHeaderCache(url)
-        self._deadlines = DeadlineTimer(self._loop, self._report_error)
+        self._deadlines = CallDeadlineTimer(self._loop, self._report_error)
 
     # --- calls ----------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from kvorum.common.errors import Code
 from kvorum.http2.core import frames
-from kvorum.http2.core.endpoint import Http2Endpoint
+from kvorum.http2.core.endpoint import BaseHttp2Connection
 from kvorum.http2.core.frames import (
     DATA,
     END_STREAM,
@@ -302,7 +302,7 @@ def _http_to_grpc_status(headers: ResponseHeaders) -> tuple[int, str]:
     return code, f"unexpected HTTP status code received from server: {headers.http_status}"
 
 
-class ConnectionOwner(Protocol):
+class ConnectionEventListener(Protocol):
     """The owner of a connection, which starts calls on it and is notified of changes."""
 
     def on_ready(self) -> None:
@@ -318,11 +318,11 @@ class ConnectionOwner(Protocol):
         """The connection has ended."""
 
 
-class ClientConnection(Http2Endpoint):
+class ClientConnection(BaseHttp2Connection):
     """A connection to a server. ``usable`` is set while calls can be started on it."""
 
     def __init__(
-        self, limits: Limits, wake: Callable[[], None], now: float, owner: ConnectionOwner
+        self, limits: Limits, wake: Callable[[], None], now: float, owner: ConnectionEventListener
     ) -> None:
         super().__init__(limits, wake, now)
         self.usable = True

@@ -27,7 +27,7 @@ class ExpirableCall(Protocol):
     def expire(self) -> None: ...
 
 
-class DeadlineQueue:
+class CallDeadlineQueue:
     """Calls ``set_timer(when)`` when the timer must fire earlier than currently set. When it fires,
     the owner calls ``pop_expired``, and expires every call that this returns."""
 
@@ -70,7 +70,7 @@ class DeadlineQueue:
         return expired
 
 
-class TimerLoop(Protocol):
+class EventLoopTimerInterface(Protocol):
     """The part of an event loop that handles time."""
 
     def time(self) -> float: ...
@@ -79,11 +79,11 @@ class TimerLoop(Protocol):
         """Schedule a callback for a loop time. The result has a method ``cancel``."""
 
 
-class DeadlineTimer(DeadlineQueue):
+class CallDeadlineTimer(CallDeadlineQueue):
     """Deadlines with a timer of an event loop. ``report`` receives exceptions that a call raises
     when it expires, so that the other calls still expire."""
 
-    def __init__(self, loop: TimerLoop, report: ErrorReporter) -> None:
+    def __init__(self, loop: EventLoopTimerInterface, report: ErrorReporter) -> None:
         super().__init__(self._set_timer)
         self._loop = loop
         self._report = report

@@ -69,7 +69,7 @@ WINDOW_CHANGES_PER_TOKEN: Final = 4096
 streams, which takes 0.2 ms."""
 
 
-class Http2Endpoint(ConnectionTimeoutTracker):
+class BaseHttp2Connection(ConnectionTimeoutTracker):
     """The common part of client and server connections: frames, flow control and limits."""
 
     def __init__(self, limits: Limits, wake: Callable[[], None], now: float) -> None:
@@ -695,15 +695,15 @@ class Http2Endpoint(ConnectionTimeoutTracker):
         self.check_write_stall()
 
 
-_FRAME_HANDLERS: Final[dict[int, Callable[[Http2Endpoint, int, int, bytes], None]]] = {
-    DATA: Http2Endpoint._handle_data,
-    HEADERS: Http2Endpoint._handle_headers,
-    PRIORITY: Http2Endpoint._handle_priority,
-    RST_STREAM: Http2Endpoint._handle_rst_stream,
-    SETTINGS: Http2Endpoint._handle_settings,
-    PING: Http2Endpoint._handle_ping,
-    GOAWAY: Http2Endpoint._handle_goaway,
-    WINDOW_UPDATE: Http2Endpoint._handle_window_update,
+_FRAME_HANDLERS: Final[dict[int, Callable[[BaseHttp2Connection, int, int, bytes], None]]] = {
+    DATA: BaseHttp2Connection._handle_data,
+    HEADERS: BaseHttp2Connection._handle_headers,
+    PRIORITY: BaseHttp2Connection._handle_priority,
+    RST_STREAM: BaseHttp2Connection._handle_rst_stream,
+    SETTINGS: BaseHttp2Connection._handle_settings,
+    PING: BaseHttp2Connection._handle_ping,
+    GOAWAY: BaseHttp2Connection._handle_goaway,
+    WINDOW_UPDATE: BaseHttp2Connection._handle_window_update,
 }
 
 assert len(PREFACE) == 24

@@ -15,7 +15,7 @@ from kvorum.http2.core.frames import (
 )
 
 if TYPE_CHECKING:
-    from kvorum.http2.core.endpoint import Http2Endpoint
+    from kvorum.http2.core.endpoint import BaseHttp2Connection
 
 _pack_frame_header: Final = FRAME_HEADER.pack
 _pack_prefix: Final = Struct(">BI").pack
@@ -35,7 +35,7 @@ class Stream:
     """An HTTP/2 stream. Subclasses convert its DATA to messages of a call, or to the body of a
     non-gRPC HTTP request."""
 
-    conn: Http2Endpoint
+    conn: BaseHttp2Connection
     sid: int
     # Whether the peer has sent END_STREAM.
     peer_done: bool
@@ -62,7 +62,7 @@ class Stream:
     # Frames that end this side of the stream, to be sent after the backlog.
     _final_frames: bytes | None
 
-    def __init__(self, conn: Http2Endpoint, sid: int) -> None:
+    def __init__(self, conn: BaseHttp2Connection, sid: int) -> None:
         self.conn = conn
         self.sid = sid
         self.peer_done = False

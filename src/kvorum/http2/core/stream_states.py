@@ -49,7 +49,7 @@ class FrameAction(IntEnum):
     CONNECTION_ERROR = 3
 
 
-class FrameRule(NamedTuple):
+class FrameHandlingRule(NamedTuple):
     """What to do with a frame. ``code`` is the error code to send to the peer, if it is an error.
     ``section`` is the rule in RFC 9113, for the error message."""
 
@@ -58,25 +58,25 @@ class FrameRule(NamedTuple):
     section: str
 
 
-ACCEPT: Final = FrameRule(FrameAction.ACCEPT, ErrorCode.NO_ERROR, "")
+ACCEPT: Final = FrameHandlingRule(FrameAction.ACCEPT, ErrorCode.NO_ERROR, "")
 
 _PROTOCOL_ERROR = ErrorCode.PROTOCOL_ERROR
 _STREAM_CLOSED = ErrorCode.STREAM_CLOSED
 
 
-def _ignore_frame_rule(section: str) -> FrameRule:
-    return FrameRule(FrameAction.IGNORE, ErrorCode.NO_ERROR, section)
+def _ignore_frame_rule(section: str) -> FrameHandlingRule:
+    return FrameHandlingRule(FrameAction.IGNORE, ErrorCode.NO_ERROR, section)
 
 
-def _stream_error_rule(code: ErrorCode, section: str) -> FrameRule:
-    return FrameRule(FrameAction.STREAM_ERROR, code, section)
+def _stream_error_rule(code: ErrorCode, section: str) -> FrameHandlingRule:
+    return FrameHandlingRule(FrameAction.STREAM_ERROR, code, section)
 
 
-def _connection_error_rule(code: ErrorCode, section: str) -> FrameRule:
-    return FrameRule(FrameAction.CONNECTION_ERROR, code, section)
+def _connection_error_rule(code: ErrorCode, section: str) -> FrameHandlingRule:
+    return FrameHandlingRule(FrameAction.CONNECTION_ERROR, code, section)
 
 
-FRAME_RULES: Final[dict[tuple[int, StreamState], FrameRule]] = {
+FRAME_RULES: Final[dict[tuple[int, StreamState], FrameHandlingRule]] = {
     (DATA, StreamState.ZERO): _connection_error_rule(
         _PROTOCOL_ERROR, "6.1: DATA belongs to a stream"
     ),
@@ -156,7 +156,7 @@ STATE_BITS: Final = 3
 assert max(StreamState) < 1 << STATE_BITS, max(StreamState)
 _states: Final = {int(state): state for state in StreamState}
 
-FRAME_RULE_TABLE: Final[tuple[FrameRule, ...]] = tuple(
+FRAME_RULE_TABLE: Final[tuple[FrameHandlingRule, ...]] = tuple(
     FRAME_RULES.get((frame_type, state), ACCEPT)
     if (state := _states.get(state_bits)) is not None
     else ACCEPT

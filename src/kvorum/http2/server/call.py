@@ -22,7 +22,7 @@ from kvorum.http2.core.grpc_headers import RpcError, encode_status_message
 from kvorum.http2.core.hpack import encode_header_block
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.grpc_method import GrpcMethod
-from kvorum.http2.server.memory_budget import MemoryAccount
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
 from kvorum.http2.server.request_headers import RequestHeaders, encode_trailers_only
 
 if TYPE_CHECKING:
@@ -102,7 +102,8 @@ class ServerCall(Stream):
     disconnected, or when the deadline has passed.
 
     ``principal`` is the user whose permissions apply to the call, and is set by the authentication
-    check. ``code`` is the status of a completed call, and is guaranteed only for an `ObservedCall`.
+    check. ``code`` is the status of a completed call, and is guaranteed only for an
+    `InstrumentedServerCall`.
     """
 
     def __init__(
@@ -112,7 +113,7 @@ class ServerCall(Stream):
         # every request.
         self.conn = conn
         self._server = conn
-        self.account: MemoryAccount = conn.account
+        self.account: ConnectionMemoryAccount = conn.account
         self.sid = sid
         self.peer_done = False
         self.remaining_length = request_headers.content_length
@@ -623,7 +624,7 @@ class ServerCall(Stream):
         self._server.run_unary(self, request)
 
 
-class ObservedCall(ServerCall):
+class InstrumentedServerCall(ServerCall):
     """A call that is reported to its method's ``observer``, to its ``sampler``, or to both. It
     takes the same path as any other call, so that it is representative.
 

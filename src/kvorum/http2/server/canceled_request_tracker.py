@@ -15,24 +15,24 @@ MAX_TRACKING_SECONDS: Final = 30.0
 """No queue keeps a request for this long. After that, it can only be in a reference cycle."""
 
 
-class _LifetimeToken:
+class _RequestLifetimeSentinel:
     pass
 
 
-class CanceledRequestTracker:
+class CanceledRequestMemoryTracker:
     """The sizes of canceled requests, in bytes. ``freed`` is not empty if `pop_freed_bytes` has
     work."""
 
     def __init__(self) -> None:
         # The garbage collector may append to this in any thread.
-        self.freed: deque[ReferenceType[_LifetimeToken]] = deque()
-        self._requests: OrderedDict[ReferenceType[_LifetimeToken], tuple[int, float]] = (
+        self.freed: deque[ReferenceType[_RequestLifetimeSentinel]] = deque()
+        self._requests: OrderedDict[ReferenceType[_RequestLifetimeSentinel], tuple[int, float]] = (
             OrderedDict()
         )
 
     def add(self, size: int, now: float) -> object:
         """Return an object that must live exactly as long as the request."""
-        token = _LifetimeToken()
+        token = _RequestLifetimeSentinel()
         self._requests[ref(token, self.freed.append)] = size, now
         return token
 

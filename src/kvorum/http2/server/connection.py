@@ -1,9 +1,9 @@
 """The server side of an HTTP/2 connection, without I/O.
 
 Nearly all requests are unary calls that arrive as one HEADERS frame and one DATA frame. These use
-the *fast path*: a single loop does the same for them as ``Http2Endpoint`` does for any frame, but
-faster. All other frames are handled by the general path in ``Http2Endpoint``. For the peer, both
-paths are equivalent, which tests/integration/http2/test_input_fragmentation.py verifies.
+the *fast path*: a single loop does the same for them as ``BaseHttp2Connection`` does for any frame,
+but faster. All other frames are handled by the general path in ``BaseHttp2Connection``. For the
+peer, both paths are equivalent, which tests/integration/http2/test_input_fragmentation.py verifies.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final, cast
 
 from kvorum.common.errors import EtcdError, MemoryBudgetExhausted, status_for_exception
 from kvorum.http2.core import frames
-from kvorum.http2.core.endpoint import Http2Endpoint
+from kvorum.http2.core.endpoint import BaseHttp2Connection
 from kvorum.http2.core.frames import (
     DATA,
     END_HEADERS,
@@ -40,12 +40,12 @@ from kvorum.http2.core.limits import (
     Limits,
 )
 from kvorum.http2.core.stream import Stream
-from kvorum.http2.server.call import ObservedCall, ServerCall
+from kvorum.http2.server.call import InstrumentedServerCall, ServerCall
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import UNKNOWN_REMOTE, HttpRequest, RemotePeerInfo
 from kvorum.http2.server.http_stream import HttpRequestStream
 from kvorum.http2.server.input_scheduler import UNLIMITED_MESSAGE_BYTES
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.http2.server.request_headers import RequestHeaders, check_trailers, encode_trailers_only
 from kvorum.http2.server.server_context import SharedServerContext
 
@@ -67,7 +67,7 @@ _MALFORMED_HEADERS: Final = RequestHeaders((), "")
 """Passed to the fast path instead of malformed headers, after their stream was reset."""
 
 
-class ServerConnection(Http2Endpoint):
+class ServerConnection(BaseHttp2Connection):
     """Accepts calls. The first bytes that it receives are the client's connection preface."""
 
     def __init__(
@@ -78,10 +78,10 @@ class ServerConnection(Http2Endpoint):
         now: float,
         *,
         remote: RemotePeerInfo = UNKNOWN_REMOTE,
-        account: MemoryAccount | None = None,
+        account: ConnectionMemoryAccount | None = None,
     ) -> None:
         super().__init__(limits, wake, now)
-        self.account = account or MemoryAccount(MemoryBudget())
+        self.account = account or ConnectionMemoryAccount(MemoryBudget())
         self.context = context
         self._clock = context.clock
         self.peer, self.secure, self.certificate = remote
@@ -414,7 +414,7 @@ class ServerConnection(Http2Endpoint):
         """Create a call, count it, and start its deadline."""
         counter = headers.counter
         if counter.started == counter.next_sample or method.observer is not None:
-            call: ServerCall = ObservedCall(self, sid, headers, method)
+            call: ServerCall = InstrumentedServerCall(self, sid, headers, method)
         else:
             call = ServerCall(self, sid, headers, method)
         counter.started += 1

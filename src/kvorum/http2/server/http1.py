@@ -32,7 +32,7 @@ from kvorum.http2.server.http_messages import (
     split_request_target,
     text_response,
 )
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.http2.server.server_context import frozen_clock
 
 _NEVER: Final = float("inf")
@@ -85,9 +85,9 @@ class Http1Connection:
         wants_body_stream: RequestPredicate | None = None,
         accepts_upgrade: RequestPredicate | None = None,
         clock: Callable[[], float] = frozen_clock,
-        account: MemoryAccount | None = None,
+        account: ConnectionMemoryAccount | None = None,
     ) -> None:
-        self.account = account or MemoryAccount(MemoryBudget())
+        self.account = account or ConnectionMemoryAccount(MemoryBudget())
         self._clock = clock
         self.limits = limits
         self.closed = False

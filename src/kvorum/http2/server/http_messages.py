@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.common.types import Certificate
-from kvorum.http2.server.memory_budget import MemoryAccount
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
 
 Headers = list[tuple[str, str]]
 
@@ -138,7 +138,7 @@ class HttpRequest:
     oversized_body_bytes: int = 0
     """The size of a body that exceeds ``Limits.max_http_body``, as far as it is known. ``body`` is
     then empty. 0 for all other requests."""
-    account: MemoryAccount | None = None
+    account: ConnectionMemoryAccount | None = None
     """The memory of the request's connection. It is set until the response has ended."""
     buffered: int = 0
 

@@ -17,7 +17,7 @@ MESSAGE_PREFIX_BYTES: Final = 5
 for each message."""
 
 
-class ResponseSink(Protocol):
+class InProcessResponseSink(Protocol):
     """Receives the response to a `InProcessCall`: messages, and then a status."""
 
     def send(self, message: bytes) -> int:
@@ -29,7 +29,7 @@ class ResponseSink(Protocol):
         """Close the client's connection, because `end` has failed."""
 
 
-class MessageByteCounter:
+class InProcessTrafficCounter:
     """Counts the bytes of the messages of all in-process calls. ``report`` receives unexpected
     exceptions."""
 
@@ -53,9 +53,9 @@ class InProcessCall(ServerCall):
 
     def __init__(
         self,
-        sink: ResponseSink,
+        sink: InProcessResponseSink,
         headers: RequestHeaders,
-        traffic: MessageByteCounter,
+        traffic: InProcessTrafficCounter,
         request: HttpRequest,
     ) -> None:
         # `ServerCall.__init__` is not called, because there is no connection. All attributes that
@@ -81,7 +81,7 @@ class InProcessCall(ServerCall):
         self.on_end = None
         self.on_cancel = None
         self.on_writable = None
-        self._sink: ResponseSink | None = sink  # until the call ends
+        self._sink: InProcessResponseSink | None = sink  # until the call ends
         self._traffic = traffic
         self._peer = request.peer
         self._messages: deque[bytes] = deque()
@@ -89,7 +89,7 @@ class InProcessCall(ServerCall):
         self.on_resumed: Callable[[], None] | None = None
         self.stop_timer: Callable[[], None] | None = None
         """Cancels the timer for the call's deadline, if it has one."""
-        # The same attributes as in `ObservedCall`.
+        # The same attributes as in `InstrumentedServerCall`.
         self.request_prefix = b""
         self.messages = self.received = self.sent = 0
         observer, sampler, counter = self.method.observer, self.method.sampler, headers.counter

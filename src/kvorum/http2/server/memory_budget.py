@@ -1,14 +1,15 @@
 """One limit for the memory of all requests and responses in progress, on all ports of a process.
 
-Each connection has an `MemoryAccount`. Memory is of three kinds, which differ in who can free it:
+Each connection has an `ConnectionMemoryAccount`. Memory is of three kinds, which differ in who can
+free it:
 
 - *Requests* that are being executed. The server frees them by itself, so new ones wait in their
   sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
-  available (`MemoryAccount.can_buffer`), and connections that make no progress meanwhile are
-  closed.
+  available (`ConnectionMemoryAccount.can_buffer`), and connections that make no progress meanwhile
+  are closed.
 
 Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever
 others do. If the total still exceeds the limit, connections are closed at once, as with Redis's
@@ -27,7 +28,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from kvorum.http2.server.canceled_request_tracker import CanceledRequestTracker
+from kvorum.http2.server.canceled_request_tracker import CanceledRequestMemoryTracker
 
 UNLIMITED_BYTES: Final = 1 << 50
 GUARANTEED_BYTES: Final = 64 << 10
@@ -82,10 +83,10 @@ class MemoryBudget:
         self.clock = clock
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
-        self.accounts: set[MemoryAccount] = set()
-        self.waiting: OrderedDict[MemoryAccount, None] = OrderedDict()
+        self.accounts: set[ConnectionMemoryAccount] = set()
+        self.waiting: OrderedDict[ConnectionMemoryAccount, None] = OrderedDict()
         self._paused: OrderedDict[Callback, None] = OrderedDict()
-        self._canceled = CanceledRequestTracker()
+        self._canceled = CanceledRequestMemoryTracker()
         self._freed = self._canceled.freed
         self._is_wakeup_scheduled = False
         self._peak_since_wake = 0
@@ -193,7 +194,7 @@ class MemoryBudget:
         if self.waiting or self._paused:
             self._schedule_wakeup()
 
-    def _evict_connections(self, accounts: list[MemoryAccount], target: int) -> None:
+    def _evict_connections(self, accounts: list[ConnectionMemoryAccount], target: int) -> None:
         """Close connections until at most ``target`` bytes are in use, starting with those that
         have buffered the most for the longest time. Connections of other members come last, unless
         they use more than a quarter of the budget."""
@@ -202,7 +203,7 @@ class MemoryBudget:
             sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
         )
 
-        def eviction_priority(account: MemoryAccount) -> tuple[bool, float, int]:
+        def eviction_priority(account: ConnectionMemoryAccount) -> tuple[bool, float, int]:
             byte_seconds = account.buffered * account.stalled_seconds(now)
             return (
                 not (account.is_peer and protect_peers),
@@ -228,7 +229,7 @@ class MemoryBudget:
         self._disconnect(largest)
         return True
 
-    def _disconnect(self, account: MemoryAccount) -> None:
+    def _disconnect(self, account: ConnectionMemoryAccount) -> None:
         self.evicted += 1
         account.close()
         account.disconnect()
@@ -265,7 +266,7 @@ class MemoryBudget:
             self._schedule_wakeup()  # they might not use the memory
 
 
-class MemoryAccount:
+class ConnectionMemoryAccount:
     """The memory of one connection. ``disconnect`` is called if the budget closes it, and must not
     run any handlers before it returns. ``is_peer`` means that it is on the port for members."""
 

@@ -15,7 +15,7 @@ from typing import Final, cast
 from kvorum.common.errors import ErrorReporter, MemoryBudgetExhausted
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import log_request_error
-from kvorum.http2.core.call_deadlines import DeadlineTimer
+from kvorum.http2.core.call_deadlines import CallDeadlineTimer
 from kvorum.http2.core.frames import PREFACE, ErrorCode, encode_goaway, encode_ping
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server.connection import ServerConnection
@@ -33,9 +33,9 @@ from kvorum.http2.server.http_messages import (
 from kvorum.http2.server.input_scheduler import (
     SMALL_MESSAGE_BYTES,
     UNLIMITED_MESSAGE_BYTES,
-    InputScheduler,
+    ConnectionInputScheduler,
 )
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.http2.server.memory_trimmer import MemoryTrimmer
 from kvorum.http2.server.server_context import SharedServerContext
 from kvorum.net.acceptor_interface import (
@@ -47,7 +47,7 @@ from kvorum.net.disconnect_detection import has_disconnected
 
 _SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
 _SLICES_PER_QUEUE: Final = 3
-"""Time per iteration for each of the `InputScheduler`'s queues, as a multiple of
+"""Time per iteration for each of the `ConnectionInputScheduler`'s queues, as a multiple of
 ``Limits.time_slice_seconds``. However many connections wait there, new input is handled soon."""
 _NEW_INPUT_SLICES: Final = 15
 """Time per iteration for connections with new input, as a multiple of
@@ -238,7 +238,9 @@ class ServerSocketProtocol(asyncio.Protocol):
         now = self._time()
         wake = partial(server.mark_for_flush, self)
         self._is_tls = remote.secure
-        account = MemoryAccount(server.budget, self._evict_for_memory, is_peer=server.serves_peers)
+        account = ConnectionMemoryAccount(
+            server.budget, self._evict_for_memory, is_peer=server.serves_peers
+        )
         core: _SansIoConnection
         if initial_data.startswith(PREFACE[:3]):
             context = server.context if remote.secure else server.h2c_context
@@ -488,12 +490,12 @@ class GrpcServer:
         # When the time for new input in this iteration ends (``_NEW_INPUT_SLICES``), or 0 if there
         # was none yet.
         self._new_input_deadline = 0.0
-        self.scheduler = InputScheduler(
+        self.scheduler = ConnectionInputScheduler(
             self.limits.time_slice_seconds * _SLICES_PER_QUEUE, perf_counter
         )
         # Bytes of gRPC messages received and sent by closed connections.
         self._past_bytes = (0, 0)
-        self._deadlines = DeadlineTimer(self.loop, report)
+        self._deadlines = CallDeadlineTimer(self.loop, report)
         self._report = report
         self._draining = False
         self._dispatcher = HttpDispatcher(http_handler, report, too_large_handler)

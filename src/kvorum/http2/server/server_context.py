@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvorum.common.errors import ErrorReporter
-from kvorum.http2.core.call_deadlines import DeadlineQueue
+from kvorum.http2.core.call_deadlines import CallDeadlineQueue
 from kvorum.http2.core.grpc_headers import decode_timeout
 from kvorum.http2.core.hpack import HeaderField
 from kvorum.http2.server.grpc_method import GrpcMethod
@@ -35,7 +35,7 @@ class SharedServerContext:
     def __init__(
         self,
         methods: Mapping[str, GrpcMethod],
-        deadlines: DeadlineQueue,
+        deadlines: CallDeadlineQueue,
         *,
         http: Callable[[ResponseWriter, HttpRequest], None] | None = None,
         report: ErrorReporter,

@@ -11,7 +11,7 @@ TIME_SLICE_SECONDS: Final = 0.002
 """Time budget for all jobs in one event loop iteration. A single step may exceed it."""
 
 
-class IncrementalJob(Protocol):
+class TimeSlicedJob(Protocol):
     def step(self) -> bool:
         """Do a small part of the work, and return whether more can be done now."""
 
@@ -25,9 +25,9 @@ class FairScheduler:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._jobs: OrderedDict[object, deque[IncrementalJob]] = OrderedDict()
+        self._jobs: OrderedDict[object, deque[TimeSlicedJob]] = OrderedDict()
 
-    def add(self, client: object, job: IncrementalJob) -> None:
+    def add(self, client: object, job: TimeSlicedJob) -> None:
         """Run the job in steps, starting in the next event loop iteration."""
         if not self._jobs:
             self._loop.call_soon(self._run_time_slice)
@@ -48,7 +48,7 @@ class FairScheduler:
         if self._jobs:
             self._loop.call_soon(self._run_time_slice)
 
-    def _run_step(self, job: IncrementalJob) -> bool:
+    def _run_step(self, job: TimeSlicedJob) -> bool:
         try:
             return job.step()
         # An error of one client must not affect the others.

@@ -30,7 +30,7 @@ class StreamingKind(Enum):
     BIDI_STREAM = "bidi_stream"
 
 
-class LearnerSupport(Enum):
+class MethodLearnerSupport(Enum):
     """Whether a learner serves the method. A learner does not take part in consensus, so it can
     only return the data that it has."""
 
@@ -40,7 +40,7 @@ class LearnerSupport(Enum):
     YES = "yes"
 
 
-class AccessLevel(Enum):
+class MethodAccessLevel(Enum):
     """Who may call a method while authentication is enabled."""
 
     PUBLIC = "anybody"
@@ -62,8 +62,8 @@ class MethodSpec(NamedTuple):
     request: type[Message]
     response: type[Message]
     kind: StreamingKind
-    learners: LearnerSupport
-    access: AccessLevel
+    learners: MethodLearnerSupport
+    access: MethodAccessLevel
     gateway_paths: tuple[str, ...]
     """The paths at which the JSON gateway serves the method; empty if it does not."""
 
@@ -81,16 +81,16 @@ class _ServiceSpec(NamedTuple):
     """A gRPC service. ``access`` and ``learners`` apply to the methods that do not set them."""
 
     name: str
-    access: AccessLevel = AccessLevel.ROLES
-    learners: LearnerSupport = LearnerSupport.NO
+    access: MethodAccessLevel = MethodAccessLevel.ROLES
+    learners: MethodLearnerSupport = MethodLearnerSupport.NO
 
     def method(
         self,
         name: str,
         handler: HandlerGetter,
         *gateway_paths: str,
-        access: AccessLevel | None = None,
-        learners: LearnerSupport | None = None,
+        access: MethodAccessLevel | None = None,
+        learners: MethodLearnerSupport | None = None,
     ) -> MethodSpec:
         """Return a row of the table. ``gateway_paths`` contains the paths below ``/v3/``. The
         message types and the kind come from the descriptor."""
@@ -112,23 +112,25 @@ class _ServiceSpec(NamedTuple):
 _KV: Final = _ServiceSpec("etcdserverpb.KV")
 _WATCH: Final = _ServiceSpec("etcdserverpb.Watch")
 _LEASE: Final = _ServiceSpec("etcdserverpb.Lease")
-_CLUSTER: Final = _ServiceSpec("etcdserverpb.Cluster", access=AccessLevel.ROOT)
-_MAINTENANCE: Final = _ServiceSpec("etcdserverpb.Maintenance", access=AccessLevel.ROOT)
+_CLUSTER: Final = _ServiceSpec("etcdserverpb.Cluster", access=MethodAccessLevel.ROOT)
+_MAINTENANCE: Final = _ServiceSpec("etcdserverpb.Maintenance", access=MethodAccessLevel.ROOT)
 _AUTH: Final = _ServiceSpec("etcdserverpb.Auth")
 _LOCK: Final = _ServiceSpec("v3lockpb.Lock")
 _ELECTION: Final = _ServiceSpec("v3electionpb.Election")
-_HEALTH: Final = _ServiceSpec("grpc.health.v1.Health", access=AccessLevel.PUBLIC)
+_HEALTH: Final = _ServiceSpec("grpc.health.v1.Health", access=MethodAccessLevel.PUBLIC)
 _INSIGHT: Final = _ServiceSpec(
-    "insightpb.Insight", access=AccessLevel.ROOT, learners=LearnerSupport.YES
+    "insightpb.Insight", access=MethodAccessLevel.ROOT, learners=MethodLearnerSupport.YES
 )
 
 _METHOD_SPECS: Final = (
-    _KV.method("Range", lambda s: s.kv.range, "kv/range", learners=LearnerSupport.SERIALIZABLE),
+    _KV.method(
+        "Range", lambda s: s.kv.range, "kv/range", learners=MethodLearnerSupport.SERIALIZABLE
+    ),
     _KV.method("RangeStream", lambda s: s.kv.range_stream),  # not served by etcd's gateway
     _KV.method("Put", lambda s: s.kv.put, "kv/put"),
     _KV.method("DeleteRange", lambda s: s.kv.delete_range, "kv/deleterange"),
     _KV.method("Txn", lambda s: s.kv.txn, "kv/txn"),
-    _KV.method("Compact", lambda s: s.kv.compact, "kv/compaction", access=AccessLevel.ROOT),
+    _KV.method("Compact", lambda s: s.kv.compact, "kv/compaction", access=MethodAccessLevel.ROOT),
     _WATCH.method("Watch", lambda s: s.watch.watch, "watch"),
     _LEASE.method("LeaseGrant", lambda s: s.lease.lease_grant, "lease/grant"),
     # The paths below ``kv/`` are the old ones. etcd deprecated them in 3.4, and still serves them
@@ -140,14 +142,14 @@ _METHOD_SPECS: Final = (
         lambda s: s.lease.lease_time_to_live,
         "lease/timetolive",
         "kv/lease/timetolive",
-        access=AccessLevel.USER,
+        access=MethodAccessLevel.USER,
     ),
     _LEASE.method(
         "LeaseLeases",
         lambda s: s.lease.lease_leases,
         "lease/leases",
         "kv/lease/leases",
-        access=AccessLevel.USER,
+        access=MethodAccessLevel.USER,
     ),
     _CLUSTER.method("MemberAdd", lambda s: s.cluster.member_add, "cluster/member/add"),
     _CLUSTER.method("MemberRemove", lambda s: s.cluster.member_remove, "cluster/member/remove"),
@@ -156,18 +158,18 @@ _METHOD_SPECS: Final = (
         "MemberList",
         lambda s: s.cluster.member_list,
         "cluster/member/list",
-        access=AccessLevel.USER,
+        access=MethodAccessLevel.USER,
     ),
     _CLUSTER.method("MemberPromote", lambda s: s.cluster.member_promote, "cluster/member/promote"),
     _MAINTENANCE.method(
-        "Alarm", lambda s: s.maintenance.alarm, "maintenance/alarm", access=AccessLevel.USER
+        "Alarm", lambda s: s.maintenance.alarm, "maintenance/alarm", access=MethodAccessLevel.USER
     ),
     _MAINTENANCE.method(
         "Status",
         lambda s: s.maintenance.status,
         "maintenance/status",
-        access=AccessLevel.USER,
-        learners=LearnerSupport.YES,
+        access=MethodAccessLevel.USER,
+        learners=MethodLearnerSupport.YES,
     ),
     _MAINTENANCE.method("Defragment", lambda s: s.maintenance.defragment, "maintenance/defragment"),
     _MAINTENANCE.method("Hash", lambda s: s.maintenance.hash, "maintenance/hash"),
@@ -176,7 +178,7 @@ _METHOD_SPECS: Final = (
         "Snapshot",
         lambda s: s.snapshots.snapshot,
         "maintenance/snapshot",
-        learners=LearnerSupport.YES,
+        learners=MethodLearnerSupport.YES,
     ),
     _MAINTENANCE.method(
         "MoveLeader", lambda s: s.maintenance.move_leader, "maintenance/transfer-leadership"
@@ -190,7 +192,7 @@ _METHOD_SPECS: Final = (
         "Authenticate",
         lambda s: s.auth.authenticate,
         "auth/authenticate",
-        access=AccessLevel.PUBLIC,
+        access=MethodAccessLevel.PUBLIC,
     ),
     _AUTH.method("UserAdd", lambda s: s.auth.user_add, "auth/user/add"),
     _AUTH.method("UserGet", lambda s: s.auth.user_get, "auth/user/get"),
@@ -224,35 +226,46 @@ _METHOD_SPECS: Final = (
         "Members",
         lambda s: s.insight.forward_to_sidecar,
         "insight/members",
-        access=AccessLevel.USER,
+        access=MethodAccessLevel.USER,
     ),
     _INSIGHT.method(
         "Diagnose",
         lambda s: s.insight.forward_to_sidecar,
         "insight/diagnose",
-        access=AccessLevel.USER,
+        access=MethodAccessLevel.USER,
     ),
     _INSIGHT.method(
-        "Events", lambda s: s.insight.forward_to_sidecar, "insight/events", access=AccessLevel.USER
+        "Events",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/events",
+        access=MethodAccessLevel.USER,
     ),
     _INSIGHT.method(
-        "Tree", lambda s: s.insight.forward_to_sidecar, "insight/tree", access=AccessLevel.ROLES
+        "Tree",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/tree",
+        access=MethodAccessLevel.ROLES,
     ),
     _INSIGHT.method(
         "Versions",
         lambda s: s.insight.forward_to_sidecar,
         "insight/versions",
-        access=AccessLevel.ROLES,
+        access=MethodAccessLevel.ROLES,
     ),
     _INSIGHT.method("Writers", lambda s: s.insight.forward_to_sidecar, "insight/writers"),
     _INSIGHT.method(
-        "Held", lambda s: s.insight.forward_to_sidecar, "insight/held", access=AccessLevel.ROLES
+        "Held",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/held",
+        access=MethodAccessLevel.ROLES,
     ),
     _INSIGHT.method("Rights", lambda s: s.insight.forward_to_sidecar, "insight/rights"),
     _INSIGHT.method("Traffic", lambda s: s.insight.forward_to_sidecar, "insight/traffic"),
     _INSIGHT.method("Space", lambda s: s.insight.forward_to_sidecar, "insight/space"),
     _INSIGHT.method("Backups", lambda s: s.insight.forward_to_sidecar, "insight/backups"),
-    _INSIGHT.method("Visit", lambda s: s.insight.visit, "insight/visit", access=AccessLevel.PUBLIC),
+    _INSIGHT.method(
+        "Visit", lambda s: s.insight.visit, "insight/visit", access=MethodAccessLevel.PUBLIC
+    ),
 )
 
 METHODS: Final = {rpc.path: rpc for rpc in _METHOD_SPECS}

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.config import ServerConfig
 from kvorum.http2.server import GrpcServer
@@ -20,7 +20,7 @@ from kvorum.member.peer.http_handler import (
 )
 from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.transport_context import TransportTiming
-from kvorum.member.peer.transport_interface import Transport, TransportHost
+from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
 from kvorum.member.server.boot_state import BootState
 from kvorum.member.server.server import Server
 from kvorum.net.urls import urls_to_strings
@@ -34,7 +34,7 @@ DIAL_TIMEOUT_SECONDS: Final = 1.0
 lg = get_logger()
 
 
-class PeerNetwork:
+class PeerNetworkSetup:
     """Connects a server with the other members: ``create_transport`` creates its transport, and
     ``listen`` accepts their connections."""
 
@@ -43,7 +43,7 @@ class PeerNetwork:
         config: ServerConfig,
         boot_state: BootState,
         http: HttpClient,
-        telemetry: MemberMetrics,
+        telemetry: MemberMetricGroups,
     ) -> None:
         self._config = config
         self._member_id = boot_state.cluster.local
@@ -52,7 +52,7 @@ class PeerNetwork:
         self._telemetry = telemetry
         self._service: PeerHttpHandler | None = None
 
-    def create_transport(self, host: TransportHost) -> Transport:
+    def create_transport(self, host: TransportMemberCallbacks) -> Transport:
         """Create the transport for a server (this is a `TransportFactory`)."""
         config = self._config
         transport = RaftHttpTransport(

@@ -19,7 +19,7 @@ Interval = tuple[bytes, bytes | None]
 LEFT, RIGHT = 0, 1
 
 
-class _TreeNode:
+class _PermissionTreeNode:
     """A permission in the tree: a red or black node with up to two children."""
 
     __slots__ = ("children", "end", "is_red", "parent", "sort_key", "start")
@@ -29,20 +29,20 @@ class _TreeNode:
         self.end = end
         self.sort_key = (not start, start, end is None, end or b"")  # an empty start comes last
         self.is_red = True
-        self.parent: _TreeNode | None = None
-        self.children: list[_TreeNode | None] = [None, None]
+        self.parent: _PermissionTreeNode | None = None
+        self.children: list[_PermissionTreeNode | None] = [None, None]
 
 
-class EtcdIntervalTree:
+class PermissionIntervalTree:
     """The permissions of a user, in a tree with the same shape as in etcd.
 
     They must be passed in the order in which etcd inserts them.
     """
 
     def __init__(self, permissions: Iterable[Interval]) -> None:
-        self._root: _TreeNode | None = None
+        self._root: _PermissionTreeNode | None = None
         for start, end in permissions:
-            self._insert(_TreeNode(start, end))
+            self._insert(_PermissionTreeNode(start, end))
 
     def allows_inverted_range(self, key: bytes, end: bytes) -> bool:
         """Whether etcd would find a permission that covers ``key`` while it searches the tree."""
@@ -61,7 +61,7 @@ class EtcdIntervalTree:
                 stack += node.children
         return False
 
-    def _insert(self, node: _TreeNode) -> None:
+    def _insert(self, node: _PermissionTreeNode) -> None:
         """Add ``node`` as a leaf of the search tree, then restore the rules for the colors."""
         current, side = self._root, LEFT
         while current is not None:
@@ -77,7 +77,7 @@ class EtcdIntervalTree:
         assert self._root is not None
         self._root.is_red = False  # a black root breaks no rule, because it is on every path
 
-    def _rebalance(self, node: _TreeNode) -> None:
+    def _rebalance(self, node: _PermissionTreeNode) -> None:
         """Restore the rule that no red node has a red child, which a new red ``node`` may violate.
 
         This is RB-INSERT-FIXUP in the book.
@@ -105,7 +105,7 @@ class EtcdIntervalTree:
             self._rotate(grandparent, 1 - side)
             return
 
-    def _rotate(self, node: _TreeNode, side: int) -> None:
+    def _rotate(self, node: _PermissionTreeNode, side: int) -> None:
         r"""Rotate the subtree under ``node`` toward ``side``, which preserves the order of its
         keys.
 

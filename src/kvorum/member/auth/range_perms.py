@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.key_ranges import KeyRangeSet
-from kvorum.member.auth.inverted_range_perms import EtcdIntervalTree, Interval
+from kvorum.member.auth.inverted_range_perms import Interval, PermissionIntervalTree
 from kvorum.pb import authpb
 
 OPEN_RANGE_END: Final = b"\0"
@@ -18,7 +18,7 @@ class PermittedKeyRanges:
     def __init__(self) -> None:
         self.keys = KeyRangeSet()
         self._intervals: list[Interval] = []
-        self._interval_tree: EtcdIntervalTree | None = None
+        self._interval_tree: PermissionIntervalTree | None = None
 
     def add(self, start: bytes, end: bytes | None) -> None:
         """Allow the keys from ``start`` up to, but not including, ``end`` (None: no upper
@@ -42,7 +42,7 @@ class PermittedKeyRanges:
             return self.keys.covers(key, range_end)
         # Create the tree only when it is needed, because hardly any request has such a range.
         if self._interval_tree is None:
-            self._interval_tree = EtcdIntervalTree(self._intervals)
+            self._interval_tree = PermissionIntervalTree(self._intervals)
         return self._interval_tree.allows_inverted_range(key, range_end)
 
 

@@ -10,8 +10,8 @@ and written), ``write_buffer.py``, ``committer.py`` and ``backend.py``.
 from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
 from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES, Bucket
 from kvorum.member.backend.derived_index_file import (
-    DerivedIndexFile,
-    IndexTransaction,
+    IndexFileTransaction,
+    KeyIndexFile,
     KeyValueColumns,
     Throttle,
     split_into_chunks,
@@ -27,9 +27,9 @@ from kvorum.member.backend.errors import (
     DefragError,
     ViewClosedError,
 )
-from kvorum.member.backend.index_subprocess import IndexSubprocess
+from kvorum.member.backend.index_subprocess import IndexWriterSubprocess
 from kvorum.member.backend.read_view import ReadView
-from kvorum.member.backend.sorted_revisions import SortedRevisionReader, SortedRevisions
+from kvorum.member.backend.sorted_revisions import ExternalRevisionSorter, SortedRevisionReader
 
 __all__ = [
     "DB_FILE_NAME",
@@ -45,13 +45,13 @@ __all__ = [
     "DatabaseLockedError",
     "DatabaseOpenError",
     "DefragError",
-    "DerivedIndexFile",
-    "IndexSubprocess",
-    "IndexTransaction",
+    "ExternalRevisionSorter",
+    "IndexFileTransaction",
+    "IndexWriterSubprocess",
+    "KeyIndexFile",
     "KeyValueColumns",
     "ReadView",
     "SortedRevisionReader",
-    "SortedRevisions",
     "Throttle",
     "ViewClosedError",
     "split_into_chunks",

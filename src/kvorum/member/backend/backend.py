@@ -35,7 +35,7 @@ from kvorum.member.backend.defrag import (
     get_lock_path,
     remove_defrag_leftovers,
 )
-from kvorum.member.backend.derived_index_file import DerivedIndexFile
+from kvorum.member.backend.derived_index_file import KeyIndexFile
 from kvorum.member.backend.errors import (
     BackendError,
     CorruptRecordError,
@@ -44,7 +44,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
-from kvorum.member.backend.raw_file_copy import RawFileCopy
+from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader
 from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
 
@@ -142,7 +142,7 @@ class Backend(BackendReader):
         self.database = _open_database(path, map_size, synced)
         self.database.on_corruption = self._call_corruption_hook
         # This must be a lambda because the owner sets `on_fatal` later.
-        self.index_file = DerivedIndexFile(
+        self.index_file = KeyIndexFile(
             path.with_name(INDEX_FILE_NAME), loop, lambda error: self.on_fatal(error)
         )
         super().__init__(path, self.database)
@@ -386,7 +386,7 @@ class Backend(BackendReader):
 
     # The file itself
 
-    async def open_raw_copy(self) -> RawFileCopy[ReadView]:
+    async def open_raw_copy(self) -> LmdbFileSnapshotReader[ReadView]:
         """Return the database file with everything written so far.
 
         The caller must close it. Raises CommitError if the writes could not be committed, and
@@ -397,7 +397,7 @@ class Backend(BackendReader):
         async with self._file_lock:
             await self._committer.pause()  # the file's newest meta page must match the view
             try:
-                return RawFileCopy(self.path, self.read_view())
+                return LmdbFileSnapshotReader(self.path, self.read_view())
             finally:
                 self._committer.resume()
 

@@ -73,7 +73,7 @@ LMDB_CORRUPTION_ERRORS: Final = (  # errors for a corrupt or non-LMDB file
 )
 
 
-class ClosableView(Protocol):
+class ForceClosableReadView(Protocol):
     """A reader in another thread. This is all that the database needs to know about it."""
 
     def force_close(self) -> None:
@@ -112,7 +112,7 @@ class Database:
         self.on_corruption: Callable[[BackendError], None] = lambda error: None
         """Called with each CorruptDatabaseError and CorruptRecordError that a reader finds, in its
         thread."""
-        self._views: set[ClosableView] = set()
+        self._views: set[ForceClosableReadView] = set()
         self._retired = False  # accepts no more readers or writes, and closes when it has no views
         self._views_lock = threading.Lock()  # protects `_views` and `_retired`
         self.closed = threading.Event()
@@ -307,7 +307,7 @@ class Database:
         self.env.set_mapsize(old_size * 2)
         assert self.map_size > old_size, (self.map_size, old_size)  # else commits retry forever
 
-    def register_view(self, view: ClosableView) -> None:
+    def register_view(self, view: ForceClosableReadView) -> None:
         """Register a view, so that a retired database stays open until the view is closed.
 
         Raises BackendError if the database accepts no more readers.
@@ -317,7 +317,7 @@ class Database:
                 raise BackendError(f"{self.path} is closed")
             self._views.add(view)
 
-    def unregister_view(self, view: ClosableView) -> None:
+    def unregister_view(self, view: ForceClosableReadView) -> None:
         """Unregister a closed view. The last one closes a retired database."""
         with self._views_lock:
             self._views.discard(view)

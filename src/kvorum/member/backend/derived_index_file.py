@@ -39,7 +39,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import iter_throttled
-from kvorum.member.backend.raw_file_copy import RawFileCopy, read_lmdb_file_size
+from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader, read_lmdb_file_size
 
 MAP_BYTES: Final = 1 << 40
 """The size of the memory map in bytes. It is so large that it never has to grow while there are
@@ -70,7 +70,7 @@ CorruptionErrorFactory = Callable[[str], CorruptIndexFileError]
 """Creates the error for a corrupt file from a description of the problem."""
 
 
-class ChecksummedTable:
+class ChecksummedIndexTable:
     """One table in a transaction. Its keys have 1 to `LMDB_MAX_KEY_BYTES` - 1 bytes.
 
     Each row ends with a checksum, which is verified when the row is read. If a key or the position
@@ -82,7 +82,7 @@ class ChecksummedTable:
     All methods that read raise `CorruptIndexFileError`.
     """
 
-    def __init__(self, tables: IndexTransaction, name: str, db: Any) -> None:
+    def __init__(self, tables: IndexFileTransaction, name: str, db: Any) -> None:
         self._txn = tables.txn
         self._db = db
         self._seed = crc32(name.encode())  # this also detects rows that belong to another table
@@ -333,7 +333,7 @@ def generate_random_id() -> bytes:
     return os.urandom(8)
 
 
-class IndexTransaction:
+class IndexFileTransaction:
     """All tables in one transaction."""
 
     def __init__(
@@ -346,9 +346,9 @@ class IndexTransaction:
         self.txn = txn
         self.report_corruption = report_corruption
         self.throttle = throttle
-        self._tables = {name: ChecksummedTable(self, name, db) for name, db in dbs.items()}
+        self._tables = {name: ChecksummedIndexTable(self, name, db) for name, db in dbs.items()}
 
-    def __getitem__(self, name: str) -> ChecksummedTable:
+    def __getitem__(self, name: str) -> ChecksummedIndexTable:
         return self._tables[name]
 
     def close(self) -> None:
@@ -363,7 +363,7 @@ def split_into_chunks(items: Iterator[T], size: int) -> Iterator[list[T]]:
 
 
 class PinnedReadTransaction:
-    """Preserves the current content of the file, for `RawFileCopy`."""
+    """Preserves the current content of the file, for `LmdbFileSnapshotReader`."""
 
     def __init__(self, env: lmdb.Environment) -> None:
         self._txn = env.begin()
@@ -379,7 +379,7 @@ class PinnedReadTransaction:
             self._txn.abort()
 
 
-class DerivedIndexFile:
+class KeyIndexFile:
     """The file at `path`. It belongs to a backend, which closes it.
 
     Another member can send its own file, which is stored at ``received_path`` until it is used. It
@@ -403,7 +403,7 @@ class DerivedIndexFile:
         self._on_corruption = on_corruption
         self._env: lmdb.Environment | None = None
         self._dbs: dict[str, Any] = {}
-        self._view: IndexTransaction | None = None
+        self._view: IndexFileTransaction | None = None
         self._executor = ThreadPool(1, "kvorum-index")
         self._closing = False
         self.is_backlogged: Callable[[], bool] = lambda: False
@@ -453,7 +453,7 @@ class DerivedIndexFile:
         with env.begin(write=True) as txn:
             self._dbs = {name: env.open_db(name.encode(), txn, create=create) for name in tables}
 
-    def refresh_view(self) -> IndexTransaction:
+    def refresh_view(self) -> IndexFileTransaction:
         """Return the current tables, for the event loop. This closes the previous view.
 
         Raises BackendError if the file is closed, and CorruptIndexFileError if LMDB cannot read it.
@@ -464,12 +464,12 @@ class DerivedIndexFile:
         if self._view is not None:
             self._view.close()
         try:
-            self._view = IndexTransaction(self._env.begin(), self._dbs, self.report_corruption)
+            self._view = IndexFileTransaction(self._env.begin(), self._dbs, self.report_corruption)
         except LMDB_CORRUPTION_ERRORS as error:
             raise self.report_corruption(str(error)) from error
         return self._view
 
-    def write(self, func: Callable[[IndexTransaction], T], *, throttled: bool = False) -> T:
+    def write(self, func: Callable[[IndexFileTransaction], T], *, throttled: bool = False) -> T:
         """Run `func` in one transaction, and sync it. ``throttled`` adds pauses for other threads.
 
         Raises BackendError if the file could not be written or was closed. In this case, nothing
@@ -479,19 +479,19 @@ class DerivedIndexFile:
         self._extend_file()
         return result
 
-    def read(self, func: Callable[[IndexTransaction], T], *, throttled: bool = False) -> T:
+    def read(self, func: Callable[[IndexFileTransaction], T], *, throttled: bool = False) -> T:
         """Run `func`, which only reads, on the current tables. Otherwise the same as `write`."""
         return self._run_transaction(func, throttled, write=False)
 
     def _run_transaction(
-        self, func: Callable[[IndexTransaction], T], throttled: bool, *, write: bool
+        self, func: Callable[[IndexFileTransaction], T], throttled: bool, *, write: bool
     ) -> T:
         assert self._env is not None, f"{self.path} is not open"
         try:
             txn = self._env.begin(write=write)
             try:
                 result = func(
-                    IndexTransaction(
+                    IndexFileTransaction(
                         txn, self._dbs, self.report_corruption, self.get_throttle(throttled)
                     )
                 )
@@ -530,7 +530,7 @@ class DerivedIndexFile:
         if self.path.stat().st_size < size:
             os.truncate(self.path, size)
 
-    async def open_raw_copy(self) -> RawFileCopy[PinnedReadTransaction] | None:
+    async def open_raw_copy(self) -> LmdbFileSnapshotReader[PinnedReadTransaction] | None:
         """Return the current file, to send it to another member, or None if there is none.
 
         The caller must close it. Raises BackendError.
@@ -540,7 +540,7 @@ class DerivedIndexFile:
             if env is None:
                 return None
             return await self.run_in_thread(
-                lambda: RawFileCopy(self.path, PinnedReadTransaction(env))
+                lambda: LmdbFileSnapshotReader(self.path, PinnedReadTransaction(env))
             )
 
     def install_received_file(self) -> bool:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from kvorum.common.worker_processes import WorkerProcess
-from kvorum.member.backend.derived_index_file import DerivedIndexFile, generate_random_id
+from kvorum.member.backend.derived_index_file import KeyIndexFile, generate_random_id
 
 NICENESS: Final = 5
 """Gives priority to the member's own process."""
@@ -30,7 +30,7 @@ _LENGTH_PREFIX_BYTES: Final = 8
 """The size of the length before each message, in bytes."""
 
 
-class IndexSubprocess:
+class IndexWriterSubprocess:
     """The subprocess. It is started when needed, and must be used by only one thread at a time.
 
     ``token`` is a random ID.
@@ -92,7 +92,7 @@ def main(path: str, module: str) -> None:
     """
     os.nice(NICENESS)
     gc.disable()  # it would check thousands of rows again and again without finding a cycle
-    handler = import_module(module).worker(DerivedIndexFile(Path(path), None, lambda error: None))
+    handler = import_module(module).worker(KeyIndexFile(Path(path), None, lambda error: None))
     while request := _read_message(sys.stdin.buffer):
         sys.stdout.buffer.write(_encode_message((handler(*request),)))
         sys.stdout.buffer.flush()

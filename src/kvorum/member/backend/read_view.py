@@ -39,7 +39,7 @@ CHUNK_BYTES: Final = 1 << 20
 """A chunk ends when its values reach this size, in bytes."""
 
 
-def make_corrupt_row_reporter(source: ViewSource, bucket: str) -> OnCorruptRow:
+def make_corrupt_row_reporter(source: ReadViewSource, bucket: str) -> OnCorruptRow:
     """Return the function that reports a corrupt row of a bucket to ``source``."""
     if bucket == Bucket.KEY:
         return lambda rev: source.report_corruption(CorruptRecordError([rev]))
@@ -47,7 +47,12 @@ def make_corrupt_row_reporter(source: ViewSource, bucket: str) -> OnCorruptRow:
 
 
 def iter_committed_range(
-    txn: lmdb.Transaction[bytes], source: ViewSource, bucket: Bucket, *, lo: bytes, hi: bytes | None
+    txn: lmdb.Transaction[bytes],
+    source: ReadViewSource,
+    bucket: Bucket,
+    *,
+    lo: bytes,
+    hi: bytes | None,
 ) -> Iterator[KeyValuePair]:
     """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key order.
     Raises CorruptDatabaseError, CorruptRecordError."""
@@ -76,7 +81,7 @@ def _filter_key_range(
 
 def iter_verified_rows(
     txn: lmdb.Transaction[bytes],
-    source: ViewSource,
+    source: ReadViewSource,
     bucket: Bucket,
     *,
     lo: bytes,
@@ -116,7 +121,7 @@ def iter_verified_rows(
         raise _report_read_error(source, error) from error
 
 
-def _report_read_error(source: ViewSource, error: lmdb.Error) -> BackendError:
+def _report_read_error(source: ReadViewSource, error: lmdb.Error) -> BackendError:
     error_type = CorruptDatabaseError if isinstance(error, LMDB_CORRUPTION_ERRORS) else BackendError
     return source.report_corruption(error_type(f"cannot read the database: {error}"))
 
@@ -147,7 +152,7 @@ class DatabaseView(Protocol):
     ) -> Iterator[list[KeyValuePair]]: ...
 
 
-class ViewSource(Protocol):
+class ReadViewSource(Protocol):
     """The source of a view: a `Database`, or the database of another process."""
 
     path: Path
@@ -176,7 +181,7 @@ class ReadView:
     that reader ends the transaction after its chunk.
     """
 
-    def __init__(self, database: ViewSource) -> None:
+    def __init__(self, database: ReadViewSource) -> None:
         self._database = database
         self._lock = Lock()
         self._closing = False  # the holder of the lock must end the transaction

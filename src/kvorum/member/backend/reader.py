@@ -18,7 +18,7 @@ from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import bucket_checksums
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError, CorruptRecordError
-from kvorum.member.backend.read_view import ViewSource
+from kvorum.member.backend.read_view import ReadViewSource
 from kvorum.member.backend.record_cache import RecordCache
 from kvorum.member.backend.row_checksums import (
     CHECKSUM_BYTES,
@@ -39,7 +39,7 @@ class BackendReader:
     CorruptDatabaseError, after reporting them to the owner of the file.
     """
 
-    def __init__(self, path: Path, database: ViewSource) -> None:
+    def __init__(self, path: Path, database: ReadViewSource) -> None:
         self.path = path
         self._buffers: dict[str, BucketWriteBuffer] = {
             b: BucketWriteBuffer(b, database) for b in Bucket
@@ -48,7 +48,7 @@ class BackendReader:
         self._record_cache = RecordCache()
         self.begin_read(database)
 
-    def begin_read(self, database: ViewSource) -> None:
+    def begin_read(self, database: ReadViewSource) -> None:
         """Open the LMDB transaction for all reads until the next call."""
         self._txn = database.env.begin(db=database.dbs[Bucket.KEY])
         # Look up the method only once for all reads with this transaction.

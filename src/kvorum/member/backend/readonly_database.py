@@ -18,7 +18,7 @@ import lmdb
 from kvorum.member.backend import bucket_checksums
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import MAX_READERS, DatabaseSizes, count_pages_in_use
-from kvorum.member.backend.derived_index_file import IndexTransaction
+from kvorum.member.backend.derived_index_file import IndexFileTransaction
 from kvorum.member.backend.errors import BackendError, CorruptIndexFileError, DatabaseOpenError
 from kvorum.member.backend.mmap_control import release_mapped_pages
 from kvorum.member.backend.read_view import ReadView
@@ -98,7 +98,7 @@ class ReadOnlyDatabase:
 
 
 class ReadOnlyIndexFile:
-    """A `DerivedIndexFile` of another process. It may not exist yet, and may be replaced at any
+    """A `KeyIndexFile` of another process. It may not exist yet, and may be replaced at any
     time."""
 
     def __init__(self, path: Path, names: Iterable[str]) -> None:
@@ -107,9 +107,9 @@ class ReadOnlyIndexFile:
         self._inode = 0
         self._env: lmdb.Environment | None = None
         self._dbs: dict[str, Any] = {}
-        self._tables: IndexTransaction | None = None
+        self._tables: IndexFileTransaction | None = None
 
-    def begin_read(self) -> tuple[int, IndexTransaction | None]:
+    def begin_read(self) -> tuple[int, IndexFileTransaction | None]:
         """Return the transaction ID and the current tables. This ends the previous read
         transaction."""
         self.end_read()
@@ -117,7 +117,7 @@ class ReadOnlyIndexFile:
         if self._env is None:
             return 0, None
         txn = self._env.begin()
-        self._tables = IndexTransaction(txn, self._dbs, self._make_corruption_error)
+        self._tables = IndexFileTransaction(txn, self._dbs, self._make_corruption_error)
         return txn.id(), self._tables
 
     def is_current(self, txn_id: int) -> bool:

@@ -26,7 +26,7 @@ from kvorum.member.backend.bucket import Bucket, decode_lmdb_item, encode_lmdb_k
 from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS
 from kvorum.member.backend.errors import CorruptDatabaseError
 from kvorum.member.backend.read_view import (
-    ViewSource,
+    ReadViewSource,
     iter_committed_range,
     iter_verified_rows,
     make_corrupt_row_reporter,
@@ -43,7 +43,7 @@ Compare it using ``is``, because a value may consist of the same bytes.
 class BucketWriteBuffer:
     """The layers of one bucket. ``source`` is the database below them."""
 
-    def __init__(self, bucket: Bucket, database: ViewSource) -> None:
+    def __init__(self, bucket: Bucket, database: ReadViewSource) -> None:
         self.bucket = bucket
         self.source = database
         self.overlay: dict[bytes, bytes | None] = {}

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable
 from kvorum.client.rpc_methods import RANGE, RETRYABLE_PUT, WATCH, RpcMethod
-from kvorum.client.session import Session
+from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import MAX_RESPONSE_BYTES, ClientSettings, parse_login
 from kvorum.config import ServerConfig
 from kvorum.config.tls_policies import build_discovery_tls_policy
@@ -40,7 +40,7 @@ class DiscoveryClient:
     def __init__(self, config: ServerConfig) -> None:
         """Raise DiscoveryConfigError if the flags are invalid."""
         self._timeout = config.discovery_request_timeout
-        self._session = Session(_build_client_settings(config))
+        self._session = SharedConnectionState(_build_client_settings(config))
         self._transport = Transport(self._session)
 
     async def range(self, key: bytes, end: bytes = b"") -> pb.RangeResponse:

@@ -24,7 +24,7 @@ class DiscoveryRegistryError(Exception):
     """Raised when the service does not know the cluster, or this member cannot join it."""
 
 
-class DiscoveryRegistry:
+class DiscoveredMemberList:
     """The members that have registered under a token, in order of registration."""
 
     def __init__(self, token: str) -> None:

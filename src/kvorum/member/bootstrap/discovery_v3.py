@@ -22,7 +22,7 @@ from kvorum.config import ServerConfig
 from kvorum.http2.core import RpcError
 from kvorum.member.bootstrap.discovery_client import DiscoveryClient, DiscoveryConfigError
 from kvorum.member.bootstrap.discovery_registry import (
-    DiscoveryRegistry,
+    DiscoveredMemberList,
     DiscoveryRegistryError,
     parse_cluster_size,
 )
@@ -100,7 +100,7 @@ class _DiscoverySession:
     backoff: BackoffFunction
 
     def __post_init__(self) -> None:
-        self._registry = DiscoveryRegistry(self.config.discovery_token)
+        self._registry = DiscoveredMemberList(self.config.discovery_token)
         self._failures = 0
 
     async def register_and_wait(self, registration: str) -> str:

@@ -23,7 +23,7 @@ from kvorum.member.wal.snapshot_record import SnapshotRecord
 lg = get_logger()
 
 
-class ForcedClusterLog(NamedTuple):
+class ForceNewClusterLog(NamedTuple):
     """The new log: the entries ``retained`` from the old one, followed by those ``added``. The
     caller must write ``added`` to the log, together with ``hard_state``."""
 
@@ -38,7 +38,7 @@ def build_forced_cluster_log(
     applied: Index,
     cluster: RaftCluster,
     peer_urls: tuple[str, ...],
-) -> ForcedClusterLog:
+) -> ForceNewClusterLog:
     """Plan the log of a cluster that has only this member. This writes nothing.
 
     ``log`` contains the entries after the snapshot ``snapshot``. ``cluster`` contains the members
@@ -74,7 +74,7 @@ def build_forced_cluster_log(
         commit_index=commit,
         removed=[f"{member:x}" for member in members if member != cluster.local],
     )
-    return ForcedClusterLog(HardState(term, log.hard_state.vote, commit), retained, added)
+    return ForceNewClusterLog(HardState(term, log.hard_state.vote, commit), retained, added)
 
 
 def drop_stale_entries(entries: list[Entry], snapshot: SnapshotRecord) -> list[Entry]:

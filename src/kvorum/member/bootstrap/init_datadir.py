@@ -21,7 +21,7 @@ from kvorum.member.raft.types import NONE, Entry, HardState
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.boot_state import (
     BootState,
-    BootstrappedCluster,
+    BootstrapMembership,
     MemberDirectories,
     open_backend,
 )
@@ -51,7 +51,7 @@ def init_data_dir(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
     directories: MemberDirectories,
-    identity: BootstrappedCluster,
+    identity: BootstrapMembership,
     *,
     manifest: DataDirManifest,
 ) -> BootState:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.url_match import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.membership import ClusterMember, compute_cluster_id, compute_member_id
 from kvorum.member.server.errors import BadInitialClusterError
 from kvorum.net.urls import (
@@ -90,7 +90,7 @@ def has_duplicate_url(members: URLsByName) -> bool:
 
 
 async def check_advertised_peer_urls(
-    advertised: tuple[URL, ...], initial: InitialCluster, matcher: UrlMatcher
+    advertised: tuple[URL, ...], initial: InitialCluster, matcher: UrlListComparator
 ) -> None:
     """Check that ``--initial-advertise-peer-urls`` has the same URLs as this member's entry in
     ``--initial-cluster``, which the other members use. Raises BadInitialClusterError."""

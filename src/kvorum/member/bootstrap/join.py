@@ -20,7 +20,11 @@ from kvorum.member.bootstrap.peer_queries import (
     PeerQueryClient,
     RunningClusterInfo,
 )
-from kvorum.member.bootstrap.url_match import UrlMatcher, format_quoted_list, urls_equal_without_dns
+from kvorum.member.bootstrap.url_match import (
+    UrlListComparator,
+    format_quoted_list,
+    urls_equal_without_dns,
+)
 from kvorum.member.membership import ClusterMember
 from kvorum.member.membership.cluster_version import (
     MAX_SUPPORTED_VERSION,
@@ -29,7 +33,7 @@ from kvorum.member.membership.cluster_version import (
     parse_version,
 )
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import (
     TOO_MANY_LEARNERS_TEXT,
     BadInitialClusterError,
@@ -45,8 +49,8 @@ lg = get_logger()
 
 
 async def join_existing_cluster(
-    config: ServerConfig, initial: InitialCluster, http: HttpClient, matcher: UrlMatcher
-) -> BootstrappedCluster:
+    config: ServerConfig, initial: InitialCluster, http: HttpClient, matcher: UrlListComparator
+) -> BootstrapMembership:
     """Return the ids of this member in the running cluster, and the other members.
 
     Raises:
@@ -79,7 +83,7 @@ async def join_existing_cluster(
     # would differ from that of the others.
     if sum(member.is_learner for member in running.members) > config.max_learners:
         raise ClusterJoinError(TOO_MANY_LEARNERS_TEXT)
-    return BootstrappedCluster(local, running.id, remotes=others)
+    return BootstrapMembership(local, running.id, remotes=others)
 
 
 def _check_never_started(local_records: Iterable[ClusterMember]) -> None:
@@ -93,7 +97,7 @@ def _check_never_started(local_records: Iterable[ClusterMember]) -> None:
 
 
 async def _fetch_cluster_and_local_id(
-    initial: InitialCluster, http: HttpClient, matcher: UrlMatcher
+    initial: InitialCluster, http: HttpClient, matcher: UrlListComparator
 ) -> tuple[RunningClusterInfo, MemberID]:
     """Return the running cluster, as described by the first member that knows this one, and this
     member's id.
@@ -131,7 +135,7 @@ async def _fetch_cluster_and_local_id(
 
 
 async def _find_local_member_id(
-    initial: InitialCluster, running: RunningClusterInfo, matcher: UrlMatcher
+    initial: InitialCluster, running: RunningClusterInfo, matcher: UrlListComparator
 ) -> MemberID:
     """Return this member's id. Each running member must match a configured one by its peer URLs,
     and vice versa. Raises ClusterJoinError."""
@@ -157,7 +161,7 @@ async def _find_local_member_id(
 
 
 async def _find_configured_name(
-    member: ClusterMember, urls_by_name: dict[str, list[str]], matcher: UrlMatcher
+    member: ClusterMember, urls_by_name: dict[str, list[str]], matcher: UrlListComparator
 ) -> tuple[str, str]:
     """Return the configured name of a running member, and an empty string. If there is none, return
     an empty string and the reason why the last name in ``urls_by_name`` does not match."""

@@ -16,9 +16,9 @@ from kvorum.member.bootstrap.initial_cluster import (
     validate_initial_cluster,
 )
 from kvorum.member.bootstrap.peer_queries import ClusterUnreachableError, PeerQueryClient
-from kvorum.member.bootstrap.url_match import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import (
     AlreadyBootstrappedError,
     BadInitialClusterError,
@@ -34,20 +34,20 @@ lg = get_logger()
 
 async def resolve_new_cluster(
     config: ServerConfig, http: HttpClient, resolver: DnsResolver
-) -> BootstrappedCluster:
+) -> BootstrapMembership:
     """Return the ids of this member in the new cluster, and all members. Raises
     BadInitialClusterError, DiscoveryError."""
     initial = await _load_initial_cluster(config, resolver)
     validate_initial_cluster(initial)
     await check_advertised_peer_urls(
-        config.initial_advertise_peer_urls, initial, UrlMatcher(resolver)
+        config.initial_advertise_peer_urls, initial, UrlListComparator(resolver)
     )
     await _check_not_bootstrapped(initial, http)
     # This comes last, because it waits until all other members have registered, and an invalid flag
     # should be reported before that.
     if config.discovery_endpoints:
         initial = await _run_v3_discovery(config, initial)
-    return BootstrappedCluster(
+    return BootstrapMembership(
         initial.local_id, initial.cluster_id, initial_members=initial.initial_members()
     )
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 from kvorum.common.gocompat.json import parse_json
 from kvorum.common.log import get_logger
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import ClientResponse, HttpClient, fetch_from_member
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse, fetch_from_member
 
 MEMBERS_PATH: Final = "/members"
 VERSION_PATH: Final = "/version"
@@ -75,7 +75,7 @@ class PeerQueryClient(NamedTuple):
     async def is_downgrading(self, members: Iterable[ClusterMember]) -> bool:
         """Whether the cluster is being downgraded, according to the first member that responds."""
 
-        def parse_bool_response(response: ClientResponse) -> bool:
+        def parse_bool_response(response: HttpClientResponse) -> bool:
             text = response.body.decode("ascii").strip().lower()
             if response.status != 200 or text not in ("true", "false"):
                 raise ValueError(
@@ -91,7 +91,7 @@ class PeerQueryClient(NamedTuple):
         return False
 
     async def _query_member(
-        self, member: ClusterMember, path: str, parse: Callable[[ClientResponse], T]
+        self, member: ClusterMember, path: str, parse: Callable[[HttpClientResponse], T]
     ) -> T | None:
         failure = "failed to reach the peer URL"
         return await fetch_from_member(
@@ -99,7 +99,7 @@ class PeerQueryClient(NamedTuple):
         )
 
 
-def _parse_members_response(response: ClientResponse) -> RunningClusterInfo:
+def _parse_members_response(response: HttpClientResponse) -> RunningClusterInfo:
     records = parse_json(response.body)
     if not isinstance(records, list):
         raise ValueError("expected a list of members")

@@ -32,7 +32,7 @@ from kvorum.member.server.apply.confchange import sync_learners_with_raft
 from kvorum.member.server.apply.meta_bucket import read_conf_state, read_consistent_index
 from kvorum.member.server.boot_state import (
     BootState,
-    BootstrappedCluster,
+    BootstrapMembership,
     MemberDirectories,
     open_backend,
 )
@@ -73,13 +73,13 @@ from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.net.urls import urls_to_strings
 from kvorum.pb import etcdserverpb as pb
 
-IdentityResolver = Callable[[], Awaitable[BootstrappedCluster]]
+IdentityResolver = Callable[[], Awaitable[BootstrapMembership]]
 
 lg = get_logger()
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class _OpenDataDir:
+class _OpenedStorageFiles:
     """The open files. ``log`` contains what follows the snapshot ``snapshot`` in the log."""
 
     backend: Backend
@@ -176,7 +176,7 @@ async def _open_data_dir(
     stack: ExitStack,
     *,
     manifest: DataDirManifest,
-) -> _OpenDataDir:
+) -> _OpenedStorageFiles:
     """Open the log and the database. If there is only an etcd database, convert it."""
     snapshots, no_fsync = SnapshotFiles(directories.snap), config.unsafe_no_fsync
     database, bolt_database = directories.snap / DB_FILE_NAME, directories.snap / BOLT_FILE_NAME
@@ -209,7 +209,7 @@ async def _open_data_dir(
                 directories.wal, snapshots, no_fsync=no_fsync
             )
         stack.callback(wal.close)
-    return _OpenDataDir(backend, wal, log, snapshot, snapshots, manifest, needs_conversion)
+    return _OpenedStorageFiles(backend, wal, log, snapshot, snapshots, manifest, needs_conversion)
 
 
 def _open_wal_from_start(
@@ -245,13 +245,13 @@ def _unapplied_committed_entries(storage: MemoryStorage, applied: Index) -> list
     return storage.entries(first, Index(commit + 1), NO_LIMIT) if first <= commit else []
 
 
-def _read_applied_index_and_term(files: _OpenDataDir) -> tuple[Index, Term]:
+def _read_applied_index_and_term(files: _OpenedStorageFiles) -> tuple[Index, Term]:
     """Return the index and term of the last applied entry. Raises UnusableDatabaseError."""
     with wrap_corruption_errors(files.backend):
         return read_consistent_index(files.backend)
 
 
-async def _finish_snapshot_install(files: _OpenDataDir) -> None:
+async def _finish_snapshot_install(files: _OpenedStorageFiles) -> None:
     """Finish installing a leader's snapshot if that was interrupted (step 3 in
     `snapshots.install`). In that case, the snapshot is in the log, but its database,
     ``<index>.snap.db``, has not replaced the old one."""
@@ -282,7 +282,7 @@ async def _finish_snapshot_install(files: _OpenDataDir) -> None:
         files.snapshots.delete_dbs_before(index + 1)
 
 
-def _load_membership(config: ServerConfig, files: _OpenDataDir) -> RaftCluster:
+def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCluster:
     """Create the cluster from its ids, which are in the metadata of the log, and its members, which
     are in the database. Raises BadDataDirectoryError."""
     metadata = pb.Metadata.FromString(files.log.metadata)
@@ -323,7 +323,9 @@ def _load_membership(config: ServerConfig, files: _OpenDataDir) -> RaftCluster:
     return cluster
 
 
-def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, applied: Index) -> None:
+def _check_log_matches_database(
+    config: ServerConfig, files: _OpenedStorageFiles, applied: Index
+) -> None:
     """Raise BadDataDirectoryError unless the last applied entry is between the snapshot and the end
     of the log.
 
@@ -383,7 +385,7 @@ def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, appli
 
 async def _resume_first_start(
     config: ServerConfig,
-    files: _OpenDataDir,
+    files: _OpenedStorageFiles,
     cluster: RaftCluster,
     resolve_identity: IdentityResolver,
 ) -> tuple[MemoryStorage, Sequence[ClusterMember]]:
@@ -408,7 +410,7 @@ async def _resume_first_start(
 
 def _build_raft_storage(
     config: ServerConfig,
-    files: _OpenDataDir,
+    files: _OpenedStorageFiles,
     cluster: RaftCluster,
     applied: Index,
     *,

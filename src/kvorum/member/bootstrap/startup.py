@@ -21,7 +21,7 @@ from kvorum.member.bootstrap.init_datadir import has_applied_entries, init_data_
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.boot_state import (
     BootState,
-    BootstrappedCluster,
+    BootstrapMembership,
     MemberDirectories,
     make_missing_wal_error,
 )
@@ -71,7 +71,7 @@ async def bootstrap(
     check_log_is_usable(config, manifest)
     undo_unfinished_rebuild(directories.snap / DB_FILE_NAME, directories.wal, manifest)
 
-    async def resolve_identity() -> BootstrappedCluster:
+    async def resolve_identity() -> BootstrapMembership:
         return await _resolve_identity(config, http, resolver or DnsResolver())
 
     if wal_exists(directories.wal):
@@ -139,7 +139,7 @@ def _reject_managed_directory(config: ServerConfig) -> None:
 
 async def _resolve_identity(
     config: ServerConfig, http: HttpClient, resolver: DnsResolver
-) -> BootstrappedCluster:
+) -> BootstrapMembership:
     """Return the ids and the cluster of a member that has no data yet."""
     if config.is_new_cluster:
         from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
@@ -147,10 +147,10 @@ async def _resolve_identity(
         return await resolve_new_cluster(config, http, resolver)
     from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
     from kvorum.member.bootstrap.join import join_existing_cluster
-    from kvorum.member.bootstrap.url_match import UrlMatcher
+    from kvorum.member.bootstrap.url_match import UrlListComparator
 
     # The token does not affect the ids here, because they come from the running cluster.
     text, token = config.initial_cluster, config.initial_cluster_token
     return await join_existing_cluster(
-        config, build_initial_cluster(text, config.name, token), http, UrlMatcher(resolver)
+        config, build_initial_cluster(text, config.name, token), http, UrlListComparator(resolver)
     )

@@ -29,7 +29,7 @@ def format_quoted_list(texts: Iterable[str]) -> str:
     return "[" + " ".join(f'"{text}"' for text in texts) + "]"
 
 
-class UrlMatcher:
+class UrlListComparator:
     """Compares lists of URLs. All comparisons share one time limit, which is ``timeout`` seconds
     from now, and a cache of addresses. A failed lookup is retried every ``interval`` seconds."""
 

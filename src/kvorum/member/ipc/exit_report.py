@@ -15,8 +15,8 @@ from kvorum.common.gocompat.json import parse_json
 EXIT_REPORT_PATH: Final = "/kvorum/last-words"
 """The path to which a member posts its exit report."""
 EXIT_REPORT_FILE: Final = "member/last-words"
-"""The file in the data directory. It has two lines: a `MemberIdentity`, then the `ExitReport`, if
-any."""
+"""The file in the data directory. It has two lines: a `LastKnownMemberIdentity`, then the
+`MemberExitReport`, if any."""
 MAX_REPORT_BYTES: Final = 8192
 """Maximum size of an encoded exit report, in bytes."""
 MAX_TEXT_CHARS: Final = 300
@@ -27,7 +27,7 @@ WAL_WRITE_GRACE_SECONDS: Final = 2.0
 """Seconds after the exit report during which a write to the log may still finish."""
 
 
-class ExitReport(NamedTuple):
+class MemberExitReport(NamedTuple):
     """``time`` is in Unix milliseconds, by the member's own clock. ``cause`` is a name from
     ``insightpb.LastWords.Cause``. ``place`` is the directory or address that caused the error.
     ``withdrawn`` means that the member has been started again since."""
@@ -46,7 +46,7 @@ class ExitReport(NamedTuple):
         return json.dumps(truncated._asdict()).encode()
 
 
-class MemberIdentity(NamedTuple):
+class LastKnownMemberIdentity(NamedTuple):
     """A member's identity as of its last run. A start that fails cannot read it from
     the database. ``peers`` are the other members' URLs, and ``wal`` is the log's directory."""
 
@@ -58,12 +58,12 @@ class MemberIdentity(NamedTuple):
     wal: str
 
 
-def decode_exit_report(data: bytes) -> ExitReport:
+def decode_exit_report(data: bytes) -> MemberExitReport:
     """Decode an exit report. Raises ValueError if it is invalid."""
     if len(data) > MAX_REPORT_BYTES:
         raise ValueError("too long")
-    report = ExitReport(
-        *_parse_json_fields(data, ExitReport._fields, (int, int, str, str, str, bool))
+    report = MemberExitReport(
+        *_parse_json_fields(data, MemberExitReport._fields, (int, int, str, str, str, bool))
     )
     if not (0 <= report.member < 1 << 64 and 0 <= report.time < 1 << 45):
         raise ValueError("a number is out of range")
@@ -80,7 +80,9 @@ def _parse_json_fields(data: bytes, names: tuple[str, ...], types: tuple[type, .
     return values
 
 
-def encode_exit_report_file(identity: MemberIdentity | None, report: ExitReport | None) -> bytes:
+def encode_exit_report_file(
+    identity: LastKnownMemberIdentity | None, report: MemberExitReport | None
+) -> bytes:
     """Return the `FILE_SIZE_BYTES` bytes of the file."""
     identity_line = json.dumps(identity._asdict()).encode() if identity else b""
     lines = (
@@ -90,23 +92,25 @@ def encode_exit_report_file(identity: MemberIdentity | None, report: ExitReport 
     return b"\n".join(lines).ljust(FILE_SIZE_BYTES)
 
 
-def read_exit_report_file(data_dir: str) -> tuple[MemberIdentity | None, ExitReport | None]:
+def read_exit_report_file(
+    data_dir: str,
+) -> tuple[LastKnownMemberIdentity | None, MemberExitReport | None]:
     """Return the identity and the exit report in the file. Each is None if it is missing,
     unreadable or corrupt."""
     identity = report = None
     with suppress(OSError, ValueError), open(Path(data_dir, EXIT_REPORT_FILE), "rb") as file:
         identity_line, _, report_line = file.read(FILE_SIZE_BYTES).partition(b"\n")
         with suppress(ValueError):
-            identity = MemberIdentity(
+            identity = LastKnownMemberIdentity(
                 *_parse_json_fields(
-                    identity_line, MemberIdentity._fields, (int, int, str, list, list, str)
+                    identity_line, LastKnownMemberIdentity._fields, (int, int, str, list, list, str)
                 )
             )
         report = decode_exit_report(report_line.strip())
     return identity, report
 
 
-def has_run_since_exit(identity: MemberIdentity, report: ExitReport) -> bool:
+def has_run_since_exit(identity: LastKnownMemberIdentity, report: MemberExitReport) -> bool:
     """Whether the log was written after the exit report. This happens if etcd has used the
     directory, because etcd does not clear the report."""
     with suppress(OSError), os.scandir(identity.wal) as files:
@@ -117,7 +121,7 @@ def has_run_since_exit(identity: MemberIdentity, report: ExitReport) -> bool:
     return False
 
 
-def is_data_dir_unused(data_dir: str, identity: MemberIdentity) -> bool:
+def is_data_dir_unused(data_dir: str, identity: LastKnownMemberIdentity) -> bool:
     """Whether it is certain that no process runs the member. Kvorum locks `EXIT_REPORT_FILE`. etcd
     does not, but it locks the files of the log."""
     try:

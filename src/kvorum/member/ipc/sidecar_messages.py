@@ -37,7 +37,7 @@ class RevisionAuthorBatch(NamedTuple):
     """Users and addresses. The first one is not used."""
 
 
-class RpcSample(NamedTuple):
+class SampledRpcRecord(NamedTuple):
     """A sampled call, or part of a stream. It represents ``calls`` similar ones.
 
     ``path`` is the method's path, and ``key`` the beginning of the first key in the request.
@@ -89,7 +89,7 @@ class LeaseEvent(NamedTuple):
     user: str
 
 
-class ActivityReport(NamedTuple):
+class ServerActivityReport(NamedTuple):
     """Everything since the last report. ``time`` is in Unix seconds. If ``sequence`` is not the
     next one, reports were dropped because the sidecar did not keep up. ``is_complete`` is whether
     ``events`` and ``leases`` have everything."""
@@ -99,10 +99,10 @@ class ActivityReport(NamedTuple):
     is_complete: bool
     revision: int
     writes: list[RevisionAuthorBatch]
-    sampled: list[RpcSample]
-    exact: list[RpcSample]
+    sampled: list[SampledRpcRecord]
+    exact: list[SampledRpcRecord]
     """All large messages and all stream traffic, without sampling."""
-    slow_calls: list[RpcSample]
+    slow_calls: list[SampledRpcRecord]
     """Calls that were slow enough to be logged."""
     finished_calls: dict[str, int]
     """Finished calls by method."""
@@ -122,15 +122,15 @@ class ActivityReport(NamedTuple):
     """All members, if they may have changed."""
 
 
-def decode_activity_report(message: tuple[Any, ...]) -> ActivityReport:
+def decode_activity_report(message: tuple[Any, ...]) -> ServerActivityReport:
     """Return a report that was received as plain tuples."""
-    report = ActivityReport(*message)
+    report = ServerActivityReport(*message)
     members = report.members
     return report._replace(
         writes=[RevisionAuthorBatch(*row) for row in report.writes],
-        sampled=[RpcSample(*row) for row in report.sampled],
-        exact=[RpcSample(*row) for row in report.exact],
-        slow_calls=[RpcSample(*row) for row in report.slow_calls],
+        sampled=[SampledRpcRecord(*row) for row in report.sampled],
+        exact=[SampledRpcRecord(*row) for row in report.exact],
+        slow_calls=[SampledRpcRecord(*row) for row in report.slow_calls],
         events=[ClusterEvent(*row) for row in report.events],
         leases=[LeaseEvent(*row) for row in report.leases],
         members=None if members is None else [ClusterMember(*row) for row in members],

@@ -12,7 +12,7 @@ STALE_ENTRY_ALLOWANCE: Final = 64
 constantly."""
 
 
-class DeadlineQueue:
+class LeaseDeadlineQueue:
     """Lease IDs sorted by time, in seconds. Each ID has at most one time.
 
     This is a heap in which the previous times of an ID remain as outdated entries, because removing

@@ -24,7 +24,7 @@ from kvorum.common import errors
 from kvorum.common.metrics.definitions import LeaseMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import LeaseID
-from kvorum.member.lease.expiry_queue import DeadlineQueue
+from kvorum.member.lease.expiry_queue import LeaseDeadlineQueue
 from kvorum.member.lease.record_codec import decode_record, encode_record, encode_record_key
 
 MAX_TTL_SECONDS: Final = 9_000_000_000
@@ -155,8 +155,8 @@ class Lessor:
         """The lease of each attached key. Invariant: the key is in the ``iter_key_batches`` of that
         lease."""
         self._key_loader: LeaseKeyLoader = lambda lease: ()
-        self._expiries = DeadlineQueue()
-        self._checkpoint_times = DeadlineQueue()
+        self._expiries = LeaseDeadlineQueue()
+        self._checkpoint_times = LeaseDeadlineQueue()
         """When the next checkpoint of each lease is due.
 
         Like `_expiries`, this is empty unless this member is the primary.

@@ -27,11 +27,11 @@ from kvorum.common import errors, failpoint
 from kvorum.member.backend import (
     Bucket,
     CorruptRecordError,
+    ExternalRevisionSorter,
     SortedRevisionReader,
-    SortedRevisions,
     ViewClosedError,
 )
-from kvorum.member.mvcc.hash import HashSpec, hash_records
+from kvorum.member.mvcc.hash import HashRevisionScope, hash_records
 from kvorum.member.mvcc.revision import (
     FINISHED_COMPACT_KEY,
     encode_rev_key,
@@ -74,7 +74,7 @@ class Compaction:
         self._should_save_hash = save_hash
         # Only current reads matter, because later ones cannot see what is being compacted.
         self._earlier_reads = frozenset(store.active_reads)
-        self._superseded: SortedRevisions | None = None
+        self._superseded: ExternalRevisionSorter | None = None
         """The revisions to delete from the backend, once they have been found."""
         self._remaining: SortedRevisionReader | None = None
         """The revisions that have not been deleted yet."""
@@ -100,7 +100,7 @@ class Compaction:
                     await self._store.index_manager.find_superseded(self.rev, self.rev)
                 )
 
-    def set_superseded(self, superseded: SortedRevisions) -> None:
+    def set_superseded(self, superseded: ExternalRevisionSorter) -> None:
         """Set the revisions to delete."""
         self._superseded, self._remaining = superseded, SortedRevisionReader(superseded)
 
@@ -140,7 +140,7 @@ class Compaction:
     async def _compute_and_save_hash(self) -> None:
         # If no keys are kept, all records count. This is a quirk of etcd: see hash.py.
         superseded = self._superseded if await self._retains_any_revision() else None
-        spec = HashSpec(self.rev, self._previous_rev, superseded=superseded)
+        spec = HashRevisionScope(self.rev, self._previous_rev, superseded=superseded)
         value = await self._store.backend.read_committed(lambda view: hash_records(view, spec))
         # A snapshot from a leader may have replaced the content while the hash was being computed.
         if not self.abandoned:

@@ -23,8 +23,8 @@ import google_crc32c
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import (
     Bucket,
+    ExternalRevisionSorter,
     SortedRevisionReader,
-    SortedRevisions,
 )
 from kvorum.member.backend.hash import HASH_CHUNK_PAIRS, extend_crc, iter_throttled
 from kvorum.member.backend.read_view import DatabaseView
@@ -43,7 +43,7 @@ class KeyValueHash(NamedTuple):
     rev: int
 
 
-class HashSpec(NamedTuple):
+class HashRevisionScope(NamedTuple):
     """What a hash at revision ``rev`` must cover.
 
     Of the revisions up to ``compact_rev``, those in ``superseded`` do not count, because a
@@ -53,14 +53,14 @@ class HashSpec(NamedTuple):
 
     rev: int
     compact_rev: int
-    superseded: SortedRevisions | None = None
+    superseded: ExternalRevisionSorter | None = None
 
 
 ChunkThrottle = Callable[[Iterable[list[KeyValuePair]]], Iterable[list[KeyValuePair]]]
 
 
 def hash_records(
-    view: DatabaseView, spec: HashSpec, throttle: ChunkThrottle = iter_throttled
+    view: DatabaseView, spec: HashRevisionScope, throttle: ChunkThrottle = iter_throttled
 ) -> KeyValueHash:
     """Compute the hash that ``spec`` describes. Call this in a thread.
 

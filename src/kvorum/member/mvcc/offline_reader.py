@@ -6,9 +6,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.types import RevKey
-from kvorum.member.backend import Bucket, SortedRevisions
+from kvorum.member.backend import Bucket, ExternalRevisionSorter
 from kvorum.member.backend.read_view import DatabaseView
-from kvorum.member.mvcc.hash import HashSpec, KeyValueHash, hash_records
+from kvorum.member.mvcc.hash import HashRevisionScope, KeyValueHash, hash_records
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import (
     FINISHED_COMPACT_KEY,
@@ -45,19 +45,19 @@ def hash_at_revision(view: DatabaseView, rev: int, compact_rev: int) -> KeyValue
     This can be a later compaction than the last one in the database. -1 means no compaction.
     """
     superseded = _find_superseded_revisions(view, rev, compact_rev) if compact_rev >= 0 else None
-    return hash_records(view, HashSpec(rev, compact_rev, superseded=superseded), iter)
+    return hash_records(view, HashRevisionScope(rev, compact_rev, superseded=superseded), iter)
 
 
 def _find_superseded_revisions(
     view: DatabaseView, rev: int, compact_rev: int
-) -> SortedRevisions | None:
+) -> ExternalRevisionSorter | None:
     """Return the revisions up to ``compact_rev`` that a compaction at ``rev`` would delete.
 
     These are all revisions except the latest one of each key that exists. Returns None if there are
     no keys at ``rev``.
     """
     latest_by_key: dict[bytes, bytes] = {}
-    superseded = SortedRevisions()
+    superseded = ExternalRevisionSorter()
     compact_bound = rev_lower_bound(compact_rev + 1)
     for chunk in view.chunks(Bucket.KEY, RECORDS_PER_CHUNK, b"", rev_lower_bound(rev + 1)):
         batch: list[RevKey] = []

@@ -25,7 +25,7 @@ from kvorum.member.mvcc.store_reader import StoreReader
 _RECORDS_PER_CHUNK: Final = 1000
 
 
-class ReadOnlyStore:
+class CrossProcessStoreReader:
     """A read-only view of another process's store. ``store`` contains everything that was committed
     at the last `refresh`, and can be read until `end_transactions` is called."""
 

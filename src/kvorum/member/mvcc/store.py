@@ -20,11 +20,11 @@ from kvorum.member.backend import (
     Backend,
     Bucket,
     CorruptRecordError,
-    SortedRevisions,
+    ExternalRevisionSorter,
     ViewClosedError,
 )
 from kvorum.member.mvcc.compaction import Compaction
-from kvorum.member.mvcc.hash import HashSpec, KeyValueHash, hash_records
+from kvorum.member.mvcc.hash import HashRevisionScope, KeyValueHash, hash_records
 from kvorum.member.mvcc.index.file_manager import IndexFileManager
 from kvorum.member.mvcc.index.layered_index import (
     KEYS_PER_PAGE,
@@ -300,12 +300,14 @@ class Store(StoreReader):
             # A compaction has started in the meantime, so "now" is a later revision.
         # There is no await between reading the compaction revision and creating the view. Therefore
         # everything missing from the view was deleted by compactions up to that revision.
-        spec = HashSpec(hash_rev, compact_rev, superseded=superseded)
+        spec = HashRevisionScope(hash_rev, compact_rev, superseded=superseded)
         with self.backend.read_view() as view:
             compute_hash = partial(hash_records, view, spec)
             return await self.backend.run_in_thread(compute_hash, "hash_rev"), current
 
-    async def _find_superseded(self, hash_rev: int, compact_rev: int) -> SortedRevisions | None:
+    async def _find_superseded(
+        self, hash_rev: int, compact_rev: int
+    ) -> ExternalRevisionSorter | None:
         """Return the revisions up to `compact_rev` that do not count for a hash at `hash_rev`.
 
         These are the revisions that a compaction at `hash_rev` would delete. But if it would not

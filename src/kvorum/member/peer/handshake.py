@@ -27,7 +27,8 @@ DB_FORMAT_HEADER: Final = "X-Kvorum-Database"
 member opens a stream, this header says which format it can use in addition to bbolt's. With a
 snapshot, it says which format the file has. etcd ignores this header."""
 HISTORY_HEADER: Final = "X-Kvorum-History"
-"""The two numbers of the sender's `HistoryID`, separated by a space. etcd ignores this header."""
+"""The two numbers of the sender's `ClusterLineageID`, separated by a space. etcd ignores this
+header."""
 
 INCOMPATIBLE_VERSION: Final = "incompatible version"
 CLUSTER_ID_MISMATCH: Final = "cluster ID mismatch"
@@ -61,14 +62,14 @@ class StreamKind(Enum):
         return "stream Message" if self is StreamKind.MESSAGE else "stream MsgApp v2"
 
 
-class HistoryID(NamedTuple):
+class ClusterLineageID(NamedTuple):
     """Identifies a cluster's history. Unlike the cluster ID, it changes with every restore.
     `repair.cluster_lineage` explains the fields. A field is 0 if it is unknown."""
 
     origin: int = 0
     first_revision: int = 0
 
-    def conflicts_with(self, other: HistoryID) -> bool:
+    def conflicts_with(self, other: ClusterLineageID) -> bool:
         """Whether the log of one member must not be applied to the database of the other."""
         # Members with the same origin share a log. If they were restored from different backups,
         # the majority decides.
@@ -87,7 +88,7 @@ class LocalIdentity(NamedTuple):
     urls: tuple[str, ...] = ()
     version: str = ETCD_VERSION
     min_cluster_version: str = MIN_CLUSTER_VERSION
-    history: Callable[[], HistoryID] = HistoryID
+    history: Callable[[], ClusterLineageID] = ClusterLineageID
 
     @property
     def cluster_id_hex(self) -> str:
@@ -152,7 +153,7 @@ def check_compatibility(
     if headers.get(CLUSTER_ID_HEADER.lower(), "") != identity.cluster_id_hex:
         return IncompatibilityReason(CLUSTER_ID_MISMATCH, CLUSTER_ID_MISMATCH)
     match = _HISTORY_PATTERN.fullmatch(headers.get(HISTORY_HEADER.lower(), ""))
-    if match and identity.history().conflicts_with(HistoryID(int(match[1]), int(match[2]))):
+    if match and identity.history().conflicts_with(ClusterLineageID(int(match[1]), int(match[2]))):
         return IncompatibilityReason(HISTORY_MISMATCH, HISTORY_MISMATCH)
     return None
 

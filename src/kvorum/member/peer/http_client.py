@@ -43,7 +43,7 @@ T = TypeVar("T")
 lg = get_logger()
 
 
-class ClientResponse(NamedTuple):
+class HttpClientResponse(NamedTuple):
     """A complete response. Header names are in lower case."""
 
     status: int
@@ -82,7 +82,7 @@ class HttpClient:
         body: RequestBody = b"",
         timeout: float | None,  # noqa: ASYNC109 - for the whole request, including retries
         max_body: int = 1 << 20,
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         """Send a request to the server at ``url`` (without a path), and return the complete
         response.
 
@@ -160,7 +160,7 @@ class _ConnectionPool:
 
     async def send_request(
         self, raw_headers: bytes, body: RequestBody, max_body: int, *, retryable: bool
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         """Send a request as soon as a connection is available."""
         # Incremented before waiting for a connection, because `_remove_unused_pools` must not
         # remove a pool with waiting requests.
@@ -199,9 +199,9 @@ class _ConnectionPool:
 
     async def _round_trip(
         self, conn: HttpConnection, raw_headers: bytes, body: RequestBody, max_body: int
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         """Send a request over a connection, which is kept afterwards if it can be reused."""
-        collector = _ResponseCollector(max_body)
+        collector = _HttpResponseCollector(max_body)
         self._busy.add(conn)
         assert len(self._busy) <= self._limit, (len(self._busy), self._limit)
         sender: asyncio.Task[None] | None = None
@@ -250,7 +250,7 @@ class _ConnectionPool:
 
 
 async def _send_body(
-    collector: _ResponseCollector, conn: HttpConnection, body: AsyncIterable[bytes]
+    collector: _HttpResponseCollector, conn: HttpConnection, body: AsyncIterable[bytes]
 ) -> None:
     try:
         async for chunk in body:
@@ -275,12 +275,14 @@ async def _stop_body_sender(sender: asyncio.Task[None], conn: HttpConnection) ->
     await asyncio.wait((sender,))
 
 
-class _ResponseCollector:
-    """The `ResponseReceiver` of one request. ``response`` receives the response, or the error if
-    there is none."""
+class _HttpResponseCollector:
+    """The `HttpResponseCallbacks` of one request. ``response`` receives the response, or the error
+    if there is none."""
 
     def __init__(self, max_body: int) -> None:
-        self.response: asyncio.Future[ClientResponse] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[HttpClientResponse] = (
+            asyncio.get_running_loop().create_future()
+        )
         self._max_body = max_body
         self._status = 0
         self._headers: dict[str, str] = {}
@@ -300,7 +302,9 @@ class _ResponseCollector:
 
     def on_complete(self) -> None:
         if not self.response.done():
-            self.response.set_result(ClientResponse(self._status, self._headers, bytes(self._body)))
+            self.response.set_result(
+                HttpClientResponse(self._status, self._headers, bytes(self._body))
+            )
 
     def on_error(self, error: Exception) -> None:
         if not self.response.done():
@@ -311,7 +315,7 @@ async def fetch_from_member(
     http: HttpClient,
     member: ClusterMember,
     path: str,
-    parse: Callable[[ClientResponse], T],
+    parse: Callable[[HttpClientResponse], T],
     *,
     timeout: float,  # noqa: ASYNC109 - for each URL
     failure_message: str,

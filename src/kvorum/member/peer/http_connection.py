@@ -1,5 +1,5 @@
-"""A client's HTTP/1.1 connection. httptools parses the response, and a `ResponseReceiver` receives
-it.
+"""A client's HTTP/1.1 connection. httptools parses the response, and a `HttpResponseCallbacks`
+receives it.
 
 A connection handles one request at a time. It has no timeouts, so the caller has to close it.
 """
@@ -26,7 +26,7 @@ _MAX_WRITE_BUFFER_BYTES: Final = 256 * 1024
 waits."""
 
 
-class ResponseReceiver(Protocol):
+class HttpResponseCallbacks(Protocol):
     """Receives the response to a request: first ``on_headers`` is called, then ``on_data`` for each
     chunk of the body, then ``on_complete``. ``on_error`` can be called at any time. Nothing is
     called after ``on_complete`` or ``on_error``."""
@@ -49,7 +49,7 @@ class HttpConnection(asyncio.Protocol):
         self.closed = False
         self.transport: asyncio.Transport
         self._loop = loop
-        self._receiver: ResponseReceiver | None = None
+        self._receiver: HttpResponseCallbacks | None = None
         self._writable: asyncio.Future[None] | None = None
         self._writing_paused = False
         self._reset_parser()
@@ -68,7 +68,7 @@ class HttpConnection(asyncio.Protocol):
     def is_busy(self) -> bool:
         return self._receiver is not None
 
-    def start_request(self, receiver: ResponseReceiver, data: bytes) -> None:
+    def start_request(self, receiver: HttpResponseCallbacks, data: bytes) -> None:
         """Send ``data``, which contains the headers of a request and optionally its body. The
         response is passed to ``receiver``.
 

@@ -1,5 +1,5 @@
 """The connections to another member. A `Peer` belongs to the cluster's configuration as this member
-knows it, and an `UnknownPeer` (etcd's "remote") does not."""
+knows it, and an `PeerOutsideMembership` (etcd's "remote") does not."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from kvorum.http2.server.http_messages import ResponseWriter
 from kvorum.member.peer.handshake import StreamKind
 from kvorum.member.peer.pipeline import Pipeline
 from kvorum.member.peer.prober import Prober
-from kvorum.member.peer.reverse_dial import DialerSelector, ReverseDialer, ReverseDialResponder
+from kvorum.member.peer.reverse_dial import (
+    DialDirectionSelector,
+    ReverseDialer,
+    ReverseDialResponder,
+)
 from kvorum.member.peer.snapshot_sender import SnapshotSender
 from kvorum.member.peer.stream_reader import StreamReader
 from kvorum.member.peer.stream_writer import StreamWriter
-from kvorum.member.peer.transport_context import VOTE_MSGS, PeerState, TransportContext
+from kvorum.member.peer.transport_context import VOTE_MSGS, RemotePeerContext, TransportContext
 from kvorum.member.raft.types import Message, MsgType
 
 
@@ -26,7 +30,7 @@ class Peer:
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.state = peer_state = PeerState(ctx, member, urls)
+        self.state = peer_state = RemotePeerContext(ctx, member, urls)
         ctx.lg.info("starting remote peer", remote_peer_id=peer_state.id_hex)
         self._pipeline = Pipeline(ctx, peer_state)
         self._msgapp_writer = StreamWriter(ctx, peer_state, StreamKind.MSGAPP)
@@ -34,7 +38,7 @@ class Peer:
         self.reverse_dialer = ReverseDialer(
             self._can_request_reverse_dial, self._request_reverse_dial
         )
-        self._dialer = dialer = DialerSelector(ctx.http.dialer, self.reverse_dialer)
+        self._dialer = dialer = DialDirectionSelector(ctx.http.dialer, self.reverse_dialer)
         self._snapshot_sender = SnapshotSender(ctx, peer_state, dialer)
         self._reverse_responder = ReverseDialResponder(ctx, peer_state)
         peer_state.on_unreachable = self._reverse_responder.schedule_connect
@@ -140,7 +144,7 @@ class Peer:
         _log_dropped_message(self._ctx, self.state, message, remote_peer_name=channel)
 
 
-class UnknownPeer:
+class PeerOutsideMembership:
     """A member that has sent messages but is not in the configuration. It only receives responses.
 
     A member that lacks the latest log entries does not know yet which member joined last. It may
@@ -150,7 +154,7 @@ class UnknownPeer:
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.state = PeerState(ctx, member, urls)
+        self.state = RemotePeerContext(ctx, member, urls)
         self._pipeline = Pipeline(ctx, self.state)
 
     def enqueue(self, message: Message) -> None:
@@ -167,7 +171,7 @@ class UnknownPeer:
 
 
 def _log_dropped_message(
-    ctx: TransportContext, peer_state: PeerState, message: Message, **fields: str
+    ctx: TransportContext, peer_state: RemotePeerContext, message: Message, **fields: str
 ) -> None:
     ctx.lg.warn(
         "dropped internal Raft message since sending buffer is full",

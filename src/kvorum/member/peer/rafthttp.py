@@ -10,13 +10,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvorum.common.log import Logger, get_logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import MemberID
 from kvorum.member.peer.handshake import LocalIdentity
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.peers import Peer, UnknownPeer
+from kvorum.member.peer.peers import Peer, PeerOutsideMembership
 from kvorum.member.peer.transport_context import TransportContext, TransportTiming
-from kvorum.member.peer.transport_interface import TransportHost
+from kvorum.member.peer.transport_interface import TransportMemberCallbacks
 from kvorum.member.raft.types import NONE, Message, MsgType
 
 MAX_REMOTES: Final = 64
@@ -34,13 +34,13 @@ class RaftHttpTransport:
 
     def __init__(
         self,
-        host: TransportHost,
+        host: TransportMemberCallbacks,
         *,
         local_id: MemberID,
         cluster_id: int,
         urls: Iterable[str],
         http: HttpClient,
-        telemetry: MemberMetrics,
+        telemetry: MemberMetricGroups,
         timing: TransportTiming | None = None,
         logger: Logger | None = None,
     ) -> None:
@@ -58,7 +58,7 @@ class RaftHttpTransport:
         )
         self._lg = self.ctx.lg.bind(local_member_id=self.ctx.local_id_hex)
         self.peers: dict[MemberID, Peer] = {}
-        self.remotes: dict[MemberID, UnknownPeer] = {}
+        self.remotes: dict[MemberID, PeerOutsideMembership] = {}
         """Members outside the configuration, none of which is in ``peers``. This member itself is
         in neither."""
         self.closed = False
@@ -148,7 +148,7 @@ class RaftHttpTransport:
         if self.closed or exists:
             return
         urls = list(urls)
-        remote = UnknownPeer(self.ctx, member, urls)
+        remote = PeerOutsideMembership(self.ctx, member, urls)
         if len(self.remotes) >= MAX_REMOTES:
             self._remove_remote(next(iter(self.remotes)))
         self.remotes[member] = remote

@@ -22,7 +22,7 @@ from typing import Final, TypeVar, cast
 from kvorum.http2.server.http_messages import RequestBodyStream, ResponseWriter
 from kvorum.member.peer.http_connection import MAX_HEADER_BYTES, encode_request_headers
 from kvorum.member.peer.http_errors import HttpClientError
-from kvorum.member.peer.transport_context import PeerState, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
 from kvorum.net.dialer import Dialer
 from kvorum.net.urls import URL
 
@@ -69,7 +69,7 @@ class ReverseDialer(Dialer):
                 waiter.result()[1].abort()  # the connection arrived just as the caller gave up
             raise
         protocol = protocol_factory()
-        _ReverseTransport(source, writer, protocol)
+        _ReverseDialSocketTransport(source, writer, protocol)
         return protocol
 
     @property
@@ -90,7 +90,7 @@ class ReverseDialer(Dialer):
         writer.abort()
 
 
-class DialerSelector:
+class DialDirectionSelector:
     """Decides which side opens the next connection for requests to a peer: this member, unless its
     last attempt failed and the peer can connect instead."""
 
@@ -116,7 +116,7 @@ class DialerSelector:
         self._direct_failed = False
 
 
-class _ReverseTransport(asyncio.Transport):
+class _ReverseDialSocketTransport(asyncio.Transport):
     """The transport of a connection that this member's own server has accepted, for use by a client
     protocol. It supports only the methods that `HttpConnection` uses."""
 
@@ -177,7 +177,7 @@ class ReverseDialResponder:
     """Connects to a peer that cannot connect to this member, one connection at a time.
     ``ctx.serve_connection`` then serves the connection."""
 
-    def __init__(self, ctx: TransportContext, peer_state: PeerState) -> None:
+    def __init__(self, ctx: TransportContext, peer_state: RemotePeerContext) -> None:
         self._ctx = ctx
         self._peer_state = peer_state
         self._task: asyncio.Task[None] | None = None
@@ -212,7 +212,7 @@ class ReverseDialResponder:
         request = encode_request_headers(
             "GET", url, f"{REVERSE_PATH}{ctx.local_id_hex}", headers.items(), 0
         )
-        upgrade = _UpgradeHandshake(ctx, request)
+        upgrade = _ReverseDialUpgradeHandshake(ctx, request)
         try:
             async with asyncio.timeout(ctx.timing.dial):
                 await ctx.http.dialer.connect(url, lambda: upgrade)
@@ -232,7 +232,7 @@ class ReverseDialResponder:
             )
 
 
-class _UpgradeHandshake(asyncio.Protocol):
+class _ReverseDialUpgradeHandshake(asyncio.Protocol):
     """Requests the upgrade. Once the peer has accepted it, this member's server takes over the
     connection, and ``upgraded`` is done."""
 

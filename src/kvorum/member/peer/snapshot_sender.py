@@ -19,11 +19,11 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
 from kvorum.member.peer import prober
 from kvorum.member.peer.handshake import DB_FORMAT_HEADER
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 from kvorum.member.peer.message_codec import encode_framed_message
 from kvorum.member.peer.post_response import check_post_response
-from kvorum.member.peer.reverse_dial import DialerSelector
-from kvorum.member.peer.transport_context import PeerState, TransportContext
+from kvorum.member.peer.reverse_dial import DialDirectionSelector
+from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
 from kvorum.member.peer.transport_interface import OutgoingSnapshot
 from kvorum.member.raft.types import Message, MsgType
 
@@ -98,7 +98,7 @@ class SnapshotSender:
     """Sends at most one snapshot at a time to its peer."""
 
     def __init__(
-        self, ctx: TransportContext, peer_state: PeerState, dialer: DialerSelector
+        self, ctx: TransportContext, peer_state: RemotePeerContext, dialer: DialDirectionSelector
     ) -> None:
         self._ctx = ctx
         self._peer_state = peer_state
@@ -111,7 +111,7 @@ class SnapshotSender:
 
     def send(self, message: Message) -> None:
         """Send a MsgSnap with the database from the host. The result is reported with
-        `TransportHost.report_snapshot`."""
+        `TransportMemberCallbacks.report_snapshot`."""
         assert message.type is MsgType.SNAP, message.type
         if self._task is not None and not self._task.done():
             self._report_failure("another snapshot is being sent")
@@ -195,7 +195,7 @@ class SnapshotSender:
 
     async def _post_snapshot(
         self, http: HttpClient, url: str, path: str, snapshot: OutgoingSnapshot
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         """Post the snapshot, and return the peer's response. Raises OSError, or TimeoutError if the
         peer stops reading."""
         ctx = self._ctx

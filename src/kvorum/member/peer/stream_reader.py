@@ -18,8 +18,8 @@ from kvorum.member.peer.handshake import (
 from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
 from kvorum.member.peer.message_codec import MessageDecoder
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
-from kvorum.member.peer.reverse_dial import DialerSelector
-from kvorum.member.peer.transport_context import PeerState, TransportContext
+from kvorum.member.peer.reverse_dial import DialDirectionSelector
+from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
 from kvorum.member.raft.errors import DecodeError
 
 _MAX_ERROR_BODY_BYTES: Final = 4096
@@ -41,7 +41,11 @@ class StreamReader:
     """Opens a stream, reads it until it ends, and opens it again, until `stop`."""
 
     def __init__(
-        self, ctx: TransportContext, peer_state: PeerState, kind: StreamKind, dialer: DialerSelector
+        self,
+        ctx: TransportContext,
+        peer_state: RemotePeerContext,
+        kind: StreamKind,
+        dialer: DialDirectionSelector,
     ) -> None:
         self._ctx = ctx
         self._dialer = dialer
@@ -192,7 +196,7 @@ class StreamReader:
 
 
 class _IncomingStream:
-    """The `ResponseReceiver` of one stream, an HTTP response that does not end.
+    """The `HttpResponseCallbacks` of one stream, an HTTP response that does not end.
 
     ``started`` is done when the headers of a stream have arrived, or the complete response if it is
     an error. ``ended`` receives the reason when the stream has ended, and so does ``started`` if it
@@ -202,7 +206,7 @@ class _IncomingStream:
     def __init__(
         self,
         ctx: TransportContext,
-        peer_state: PeerState,
+        peer_state: RemotePeerContext,
         conn: HttpConnection,
         decoder: FrameDecoder,
     ) -> None:

@@ -1,5 +1,5 @@
-"""State shared by the parts of a transport: `TransportContext` for all of them, `PeerState` for one
-peer."""
+"""State shared by the parts of a transport: `TransportContext` for all of them, `RemotePeerContext`
+for one peer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvorum.member.peer.msgapp_codec import EncodedEntriesCache
 from kvorum.member.peer.peer_status import PeerStatus
 from kvorum.member.peer.transport_interface import (
     RemovedMemberError,
-    TransportHost,
+    TransportMemberCallbacks,
     WrongRecipientError,
 )
 from kvorum.member.peer.url_picker import URLPicker
@@ -77,7 +77,7 @@ class TransportContext:
     iterations.
     """
 
-    host: TransportHost
+    host: TransportMemberCallbacks
     identity: LocalIdentity
     http: HttpClient
     metrics: PeerMetrics
@@ -129,7 +129,7 @@ class TransportContext:
         if tasks:
             await asyncio.wait(tasks)
 
-    def deliver_messages(self, peer_state: PeerState, messages: Iterable[Message]) -> None:
+    def deliver_messages(self, peer_state: RemotePeerContext, messages: Iterable[Message]) -> None:
         """Pass the messages from a peer's stream to the host, except `IGNORED_STREAM_MSGS`."""
         for message in messages:
             if message.type in IGNORED_STREAM_MSGS:
@@ -168,7 +168,7 @@ class TransportContext:
             self.host.report_unreachable(member)
 
 
-class PeerState:
+class RemotePeerContext:
     """The state of another member: its URLs, whether it can be reached, and its metrics."""
 
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:

@@ -1,7 +1,7 @@
 """The contract between a member and the transport for its raft messages.
 
-The member calls `Transport`, and the transport calls `TransportHost`, both only on the event loop.
-`rafthttp` has the transport of real clusters. Simulations and tests have their own.
+The member calls `Transport`, and the transport calls `TransportMemberCallbacks`, both only on the
+event loop. `rafthttp` has the transport of real clusters. Simulations and tests have their own.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from kvorum.common.types import MemberID
-from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.raft.types import Message
 
 
@@ -37,7 +37,7 @@ class Transport(Protocol):
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send messages to other members. Messages to unknown members are dropped. A MsgSnap is
-        sent with the database from `TransportHost.open_snapshot`."""
+        sent with the database from `TransportMemberCallbacks.open_snapshot`."""
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Start to exchange messages with a member. If it is already a peer, it keeps its URLs."""
@@ -56,7 +56,7 @@ class Transport(Protocol):
         """Stop exchanging messages with all members. Queued messages are dropped."""
 
 
-class TransportHost(Protocol):
+class TransportMemberCallbacks(Protocol):
     """The member, as seen by its transport."""
 
     def receive(self, message: Message) -> None:
@@ -98,7 +98,7 @@ class TransportHost(Protocol):
         Without it, the receiver has to read the whole database. Open it before the database: the
         index may lack some of the latest keys, but must not be ahead of the database."""
 
-    def history_id(self) -> HistoryID:
+    def history_id(self) -> ClusterLineageID:
         """Return the member's history ID, as far as it is known. Senders with a conflicting history
         are rejected."""
 
@@ -130,5 +130,5 @@ class WrongRecipientError(Exception):
     """Raised when a message is addressed to another member."""
 
 
-TransportFactory = Callable[[TransportHost], Transport]
+TransportFactory = Callable[[TransportMemberCallbacks], Transport]
 """Creates the transport of a member."""

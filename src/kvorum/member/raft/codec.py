@@ -71,7 +71,7 @@ _MAX_CACHED_ENTRY_HEADERS: Final = 64
 _MAX_CACHED_MESSAGE_PARTS: Final = 256
 
 
-class _EntryHeaderCache(dict[tuple[int, int, int], tuple[bytes, bytes]]):
+class _EncodedEntryHeaderCache(dict[tuple[int, int, int], tuple[bytes, bytes]]):
     """The bytes that consecutive entries have in common, by (type, term, index >> 14).
 
     Each value contains the bytes before and after the two bytes with the lower index bits. Only a
@@ -87,7 +87,7 @@ class _EntryHeaderCache(dict[tuple[int, int, int], tuple[bytes, bytes]]):
         return value
 
 
-_entry_headers: Final = _EntryHeaderCache()
+_entry_headers: Final = _EncodedEntryHeaderCache()
 
 
 def encode_entry(entry: Entry) -> bytes:
@@ -328,7 +328,7 @@ def _decode_conf_change_single(buf: bytes) -> ConfChangeSingle:
 # --- messages
 
 
-class _MessageHeaderCache(dict[tuple[int, int, int, int, int], bytes]):
+class _EncodedMessageHeaderCache(dict[tuple[int, int, int, int, int], bytes]):
     """The encoded first fields of messages, by (type, to, from, term, log_term).
 
     During normal operation, a cluster uses only about a dozen combinations.
@@ -341,7 +341,7 @@ class _MessageHeaderCache(dict[tuple[int, int, int, int, int], bytes]):
         return value
 
 
-_message_headers: Final = _MessageHeaderCache()
+_message_headers: Final = _EncodedMessageHeaderCache()
 
 
 def encode_message(m: Message) -> bytes:
@@ -375,7 +375,7 @@ _TYPE_TAG: Final = 0x08
 _ENTRIES_TAG: Final = 0x3A
 
 
-class _MemberIDCache(dict[bytes, tuple[int, int]]):
+class _DecodedMemberIDCache(dict[bytes, tuple[int, int]]):
     """Decoded member IDs with the length of their varint, by the next ten bytes of the message.
 
     IDs are random, so their varints take nine or ten bytes. Decoding them would take as long as the
@@ -389,7 +389,7 @@ class _MemberIDCache(dict[bytes, tuple[int, int]]):
         return value
 
 
-_member_ids: Final = _MemberIDCache()
+_member_ids: Final = _DecodedMemberIDCache()
 
 
 def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Message:

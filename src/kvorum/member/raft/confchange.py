@@ -49,7 +49,7 @@ def enter_joint(
 
     For example, replacing voter 3 with 4 turns ``(1 2 3)`` into ``(1 2 4)&&(1 2 3)``.
     """
-    builder = _ConfigBuilder(tracker, last_index)
+    builder = _MembershipConfigBuilder(tracker, last_index)
     if builder.outgoing:
         raise ConfChangeError("config is already joint")
     if not builder.voters:
@@ -64,7 +64,7 @@ def enter_joint(
 def leave_joint(tracker: ProgressTracker) -> ChangedConfig:
     """Let the incoming voters decide alone, and turn the members of ``learners_next`` into
     learners."""
-    builder = _ConfigBuilder(
+    builder = _MembershipConfigBuilder(
         tracker, NO_INDEX
     )  # no member is added, so the last index is not needed
     if not builder.outgoing:
@@ -86,7 +86,7 @@ def apply_simple_change(
 ) -> ChangedConfig:
     """Apply ``changes`` without a joint configuration: at most one voter, and any number of
     learners."""
-    builder = _ConfigBuilder(tracker, last_index)
+    builder = _MembershipConfigBuilder(tracker, last_index)
     if builder.outgoing:
         raise ConfChangeError("can't apply simple config change in joint config")
     builder.apply_changes(changes)
@@ -132,7 +132,7 @@ def _build_single_changes(
     return [ConfChangeSingle(type, member) for member in members]
 
 
-class _ConfigBuilder:
+class _MembershipConfigBuilder:
     """A configuration that is being changed, with copies of everything that the change can
     modify."""
 

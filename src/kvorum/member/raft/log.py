@@ -268,7 +268,7 @@ class RaftLog:
             self._logger.debug(f"entry at index {index} matched unstable snapshot; ignoring")
         elif not 0 <= position < len(self.unstable):
             # This is normal, because several writes can cover the same entry (see
-            # ``PendingWrite``).
+            # ``PendingStorageWrite``).
             self._logger.debug(f"entry at index {index} missing from unstable log; ignoring")
         elif (term := self.unstable[position].term) != last.term:
             self._logger.info(

@@ -25,10 +25,10 @@ from collections import deque
 
 from kvorum.common.types import Index
 from kvorum.member.raft.errors import InvariantViolationError
-from kvorum.member.raft.types import NO_INDEX, NO_LIMIT, LabeledEnum
+from kvorum.member.raft.types import NO_INDEX, NO_LIMIT, EtcdLogNameEnum
 
 
-class ProgressState(LabeledEnum):
+class ProgressState(EtcdLogNameEnum):
     """How a leader sends to a member. The module's docstring explains the three states."""
 
     PROBE = 0

@@ -30,7 +30,7 @@ from kvorum.member.raft.types import (
 )
 
 
-class PendingWrite:
+class PendingStorageWrite:
     """What the server must make durable next: ``snapshot``, then ``entries`` and ``hard_state``."""
 
     def __init__(
@@ -165,7 +165,7 @@ class RawNode:
         reads, self.raft.read_states = self.raft.read_states, []
         return reads
 
-    def take_unstable(self) -> PendingWrite | None:
+    def take_unstable(self) -> PendingStorageWrite | None:
         """Return the next write, or None if there is nothing to write and no message is waiting."""
         r = self.raft
         log = r.log
@@ -173,7 +173,7 @@ class RawNode:
         if not (entries or r.msgs_after_append or current != previous):
             return None
         self._last_taken += 1
-        write = PendingWrite(self._last_taken, r.term, entries, r.msgs_after_append)
+        write = PendingStorageWrite(self._last_taken, r.term, entries, r.msgs_after_append)
         r.msgs_after_append = []
         write.snapshot, log.unwritten_snapshot = log.unwritten_snapshot, None
         if entries and write.snapshot is not None:
@@ -186,7 +186,7 @@ class RawNode:
             write.last_entry_id = EntryID(log.unstable[-1].term, log.unstable[-1].index)
         return write
 
-    def on_persisted(self, write: PendingWrite) -> list[Message]:
+    def on_persisted(self, write: PendingStorageWrite) -> list[Message]:
         """Report that ``write`` and all earlier writes are durable and in the storage. This may
         commit entries or win an election. Returns the messages that can now be sent to peers.
 

@@ -27,7 +27,7 @@ NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
 
 
-class LabeledEnum(IntEnum):
+class EtcdLogNameEnum(IntEnum):
     """An enumeration whose values print as in etcd's logs, such as ``MsgVoteResp``.
 
     The values are the numbers used in the wire format.
@@ -57,7 +57,7 @@ _LABEL_PREFIXES: Final = {
 }
 
 
-class EntryType(LabeledEnum):
+class EntryType(EtcdLogNameEnum):
     """The kind of data in an entry."""
 
     NORMAL = 0
@@ -65,7 +65,7 @@ class EntryType(LabeledEnum):
     CONF_CHANGE_V2 = 2
 
 
-class MsgType(LabeledEnum):
+class MsgType(EtcdLogNameEnum):
     """The type of a message: what it requests, or which request it responds to.
 
     Those in ``LOCAL_MSGS`` only reserve their numbers.
@@ -125,7 +125,7 @@ RESPONSE_MSGS: Final = frozenset(
 """Responses, which ``RawNode.step`` rejects from members that are not in the configuration."""
 
 
-class StateType(LabeledEnum):
+class StateType(EtcdLogNameEnum):
     """A member's role (section 5.1 of the Raft paper; pre-candidates: section 9.6 of the
     thesis)."""
 
@@ -135,7 +135,7 @@ class StateType(LabeledEnum):
     PRE_CANDIDATE = 3
 
 
-class ConfChangeType(LabeledEnum):
+class ConfChangeType(EtcdLogNameEnum):
     """What a configuration change does to one member. UPDATE_NODE changes only its addresses, which
     the server stores; raft does not know them."""
 
@@ -145,7 +145,7 @@ class ConfChangeType(LabeledEnum):
     ADD_LEARNER_NODE = 3
 
 
-class ConfChangeTransition(LabeledEnum):
+class ConfChangeTransition(EtcdLogNameEnum):
     """Whether a configuration change uses a joint configuration (thesis, section 4.3).
 
     AUTO uses one only if there are several changes. After AUTO and JOINT_IMPLICIT, the leader

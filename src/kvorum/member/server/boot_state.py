@@ -62,7 +62,7 @@ class BootState:
     removed_by_log: frozenset[MemberID] = frozenset()
 
 
-class BootstrappedCluster(NamedTuple):
+class BootstrapMembership(NamedTuple):
     """The ids of a member without a log, and the members of its cluster.
 
     In a new cluster, ``initial_members`` contains all members, including this one, sorted by id. In

@@ -16,12 +16,12 @@ from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
-from kvorum.member.server.authn.token_provider import TokenProviderConfig
-from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
+from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
 from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
-from kvorum.member.server.cluster.timeout_cause import TimeoutClassifier
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.cluster.timeout_cause import ProposalTimeoutClassifier
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
 from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import Caller, Proposer
@@ -34,7 +34,7 @@ from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
 from kvorum.member.server.maintenance.autocompact import AutoCompactor
 from kvorum.member.server.maintenance.compaction import CompactionRunner
-from kvorum.member.server.maintenance.index_flush import IndexFlushScheduler
+from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
 from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
 from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
 from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorder
@@ -43,13 +43,13 @@ from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
 from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
-from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
 
 
-class StateComponents(NamedTuple):
+class ReplicatedStateComponents(NamedTuple):
     """The replicated state, which committed entries change, and the components that present it to
     clients: response headers, watches, and chunked reads."""
 
@@ -58,7 +58,7 @@ class StateComponents(NamedTuple):
     lessor: Lessor
     store: Store
     auth: AuthStore
-    token_config: TokenProviderConfig
+    token_config: ReloadingTokenProvider
     permissions: PermissionChecker
     alarms: AlarmStore
     quota: BackendQuota
@@ -66,7 +66,7 @@ class StateComponents(NamedTuple):
     hub: WatchHub
     chunked_reads: ChunkedReadScheduler
     record_repairer: RecordRepairer
-    digest: TableDigest
+    digest: BackendTableDigestTracker
 
     def reply(self, caller: Caller, response: Message | bytes) -> None:
         """Reply to a caller, with the current revision in the response header."""
@@ -86,14 +86,14 @@ class ConsensusComponents(NamedTuple):
 
 class PeerComponents(NamedTuple):
     """The components that exchange Raft messages and snapshots with other members.
-    `ClusterCoordinator` handles all other requests between members."""
+    `ClusterComponentCoordinator` handles all other requests between members."""
 
     list: TransportPeerUpdater
     heartbeats: LateHeartbeatDetector
-    timeout_classifier: TimeoutClassifier
+    timeout_classifier: ProposalTimeoutClassifier
     snapshot_source: OutgoingSnapshotSource
     installer: SnapshotInstaller
-    host: ServerTransportHost
+    host: ServerTransportCallbacks
     exit_reports: PeerExitReportStore
 
 
@@ -106,7 +106,7 @@ class MaintenanceComponents(NamedTuple):
     slow_steps: SlowStepTracker
     no_space: NoSpaceAlarm
     compactions: CompactionRunner
-    index_flush: IndexFlushScheduler
+    index_flush: KeyIndexFlushScheduler
     lease_expiry: ExpiredLeaseRevoker
     snapshots: RaftSnapshotManager
     publisher: MemberAttributePublisher
@@ -123,10 +123,10 @@ class AuthComponents(NamedTuple):
 class ServerComponents(NamedTuple):
     """All groups of components, in the order in which they are created."""
 
-    state: StateComponents
+    state: ReplicatedStateComponents
     consensus: ConsensusComponents
     peers: PeerComponents
     maintenance: MaintenanceComponents
-    coordinator: ClusterCoordinator
+    coordinator: ClusterComponentCoordinator
     authn: AuthComponents
     repair: RepairService

@@ -40,7 +40,7 @@ class UnusableDatabaseError(BadDataDirectoryError):
     """Raised at startup when the database is missing, empty, outdated or corrupt."""
 
 
-class DatabaseIndexMismatchError(UnusableDatabaseError):
+class KeyIndexMismatchError(UnusableDatabaseError):
     """Raised for a database that passes its own checks, but contradicts its index, or was written
     with one that was wrong."""
 
@@ -49,7 +49,7 @@ class DivergedDatabaseError(CorruptDatabaseError):
     """Raised when a running member finds that its data differs from that of the majority."""
 
 
-class IncompleteLogError(CorruptDatabaseError):
+class RebuildLogIncompleteError(CorruptDatabaseError):
     """Raised when a database that is being rebuilt turns out to lack data that predates the log."""
 
 

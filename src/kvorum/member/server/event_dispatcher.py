@@ -1,8 +1,8 @@
 """Dispatches events from one server component to the others.
 
-Components do not reference each other. They report events to `EventDispatcher`, and this module
-alone decides which components are notified of a new leader, a backend commit, a database received
-from the leader, or a failure. Applied entries are different: they have subscribers
+Components do not reference each other. They report events to `ServerEventDispatcher`, and this
+module alone decides which components are notified of a new leader, a backend commit, a database
+received from the leader, or a failure. Applied entries are different: they have subscribers
 (`AppliedBatchFeed`).
 """
 
@@ -48,7 +48,7 @@ lg = get_logger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class EventDispatcher:
+class ServerEventDispatcher:
     """Receives events from all components, and decides how to react to each.
 
     It is created first, because the components use its methods as callbacks. No event may be
@@ -135,8 +135,8 @@ class EventDispatcher:
         if leader != self._last_leader:
             self._record_leader(leader, is_leader)
         # The lessor becomes primary some time after the member becomes leader
-        # (`LeaseClockStarter`), but it must stop immediately: a new leader may already be renewing
-        # the same leases.
+        # (`LeaseExpiryClockStarter`), but it must stop immediately: a new leader may already be
+        # renewing the same leases.
         if not is_leader and self._state.lessor.primary:
             self._call_and_report_errors(self._state.lessor.demote)
         if leader:

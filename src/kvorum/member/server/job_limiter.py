@@ -11,7 +11,7 @@ from kvorum.common import errors
 from kvorum.common.fair_queue import FairQueue
 
 
-class JobLimiter:
+class FairConcurrencyLimiter:
     """Runs at most ``max_running`` jobs at a time. The others are queued, and clients are served
     round robin, no matter how many jobs each of them has.
 

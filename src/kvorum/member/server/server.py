@@ -12,7 +12,7 @@ from random import Random
 from typing import Final
 
 from kvorum.common import errors
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
@@ -31,10 +31,10 @@ from kvorum.member.server.authn.token_provider import (
 from kvorum.member.server.boot_state import BootState
 from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
 from kvorum.member.server.cluster.peer_request_guard import require_peer_host_and_cluster_id
-from kvorum.member.server.cluster.peer_routes import PeerRoutes
+from kvorum.member.server.cluster.peer_routes import PeerHttpHandlers
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.maintenance.lease_expiry import (
     EXPIRY_INTERVAL_SECONDS,
 )
@@ -66,7 +66,7 @@ class Server:
     def __init__(
         self,
         config: ServerConfig,
-        telemetry: MemberMetrics,
+        telemetry: MemberMetricGroups,
         boot_state: BootState,
         *,
         make_transport: TransportFactory,
@@ -96,7 +96,7 @@ class Server:
         self.budget = MemoryBudget(config.memory_budget)
         """The memory that all listeners share."""
         bind_memory_budget_metrics(telemetry.memory, self.budget)
-        self.events = EventDispatcher(
+        self.events = ServerEventDispatcher(
             self.tasks,
             self.failure,
             telemetry.disk,
@@ -289,7 +289,7 @@ class Server:
     def get_peer_routes(self) -> dict[str, HttpHandler]:
         """Return the handlers for the non-Raft HTTP requests from other members, by path."""
         coordinator = self.coordinator
-        etcd_routes = PeerRoutes(
+        etcd_routes = PeerHttpHandlers(
             cluster=self.state.cluster,
             store=self.state.store,
             members=coordinator.members,

@@ -2,7 +2,7 @@
 
 Each function creates one group of components and receives the groups created before it, so no
 component can be used before it exists. Components that must call later ones receive methods of
-`EventDispatcher`. That object is created first, and connected to the components last.
+`ServerEventDispatcher`. That object is created first, and connected to the components last.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.config import ServerConfig, parse_compaction_retention
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
@@ -31,15 +31,15 @@ from kvorum.member.raft.config import Config as RaftConfig
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.auth_applier import AuthApplier
-from kvorum.member.server.apply.responder import Responder
+from kvorum.member.server.apply.responder import AppliedRequestResponder
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.password_hashing import PasswordHasher, hash_password
-from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.boot_state import BootState
 from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
-from kvorum.member.server.cluster.coordinator import ClusterCoordinator
+from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
 from kvorum.member.server.cluster.downgrade import DowngradeManager
 from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
@@ -50,16 +50,16 @@ from kvorum.member.server.cluster.lease_forward import LeaseForwarder
 from kvorum.member.server.cluster.membership_changes import MembershipManager
 from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient
-from kvorum.member.server.cluster.timeout_cause import TimeoutClassifier
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.cluster.timeout_cause import ProposalTimeoutClassifier
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
 from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
 from kvorum.member.server.components import (
     AuthComponents,
     ConsensusComponents,
     MaintenanceComponents,
     PeerComponents,
+    ReplicatedStateComponents,
     ServerComponents,
-    StateComponents,
 )
 from kvorum.member.server.consensus.apply_wait import ApplyWaiter
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
@@ -69,7 +69,7 @@ from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
 from kvorum.member.server.disk.disk_thread import DiskThread
 from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
 from kvorum.member.server.kv.latency_metrics import WriteLatencyRecorder
 from kvorum.member.server.kv.permissions import PermissionChecker
@@ -78,8 +78,11 @@ from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
 from kvorum.member.server.maintenance.autocompact import AutoCompactor, make_compaction_policy
 from kvorum.member.server.maintenance.compaction import CompactionRunner
-from kvorum.member.server.maintenance.index_flush import IndexFlushScheduler
-from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker, LeaseClockStarter
+from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
+from kvorum.member.server.maintenance.lease_expiry import (
+    ExpiredLeaseRevoker,
+    LeaseExpiryClockStarter,
+)
 from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
 from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorder
 from kvorum.member.server.observability.slow_requests import SlowRequestLogger
@@ -95,7 +98,7 @@ from kvorum.member.server.repair.startup_check import (
     remove_unclean_shutdown_marker,
     wrap_corruption_errors,
 )
-from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
 from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
@@ -120,7 +123,7 @@ lg = get_logger()
 
 class ServerDependencies(NamedTuple):
     """The inputs for every group of components: the server's external dependencies, and its
-    `EventDispatcher`. Simulations and tests substitute their own clocks and networks.
+    `ServerEventDispatcher`. Simulations and tests substitute their own clocks and networks.
 
     ``on_ready`` is called once the cluster knows this member's name and client URLs.
     ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
@@ -128,10 +131,10 @@ class ServerDependencies(NamedTuple):
     """
 
     config: ServerConfig
-    telemetry: MemberMetrics
+    telemetry: MemberMetricGroups
     loop: asyncio.AbstractEventLoop
     boot_state: BootState
-    events: EventDispatcher
+    events: ServerEventDispatcher
     on_ready: Callable[[], None]
     make_transport: TransportFactory
     http: HttpClient
@@ -175,7 +178,7 @@ def close_files_on_error(boot_state: BootState, writer: WALWriter) -> Iterator[N
 
 def make_member_state(
     deps: ServerDependencies, wake_watches: Callable[[], None]
-) -> StateComponents:
+) -> ReplicatedStateComponents:
     """Read the replicated state from the backend into memory. Raises `UnusableDatabaseError`."""
     config, backend, cluster = deps.config, deps.boot_state.backend, deps.boot_state.cluster
     lessor = Lessor(
@@ -188,7 +191,7 @@ def make_member_state(
     )
     store, alarms = Store(backend, lessor), AlarmStore(backend)
     with wrap_corruption_errors(backend):
-        digest = TableDigest(backend)
+        digest = BackendTableDigestTracker(backend)
         # Leases before keys: the store attaches each key to its lease as it reads it.
         lessor.restore(value for _, value in backend.range("lease", b"", None))
         store.restore()
@@ -209,13 +212,13 @@ def make_member_state(
     repairer = RecordRepairer(store, cluster, PeerClient(deps.http, cluster.id))
     chunked_reads = ChunkedReadScheduler(store, header, deps.loop)
     chunked_reads.call_when_repaired = repairer.call_when_repaired
-    return StateComponents(
+    return ReplicatedStateComponents(
         backend=backend,
         cluster=cluster,
         lessor=lessor,
         store=store,
         auth=auth,
-        token_config=TokenProviderConfig(config, deps.loop.time),
+        token_config=ReloadingTokenProvider(config, deps.loop.time),
         permissions=PermissionChecker(auth, lessor),
         alarms=alarms,
         quota=BackendQuota(backend, config.quota_backend_bytes),
@@ -237,7 +240,7 @@ def make_member_state(
 
 
 def make_consensus_components(
-    deps: ServerDependencies, state: StateComponents, writer: WALWriter
+    deps: ServerDependencies, state: ReplicatedStateComponents, writer: WALWriter
 ) -> ConsensusComponents:
     """Create the components that propose, replicate and apply writes, and those that serve
     linearizable reads. `RaftNode`, which drives the Raft state machine, needs both, so it is
@@ -283,7 +286,7 @@ def make_consensus_components(
         reads=reads,
         observer=deps.events,
         # `make_peer_components` replaces this with the real transport. That transport calls a
-        # `ServerTransportHost`, which needs this object.
+        # `ServerTransportCallbacks`, which needs this object.
         transport=NullTransport(),
         loop=loop,
     )
@@ -309,15 +312,15 @@ def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
 
 
 def make_peer_components(
-    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
 ) -> PeerComponents:
     """Create the components that exchange messages and snapshots with the other members, and give
     Raft its transport."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     events = deps.events
     source = OutgoingSnapshotSource(cluster, state.backend, loop)
-    # A received snapshot passes through the transport, `ServerTransportHost`, this installer, and
-    # finally `EventDispatcher`, which makes all components reload their state.
+    # A received snapshot passes through the transport, `ServerTransportCallbacks`, this installer,
+    # and finally `ServerEventDispatcher`, which makes all components reload their state.
     installer = SnapshotInstaller(
         files=deps.boot_state.snapshots,
         backend=state.backend,
@@ -327,7 +330,7 @@ def make_peer_components(
         on_fatal_error=events.on_fatal_error,
         in_progress=deps.telemetry.server.snapshot_applying,
     )
-    host = ServerTransportHost(
+    host = ServerTransportCallbacks(
         cluster=cluster,
         raft=raft,
         installer=installer,
@@ -339,7 +342,7 @@ def make_peer_components(
     return PeerComponents(
         list=TransportPeerUpdater(cluster, raft.transport),
         heartbeats=LateHeartbeatDetector(config.tick_seconds, loop.time, late_heartbeats),
-        timeout_classifier=TimeoutClassifier(raft, cluster, config.election_timeout / 1000),
+        timeout_classifier=ProposalTimeoutClassifier(raft, cluster, config.election_timeout / 1000),
         snapshot_source=source,
         installer=installer,
         host=host,
@@ -349,7 +352,7 @@ def make_peer_components(
 
 def make_maintenance_components(
     deps: ServerDependencies,
-    state: StateComponents,
+    state: ReplicatedStateComponents,
     consensus: ConsensusComponents,
     peers: PeerComponents,
 ) -> MaintenanceComponents:
@@ -391,7 +394,7 @@ def make_maintenance_components(
             on_fatal_error=events.on_fatal_error,
             metrics=telemetry.mvcc,
         ),
-        index_flush=IndexFlushScheduler(
+        index_flush=KeyIndexFlushScheduler(
             state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
         ),
         lease_expiry=expiry,
@@ -425,7 +428,7 @@ def make_maintenance_components(
 
 def _make_auto_compactor(
     config: ServerConfig,
-    state: StateComponents,
+    state: ReplicatedStateComponents,
     consensus: ConsensusComponents,
     clock: Callable[[], float],
 ) -> AutoCompactor | None:
@@ -440,10 +443,10 @@ def _make_auto_compactor(
 
 def make_cluster_coordinator(
     deps: ServerDependencies,
-    state: StateComponents,
+    state: ReplicatedStateComponents,
     consensus: ConsensusComponents,
     maintenance: MaintenanceComponents,
-) -> ClusterCoordinator:
+) -> ClusterComponentCoordinator:
     """Create the components that handle HTTP requests between members: membership changes, lease
     renewals and versions."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
@@ -456,7 +459,7 @@ def make_cluster_coordinator(
     apply_waiter = ApplyWaiter(raft, consensus.applier, deps.events.feed)
     forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
     versions = MemberVersionFetcher(cluster, deps.http, config.request_timeout)
-    return ClusterCoordinator(
+    return ClusterComponentCoordinator(
         config,
         cluster,
         raft,
@@ -505,18 +508,19 @@ def subscribe_to_applied_batches(
 ) -> None:
     """Subscribe every component that reacts to applied batches.
 
-    The order matters. `Responder` comes first, so that a client receives the response to its write
-    before watchers see the change. `Responder` also pins the revisions that large responses have
-    yet to read, and `CompactionRunner`, which comes later, must not delete these.
+    The order matters. `AppliedRequestResponder` comes first, so that a client receives the response
+    to its write before watchers see the change. `AppliedRequestResponder` also pins the revisions
+    that large responses have yet to read, and `CompactionRunner`, which comes later, must not
+    delete these.
     """
     state, consensus, maintenance = components.state, components.consensus, components.maintenance
     raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed
     latency = WriteLatencyRecorder(deps.telemetry.server, clock)
-    # `Responder` counts a request when it responds to it. It never responds to a request that has
-    # timed out, even if that request is applied later.
+    # `AppliedRequestResponder` counts a request when it responds to it. It never responds to a
+    # request that has timed out, even if that request is applied later.
     consensus.proposer.on_request_failed = latency.record_failure
     feed.subscribe(
-        Responder(
+        AppliedRequestResponder(
             consensus.proposer,
             state.header,
             latency=latency,
@@ -534,7 +538,7 @@ def subscribe_to_applied_batches(
         reporter,
     )
     feed.subscribe_to_non_kv_changes(
-        LeaseClockStarter(
+        LeaseExpiryClockStarter(
             state.lessor,
             lambda: raft.term if raft.is_leader else None,
             clock=clock,
@@ -550,7 +554,7 @@ def subscribe_to_applied_batches(
 
 
 def make_auth_components(
-    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
 ) -> AuthComponents:
     """Create the components that authenticate clients."""
     config, auth, token_config = deps.config, state.auth, state.token_config
@@ -610,7 +614,7 @@ def make_sidecar(
 
 
 def make_corruption_checker(
-    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
 ) -> CorruptionChecker:
     """Create the checker that verifies that all members have the same keys."""
     config, cluster = deps.config, state.cluster
@@ -631,10 +635,10 @@ def make_corruption_checker(
 
 def make_repair_service(
     deps: ServerDependencies,
-    state: StateComponents,
+    state: ReplicatedStateComponents,
     consensus: ConsensusComponents,
     *,
-    host: ServerTransportHost,
+    host: ServerTransportCallbacks,
     members: MembershipManager,
     corruption: CorruptionChecker,
 ) -> RepairService:

@@ -66,7 +66,7 @@ def meta_page_number(meta: MetaPage) -> int:
     return meta.transaction & 1
 
 
-class ItemColumns:
+class BoltLeafItemColumns:
     """Sorted items as columns.
 
     A leaf contains the items from ``start`` up to, but not including, ``stop``.
@@ -185,7 +185,7 @@ class PageAllocator:
     """
 
     validates_items = False
-    """Whether `BoltTreeBuilder` must check its items (`ItemColumns.validate`).
+    """Whether `BoltTreeBuilder` must check its items (`BoltLeafItemColumns.validate`).
 
     Counting does not need this.
     """
@@ -195,7 +195,7 @@ class PageAllocator:
         self.next_page = first_page
         self.root = 0
 
-    def add_leaf(self, batch: ItemColumns, start: int, stop: int, flags: int) -> int:
+    def add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int, flags: int) -> int:
         """Add a leaf with the items ``start`` to ``stop``, each with ``flags``.
 
         Return its page number.
@@ -242,7 +242,7 @@ class PageEncoder(PageAllocator):
         assert len(data) == expected, (len(data), expected)
         return data
 
-    def add_leaf(self, batch: ItemColumns, start: int, stop: int, flags: int) -> int:
+    def add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int, flags: int) -> int:
         length = batch.leaf_size(start, stop)
         return self._encode_page(
             LEAF_PAGE, stop - start, length, batch.encode_leaf_body(start, stop, flags)
@@ -281,7 +281,7 @@ class BoltTreeBuilder:
 
     def add_items(self, items: list[KeyValuePair]) -> None:
         """Add the next items. Raises ValueError if they are out of order or too long for bbolt."""
-        batch = ItemColumns(self._pending_items + items)
+        batch = BoltLeafItemColumns(self._pending_items + items)
         if self._pages.validates_items:
             batch.validate(self._last_key)
         start, count, capacity = 0, batch.count, self._max_page_bytes - PAGE_HEADER.size
@@ -296,7 +296,7 @@ class BoltTreeBuilder:
 
     def finish(self) -> int:
         """Add the remaining pages, and return the page number of the tree's root."""
-        batch = ItemColumns(self._pending_items)
+        batch = BoltLeafItemColumns(self._pending_items)
         count = batch.count
         # All items are in one leaf, which is also the root.
         if not self._branches:
@@ -318,7 +318,7 @@ class BoltTreeBuilder:
         This contains the page number of the bucket's own root. As in bbolt, a bucket of up to a
         quarter of a page is stored in the value itself and uses no page.
         """
-        batch = ItemColumns(self._pending_items)
+        batch = BoltLeafItemColumns(self._pending_items)
         count = batch.count
         if not self._branches and batch.leaf_size(0, count) <= self._pages.page_size // 4:
             header = PAGE_HEADER.pack(0, LEAF_PAGE, count, 0)
@@ -329,7 +329,7 @@ class BoltTreeBuilder:
             )
         return BUCKET_HEADER.pack(self.finish(), 0)
 
-    def _add_leaf(self, batch: ItemColumns, start: int, stop: int) -> None:
+    def _add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int) -> None:
         page = self._pages.add_leaf(batch, start, stop, self._flags)
         self._add_child(0, batch.keys[start], page)
 

@@ -10,7 +10,7 @@ from typing import BinaryIO, Final, NamedTuple
 from google_crc32c import extend
 
 from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError, UnexpectedEOFError
-from kvorum.member.wal.frame_layout_cache import INVALID_LENGTH, ReadFrameLayoutCache
+from kvorum.member.wal.frame_layout_cache import INVALID_LENGTH, DecodedFrameLengthCache
 from kvorum.member.wal.record import (
     FRAME_HEADER_SIZE,
     RecordType,
@@ -33,7 +33,7 @@ CRC records are not included, because they have no data, and set the chain's val
 continuing it.
 """
 
-_frame_layouts: Final = ReadFrameLayoutCache()
+_frame_layouts: Final = DecodedFrameLengthCache()
 
 
 class ReadableSegment(NamedTuple):

@@ -15,7 +15,7 @@ from google_crc32c import extend
 
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import EMPTY_HARD_STATE, Entry, HardState
-from kvorum.member.wal.frame_layout_cache import MIN_FIVE_BYTE_CRC, WriteFrameLayoutCache
+from kvorum.member.wal.frame_layout_cache import MIN_FIVE_BYTE_CRC, EntryFrameTemplateCache
 from kvorum.member.wal.record import RecordType, encode_crc_varint, encode_frame
 from kvorum.member.wal.segment_names import SegmentName
 from kvorum.member.wal.snapshot_record import SnapshotRecord
@@ -26,7 +26,7 @@ SEGMENT_SIZE: Final = 64_000_000
 The segment ends after the batch that reaches this size. This is also etcd's value. Each segment is
 preallocated at this size, so it occupies the disk space from the start.
 """
-_frame_layouts: Final = WriteFrameLayoutCache()
+_frame_layouts: Final = EntryFrameTemplateCache()
 
 
 class SegmentCut:

@@ -25,7 +25,7 @@ _CRC_END: Final = 3 + _CRC_SIZE
 """The end of a five-byte checksum in a record. It follows the type and the checksum's tag."""
 
 
-class WriteFrameLayout(NamedTuple):
+class EntryFrameTemplate(NamedTuple):
     """The bytes around an entry of a certain length.
 
     A frame consists of ``header``, checksum, ``data_header``, encoded entry and ``padding``. Its
@@ -38,7 +38,7 @@ class WriteFrameLayout(NamedTuple):
     size: int
 
 
-class ReadFrameLayout(NamedTuple):
+class DecodedFrameLength(NamedTuple):
     """What a length word says about the record after it.
 
     The record has ``length`` bytes, or ``padded_length`` including padding. If its checksum takes
@@ -53,10 +53,10 @@ class ReadFrameLayout(NamedTuple):
     data_header: bytes
 
 
-class WriteFrameLayoutCache(dict[int, WriteFrameLayout]):
-    """The `WriteFrameLayout` for each length of an encoded entry, in bytes."""
+class EntryFrameTemplateCache(dict[int, EntryFrameTemplate]):
+    """The `EntryFrameTemplate` for each length of an encoded entry, in bytes."""
 
-    def __missing__(self, length: int) -> WriteFrameLayout:
+    def __missing__(self, length: int) -> EntryFrameTemplate:
         # 08 02 is the type, 10 is the tag of the checksum, and 1a is the tag of the data.
         data_header = b"\x1a" + encode_varint(length)
         record_length = _CRC_END + len(data_header) + length
@@ -68,22 +68,22 @@ class WriteFrameLayoutCache(dict[int, WriteFrameLayout]):
         parts_size = len(header) + _CRC_SIZE + len(data_header) + length + len(padding)
         assert size == parts_size, (size, parts_size)
         assert size % 8 == 0, (size, length)
-        layout = WriteFrameLayout(header, data_header, padding, size)
+        layout = EntryFrameTemplate(header, data_header, padding, size)
         if len(self) >= MAX_CACHED_LAYOUTS:
             self.clear()
         self[length] = layout
         return layout
 
 
-class ReadFrameLayoutCache(dict[bytes, ReadFrameLayout]):
-    """The `ReadFrameLayout` for each length word."""
+class DecodedFrameLengthCache(dict[bytes, DecodedFrameLength]):
+    """The `DecodedFrameLength` for each length word."""
 
-    def __missing__(self, header: bytes) -> ReadFrameLayout:
+    def __missing__(self, header: bytes) -> DecodedFrameLength:
         length, padding = decode_length_word(int.from_bytes(header, "little"))
         # Frames end at multiples of 8. Any other length means that the word is corrupt.
         # `INVALID_LENGTH` is longer than any file.
         padded_length = length + padding if padding == -length % 8 else INVALID_LENGTH
-        layout = ReadFrameLayout(length, padded_length, *_locate_record_data(length))
+        layout = DecodedFrameLength(length, padded_length, *_locate_record_data(length))
         if len(self) >= MAX_CACHED_LAYOUTS:
             self.clear()
         self[header] = layout
@@ -91,7 +91,7 @@ class ReadFrameLayoutCache(dict[bytes, ReadFrameLayout]):
 
 
 def _locate_record_data(record_length: int) -> tuple[int, bytes]:
-    """Return ``data_start`` and ``data_header`` of the `ReadFrameLayout` for a record of this
+    """Return ``data_start`` and ``data_header`` of the `DecodedFrameLength` for a record of this
     length."""
     # The length of the data depends on how many bytes that length itself takes.
     for varint_size in range(1, 9):

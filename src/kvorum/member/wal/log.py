@@ -45,7 +45,7 @@ from kvorum.member.wal.fileutil import (
     zero_to_end,
 )
 from kvorum.member.wal.preallocator import Preallocator
-from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, RecordCollector
+from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, ReadResultBuilder
 from kvorum.member.wal.repair import repair_torn_tail
 from kvorum.member.wal.segment_names import SegmentName
 from kvorum.member.wal.snapshot_record import SnapshotRecord
@@ -208,7 +208,7 @@ class WAL:
             for segment in self._segments
         ]
         try:
-            collector = RecordCollector(sources, self._start_snapshot)
+            collector = ReadResultBuilder(sources, self._start_snapshot)
             collector.collect()
             result = collector.build_result()
         finally:

@@ -48,7 +48,7 @@ class ReadResult(NamedTuple):
     entries: list[Entry]
 
 
-class RecordCollector:
+class ReadResultBuilder:
     """Builds the `ReadResult` for the log after the snapshot ``start``, record by record."""
 
     def __init__(self, sources: list[ReadableSegment], start: SnapshotRecord) -> None:
@@ -185,7 +185,7 @@ def read_log(directory: Path, snapshot: SnapshotRecord = INITIAL_SNAPSHOT) -> Re
     """
     selected = segment_names.select_segments_after(directory, snapshot.index)
     with ExitStack() as stack:
-        collector = RecordCollector(_open_segments(directory, selected, stack), snapshot)
+        collector = ReadResultBuilder(_open_segments(directory, selected, stack), snapshot)
         try:
             collector.collect()
         except UnexpectedEOFError as error:

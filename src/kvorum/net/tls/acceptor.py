@@ -55,9 +55,9 @@ class TlsAcceptor:
         self._log = RejectedConnectionLogger(endpoint)
         self._loop = asyncio.get_running_loop()
         # Handshakes that wait for their clients, longest wait first.
-        self._waiting: dict[PendingConnection, None] = {}
+        self._waiting: dict[PendingHandshakeConnection, None] = {}
         # Clients that have started their handshake, and wait for this server.
-        self._ready: deque[PendingConnection] = deque()
+        self._ready: deque[PendingHandshakeConnection] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def wrap_protocol_factory(
@@ -71,7 +71,7 @@ class TlsAcceptor:
         accepted, a connection continues with a protocol created by ``protocol_factory``. With
         ``allow_plaintext``, clients without TLS are accepted, too, because etcd can serve http and
         https on one port."""
-        return lambda: PendingConnection(
+        return lambda: PendingHandshakeConnection(
             self, protocol_factory, can_accept, allow_plaintext=allow_plaintext
         )
 
@@ -84,13 +84,13 @@ class TlsAcceptor:
 
     # --- for pending connections ---------------------------------------------------------------
 
-    def mark_waiting_for_client(self, pending: PendingConnection) -> None:
+    def mark_waiting_for_client(self, pending: PendingHandshakeConnection) -> None:
         """Record that the client of this connection has to send next."""
         self._waiting[pending] = None
         if len(self._waiting) > MAX_PENDING_HANDSHAKES:
             next(iter(self._waiting)).abort(TOO_MANY_HANDSHAKES)
 
-    def queue_handshake(self, pending: PendingConnection) -> None:
+    def queue_handshake(self, pending: PendingHandshakeConnection) -> None:
         """Record that the client has started its handshake, and waits for this server."""
         del self._waiting[pending]
         if len(self._ready) == MAX_PENDING_HANDSHAKES:
@@ -100,7 +100,7 @@ class TlsAcceptor:
         if len(self._ready) == 1:
             self._loop.call_soon(self._start_queued_handshakes)
 
-    def remove_pending(self, pending: PendingConnection) -> None:
+    def remove_pending(self, pending: PendingHandshakeConnection) -> None:
         self._waiting.pop(pending, None)
         with suppress(ValueError):
             self._ready.remove(pending)
@@ -139,7 +139,7 @@ class TlsAcceptor:
         self._log.log(self._loop.time(), rejection, certificate, **fields)
 
 
-class PendingConnection(asyncio.Protocol):
+class PendingHandshakeConnection(asyncio.Protocol):
     """A TCP connection before its TLS handshake is complete. It uses almost no resources until the
     client has started the handshake."""
 
@@ -212,7 +212,7 @@ class PendingConnection(asyncio.Protocol):
         """Perform the handshake, check the certificate, and accept the connection."""
         if self.transport.is_closing():
             return
-        early_buffer = _EarlyDataBuffer()
+        early_buffer = _PostHandshakeDataBuffer()
         transport = None
         try:
             transport = await self._start_tls(context, early_buffer)
@@ -233,7 +233,7 @@ class PendingConnection(asyncio.Protocol):
             self._hand_off_to_protocol(transport, early_buffer.data)
 
     async def _start_tls(
-        self, context: ServerSslContext, early_buffer: _EarlyDataBuffer
+        self, context: ServerSslContext, early_buffer: _PostHandshakeDataBuffer
     ) -> asyncio.Transport:
         loop = asyncio.get_running_loop()
         # asyncio creates the connection object immediately, but uvloop in its next iteration, right
@@ -281,7 +281,7 @@ class PendingConnection(asyncio.Protocol):
         self._acceptor.remove_pending(self)
 
 
-class _EarlyDataBuffer(asyncio.Protocol):
+class _PostHandshakeDataBuffer(asyncio.Protocol):
     """Stores data that arrives right after the handshake, because some event loops deliver it
     before `start_tls` has returned."""
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import Certificate
-from kvorum.net.tls.san_verification import AddressMismatchError, get_dns_names, get_ip_addresses
+from kvorum.net.tls.san_verification import PeerSanMismatchError, get_dns_names, get_ip_addresses
 
 MAX_LINES_PER_SECOND: Final = 10
 """Maximum number of rejections to log per second. Further ones are only counted, so that a flood
@@ -136,7 +136,7 @@ def explain_handshake_error(error: Exception | None) -> RejectionReason:
             text, hint = _ALERTS.get(name, (_humanize_error_name(name), ""))
             return RejectionReason(f"remote error: tls: {text}", hint)
         return _OPENSSL_ERRORS.get(reason, RejectionReason(f"tls: {_humanize_error_name(reason)}"))
-    if isinstance(error, AddressMismatchError):
+    if isinstance(error, PeerSanMismatchError):
         return RejectionReason(str(error), _ADDRESS_MISMATCH_HINT)
     return RejectionReason(str(error or "") or "EOF")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from kvorum.common.types import Certificate
 
 
-class AddressMismatchError(ConnectionAbortedError):
+class PeerSanMismatchError(ConnectionAbortedError):
     """Raised when a member connects from an address that its certificate is not valid for."""
 
 
@@ -72,7 +72,7 @@ def _normalize_ip(text: str) -> str:
 
 
 async def verify_peer_address(certificate: Certificate, address: str) -> None:
-    """Raise AddressMismatchError unless the certificate is valid for the address: it must contain
+    """Raise PeerSanMismatchError unless the certificate is valid for the address: it must contain
     the address, or a host name that has this address. A certificate without addresses and host
     names is valid everywhere.
 
@@ -83,7 +83,7 @@ async def verify_peer_address(certificate: Certificate, address: str) -> None:
     if not (names or ips) or _normalize_ip(address) in ips:
         return
     if not names:
-        raise AddressMismatchError(
+        raise PeerSanMismatchError(
             f"x509: certificate is valid for {', '.join(ips)}, not {address}"
         )
     # A wildcard cannot be resolved. Only the reverse lookup can match it.
@@ -91,7 +91,7 @@ async def verify_peer_address(certificate: Certificate, address: str) -> None:
     if await _matches_forward_dns(hosts, address) or await _matches_reverse_dns(names, address):
         return
     quoted = " ".join(f'"{name}"' for name in names)
-    raise AddressMismatchError(f'tls: "{address}" does not match any of DNSNames [{quoted}]')
+    raise PeerSanMismatchError(f'tls: "{address}" does not match any of DNSNames [{quoted}]')
 
 
 async def _matches_forward_dns(hosts: Iterable[str], address: str) -> bool:

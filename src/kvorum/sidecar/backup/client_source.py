@@ -22,7 +22,7 @@ from kvorum.client.aio import snapshot
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.errors import Compacted, Error
-from kvorum.client.operations.kv import SessionView
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import HASH_KV, RANGE, STATUS, TIME_TO_LIVE, RpcMethod
 from kvorum.client.session import Endpoint
 from kvorum.common.types import KeyValuePair, Revision
@@ -45,7 +45,7 @@ from kvorum.sidecar.backup.increment_codec import (
     ChangeBatch,
     compute_revision_crc,
 )
-from kvorum.sidecar.backup.scheduler import HistoryGapError, TimelineEnd
+from kvorum.sidecar.backup.scheduler import HistoryGapError, LastArchivedRevision
 
 FLUSH_THRESHOLD_BYTES: Final = 8 << 20
 """Once this many bytes of changes are pending, they are backed up immediately instead of at the
@@ -69,7 +69,11 @@ class ClientBackupSource:
     """Reads a cluster through a client's connections. ``unix_time`` returns seconds since 1970."""
 
     def __init__(
-        self, transport: Transport, view: SessionView, cluster: int, unix_time: Callable[[], float]
+        self,
+        transport: Transport,
+        view: SessionWithOptions,
+        cluster: int,
+        unix_time: Callable[[], float],
     ) -> None:
         self.cluster = cluster
         self.flush_needed = asyncio.Event()
@@ -88,7 +92,7 @@ class ClientBackupSource:
 
     @classmethod
     async def connect(
-        cls, transport: Transport, view: SessionView, unix_time: Callable[[], float]
+        cls, transport: Transport, view: SessionWithOptions, unix_time: Callable[[], float]
     ) -> ClientBackupSource:
         """Connect, and fetch the cluster's id. Raises the client's errors."""
         status = await transport.run(view.call(STATUS, etcdserverpb.StatusRequest()))
@@ -121,7 +125,7 @@ class ClientBackupSource:
         request = etcdserverpb.RangeRequest(key=b"\0", limit=1, keys_only=True)
         return int((await self._send_request(RANGE, request)).header.revision)
 
-    async def start_collecting(self, end: TimelineEnd | None) -> None:
+    async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         self.stop_collecting()
         current = await self._fetch_revision()
         self._last_revision = current if end is None else end.revision

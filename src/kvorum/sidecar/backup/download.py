@@ -19,9 +19,9 @@ from kvorum.sidecar.backup.compression_encryption import (
     iter_decompressed_chunks,
 )
 from kvorum.sidecar.backup.errors import CorruptBackupError, NoMatchingBackupError
-from kvorum.sidecar.backup.increment_codec import IncrementReader
+from kvorum.sidecar.backup.increment_codec import IncrementalBackupReader
 from kvorum.sidecar.backup.merged_view import MergedBackupView
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.timelines import RestoreChain, Timeline, find_restore_chain
 
 MAX_CONCURRENT_DOWNLOADS: Final = 16
@@ -64,7 +64,7 @@ class BackupDownloader:
         BackupError."""
         await self._download_and_verify(backup)
         return await asyncio.to_thread(
-            IncrementReader(self.local_path(backup), backup).read_metadata
+            IncrementalBackupReader(self.local_path(backup), backup).read_metadata
         )
 
     async def download_for_revision(self, timeline: Timeline, revision: int) -> RestoreChain:
@@ -122,7 +122,9 @@ class BackupDownloader:
         partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
         await self._archive.download(backup, partial_path)
         verify = (
-            self._decompress_in_place if backup.kind is BackupKind.FULL else _verify_increment_file
+            self._decompress_in_place
+            if backup.kind is BackupObjectKind.FULL
+            else _verify_increment_file
         )
         async with lock:
             await asyncio.to_thread(verify, partial_path, backup)
@@ -149,7 +151,9 @@ class BackupDownloader:
         self, chain: RestoreChain, revision: int, prefix: bytes = b""
     ) -> Iterator[MergedBackupView]:
         """Open the downloaded backups as one database. Raises BoltError."""
-        changes = [IncrementReader(self.local_path(backup), backup) for backup in chain.changes]
+        changes = [
+            IncrementalBackupReader(self.local_path(backup), backup) for backup in chain.changes
+        ]
         with BoltFile(self.local_path(chain.full)) as file:
             full = BoltView(file)
             yield MergedBackupView(full, chain.full.last, changes, revision=revision, prefix=prefix)
@@ -157,4 +161,4 @@ class BackupDownloader:
 
 def _verify_increment_file(path: Path, backup: BackupObject) -> None:
     """Raises CorruptBackupError if the content of a file does not match its name."""
-    IncrementReader(path, backup).read_metadata()
+    IncrementalBackupReader(path, backup).read_metadata()

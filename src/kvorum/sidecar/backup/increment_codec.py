@@ -103,7 +103,7 @@ def _split_records_into_messages(batches: Iterable[list[KeyValuePair]]) -> Itera
     yield pb.Increment(revisions=revisions, records=records)
 
 
-class IncrementReader(NamedTuple):
+class IncrementalBackupReader(NamedTuple):
     """Reads the changes in a file, chunk by chunk to save memory.
 
     Both methods raise `CorruptBackupError` if the content does not match the file's name.

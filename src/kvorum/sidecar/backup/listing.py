@@ -11,11 +11,16 @@ from kvorum.sidecar.backup.archive import Archive, StoredObjectInfo
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.object_names import (
     ENCRYPTED_SUFFIX,
-    BackupKind,
     BackupObject,
+    BackupObjectKind,
     parse_object_name,
 )
-from kvorum.sidecar.backup.signing import KEYS_DIRECTORY, KeyEndorsement, SigningKey, is_signed_by
+from kvorum.sidecar.backup.signing import (
+    KEYS_DIRECTORY,
+    SigningKey,
+    SigningKeyEndorsement,
+    is_signed_by,
+)
 from kvorum.sidecar.backup.timelines import MAX_FUTURE_SKEW_SECONDS
 
 MAX_UNSIGNED: Final = 1_000_000
@@ -53,9 +58,9 @@ class BackupListing:
         """The signed backups, and all corruption markers, which can only make Kvorum offer fewer
         backups and retain more. If some backups are encrypted, this includes unsigned test results,
         because the person with the decryption key may not have a signing key."""
-        kinds = {BackupKind.CORRUPTION_MARKER}
+        kinds = {BackupObjectKind.CORRUPTION_MARKER}
         if any(backup.name.endswith(ENCRYPTED_SUFFIX) for backup in self.signed):
-            kinds.add(BackupKind.TEST)
+            kinds.add(BackupObjectKind.TEST)
         return self.signed + [backup for backup in self.unsigned if backup.kind in kinds]
 
     def add_objects(
@@ -166,7 +171,7 @@ async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str)
 async def _find_oldest_signing_key(archive: Archive, cluster: int) -> str:
     """Return the key that has been in the archive the longest; empty if there is none. Each member
     endorses its own key, and the store records when."""
-    oldest: KeyEndorsement | None = None
+    oldest: SigningKeyEndorsement | None = None
     async for endorsement in _iter_key_endorsements(archive, cluster):
         if endorsement.key == endorsement.endorser and (
             oldest is None or endorsement.stored_at < oldest.stored_at
@@ -185,13 +190,15 @@ async def _has_trusted_key(archive: Archive, cluster: int) -> bool:
     return False
 
 
-async def _iter_key_endorsements(archive: Archive, cluster: int) -> AsyncIterator[KeyEndorsement]:
+async def _iter_key_endorsements(
+    archive: Archive, cluster: int
+) -> AsyncIterator[SigningKeyEndorsement]:
     async for page in archive.list_object_pages(f"{cluster:016x}/{KEYS_DIRECTORY}"):
         for info in page:
-            if endorsement := KeyEndorsement.parse(info.name, info.time):
+            if endorsement := SigningKeyEndorsement.parse(info.name, info.time):
                 yield endorsement
 
 
-async def _verify_key_endorsement(endorsement: KeyEndorsement) -> bool:
+async def _verify_key_endorsement(endorsement: SigningKeyEndorsement) -> bool:
     # In a thread, because an attacker may have added thousands.
     return await asyncio.to_thread(endorsement.has_valid_signature)

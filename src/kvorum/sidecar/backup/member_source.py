@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import KeyValuePair, LeaseID
 from kvorum.member.backend import Bucket, ReadView
-from kvorum.member.ipc.sidecar_messages import OUTCOME_REJECTED, ActivityReport, LeaseEvent
+from kvorum.member.ipc.sidecar_messages import OUTCOME_REJECTED, LeaseEvent, ServerActivityReport
 from kvorum.member.lease.record_codec import decode_record
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.kv_codec import decode_lease_id
@@ -33,7 +33,7 @@ from kvorum.sidecar.backup.increment_codec import (
     ChangeBatch,
     compute_revision_crc,
 )
-from kvorum.sidecar.backup.scheduler import HistoryGapError, TimelineEnd
+from kvorum.sidecar.backup.scheduler import HistoryGapError, LastArchivedRevision
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 
@@ -71,7 +71,7 @@ class MemberBackupSource:
         self._users_at = revision
         self.flush_needed.clear()
 
-    def on_server_report(self, report: ActivityReport) -> None:
+    def on_server_report(self, report: ServerActivityReport) -> None:
         if not report.is_complete or report.sequence != self._report_number + 1:
             self._reset_lease_and_auth_tracking(report.revision)
         self._report_number, self._put_bytes = report.sequence, report.put_bytes
@@ -97,7 +97,7 @@ class MemberBackupSource:
 
     # The `BackupSource` interface
 
-    async def start_collecting(self, end: TimelineEnd | None) -> None:
+    async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         self.stop_collecting()
         # Otherwise, a member that is not up to date would conclude that the archive has a different
         # history.

@@ -14,7 +14,7 @@ from kvorum.member.lease.record_codec import encode_record, encode_record_key
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import main_revision, rev_lower_bound
 from kvorum.pb import backuppb as pb
-from kvorum.sidecar.backup.increment_codec import FALLBACK_TTL_SECONDS, IncrementReader
+from kvorum.sidecar.backup.increment_codec import FALLBACK_TTL_SECONDS, IncrementalBackupReader
 
 RECORDS_PER_BATCH: Final = 2000
 """Number of changed records to yield at a time."""
@@ -33,7 +33,7 @@ class MergedBackupView:
         self,
         base: DatabaseView,
         base_revision: int,
-        changes: Sequence[IncrementReader],
+        changes: Sequence[IncrementalBackupReader],
         *,
         revision: int,
         prefix: bytes = b"",

@@ -30,7 +30,7 @@ _NAME_PATTERN: Final = re.compile(
 )
 
 
-class BackupKind(Enum):
+class BackupObjectKind(Enum):
     """What an object contains. The values are directory names."""
 
     FULL = "full"
@@ -54,7 +54,7 @@ class BackupObject(NamedTuple):
 
     cluster: int
     timeline: str
-    kind: BackupKind
+    kind: BackupObjectKind
     last: int
     time: int
     after: int = 0
@@ -77,14 +77,14 @@ class BackupObject(NamedTuple):
         tail = f"{format_compact_timestamp(self.time)}-{secrets.token_hex(4)}-{self.crc:08x}"
         if self.digest:
             tail += f"-{self.digest}"
-        if self.kind is BackupKind.CHANGES:
+        if self.kind is BackupObjectKind.CHANGES:
             name = (
                 f"{prefix}/{self.after:020d}-{self.last:020d}-{self.revision_crc:08x}-{tail}.pb.zst"
             )
-        elif self.kind is BackupKind.CORRUPTION_MARKER:
+        elif self.kind is BackupObjectKind.CORRUPTION_MARKER:
             name = f"{prefix}/{self.last:020d}-{self.revision_crc:08x}-{tail}.json"
         else:
-            suffix = "db.zst" if self.kind is BackupKind.FULL else "json"
+            suffix = "db.zst" if self.kind is BackupObjectKind.FULL else "json"
             name = f"{prefix}/{self.last:020d}-{tail}.{suffix}"
         return self._replace(name=name)
 
@@ -104,7 +104,7 @@ def parse_object_name(name: str, size: int = 0) -> BackupObject | None:
     return BackupObject(
         int(cluster, 16),
         timeline,
-        BackupKind(kind or "changes"),
+        BackupObjectKind(kind or "changes"),
         int(last),
         timestamp,
         int(after or 0),

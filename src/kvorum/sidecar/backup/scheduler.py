@@ -31,8 +31,8 @@ from kvorum.sidecar.backup.errors import (
 from kvorum.sidecar.backup.increment_codec import ChangeBatch, write_increment
 from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.object_names import (
-    BackupKind,
     BackupObject,
+    BackupObjectKind,
     generate_timeline_name,
     parse_object_name,
 )
@@ -82,7 +82,7 @@ class HistoryGapError(Exception):
     different histories."""
 
 
-class TimelineEnd(NamedTuple):
+class LastArchivedRevision(NamedTuple):
     """The last revision of the changes in an archive, with its checksum."""
 
     revision: int
@@ -108,7 +108,7 @@ class BackupSource(Protocol):
     @property
     def cluster(self) -> int: ...
 
-    async def start_collecting(self, end: TimelineEnd | None) -> None:
+    async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         """Start collecting changes after the end of a timeline, or from now on if ``end`` is None.
         Raises HistoryGapError."""
 
@@ -126,7 +126,7 @@ class BackupSource(Protocol):
         """Return the hash that most members have at a revision."""
 
 
-_OPERATION_NAMES: Final = {BackupKind.FULL: "full backup", BackupKind.TEST: "test"}
+_OPERATION_NAMES: Final = {BackupObjectKind.FULL: "full backup", BackupObjectKind.TEST: "test"}
 """The operations that can be triggered on demand, with their names in error reports."""
 
 
@@ -205,7 +205,7 @@ class BackupScheduler:
         self._pending_full: BackupObject | None = None
         self._newest_full: BackupObject | None = None
         self._local_key: SigningKey | None = None
-        self._requested: set[BackupKind] = set()
+        self._requested: set[BackupObjectKind] = set()
         self._wakeups = {kind: asyncio.Event() for kind in _OPERATION_NAMES}
 
     async def run(self) -> None:
@@ -231,17 +231,17 @@ class BackupScheduler:
             tasks.create_task(self._upload_loop())
             tasks.create_task(
                 self._run_when_due(
-                    BackupKind.FULL, self._is_full_backup_due, self._take_full_backup
+                    BackupObjectKind.FULL, self._is_full_backup_due, self._take_full_backup
                 )
             )
             if self._schedule.verify:
                 tasks.create_task(
                     self._run_when_due(
-                        BackupKind.TEST, self._is_verification_due, self._verify_newest_backup
+                        BackupObjectKind.TEST, self._is_verification_due, self._verify_newest_backup
                     )
                 )
 
-    def trigger_now(self, kind: BackupKind) -> None:
+    def trigger_now(self, kind: BackupObjectKind) -> None:
         """Request a full backup or a test now. The error of an earlier attempt is cleared, so that
         the caller does not mistake it for the result."""
         if self.is_active:
@@ -272,7 +272,10 @@ class BackupScheduler:
         return True
 
     async def _run_when_due(
-        self, kind: BackupKind, is_due: Callable[[], bool], work: Callable[[], Awaitable[None]]
+        self,
+        kind: BackupObjectKind,
+        is_due: Callable[[], bool],
+        work: Callable[[], Awaitable[None]],
     ) -> None:
         delay, wakeup = POLL_INTERVAL_SECONDS, self._wakeups[kind]
         while True:
@@ -390,7 +393,9 @@ class BackupScheduler:
         for timeline in reversed([timeline for timeline in all_timelines if timeline.changes]):
             end = timeline.changes[-1]
             try:
-                await self._source.start_collecting(TimelineEnd(end.last, end.revision_crc))
+                await self._source.start_collecting(
+                    LastArchivedRevision(end.last, end.revision_crc)
+                )
             except HistoryGapError as error:
                 reason = reason or str(error)
                 continue
@@ -411,7 +416,7 @@ class BackupScheduler:
         if self.state.corruption:
             # The member that found the corruption may have stopped before it took another full
             # backup.
-            self._requested.add(BackupKind.FULL)
+            self._requested.add(BackupObjectKind.FULL)
         lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
 
     async def _start_new_timeline(self, reason: str) -> None:
@@ -436,7 +441,7 @@ class BackupScheduler:
         backup = BackupObject(
             cluster,
             self._timeline,
-            BackupKind.CHANGES,
+            BackupObjectKind.CHANGES,
             batch.last,
             time,
             batch.after,
@@ -520,7 +525,7 @@ class BackupScheduler:
 
     def _is_full_backup_due(self) -> bool:
         due = self._seconds_since(self.state.last_full_at) >= self._schedule.full_interval
-        return due or BackupKind.FULL in self._requested
+        return due or BackupObjectKind.FULL in self._requested
 
     async def _take_full_backup(self) -> None:
         path = self._directory / "full"
@@ -536,7 +541,7 @@ class BackupScheduler:
             revision = await self._source.save_full_backup(path)
             # A revision written in the same second counts as written before.
             self._pending_full = BackupObject(
-                cluster, timeline, BackupKind.FULL, revision, ceil(started_at) + 1
+                cluster, timeline, BackupObjectKind.FULL, revision, ceil(started_at) + 1
             )
         # If the upload fails, the next attempt reuses the file.
         backup = await self.archive.upload_and_verify(self._pending_full, path)
@@ -545,7 +550,7 @@ class BackupScheduler:
         # A new timeline may have started in the meantime. It still needs its own full backup.
         if backup.timeline == self._timeline:
             self.state.last_full_at, self._newest_full = backup.time, backup
-        self._requested.discard(BackupKind.FULL)
+        self._requested.discard(BackupObjectKind.FULL)
         self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
         # Deleting is reported separately, because the full backup succeeded even if the archive
         # does not permit deletions.
@@ -583,7 +588,7 @@ class BackupScheduler:
         due = self._seconds_since(self.state.last_verified_at) >= DAY_SECONDS or bool(
             self.state.corruption
         )
-        return self.state.last_full_at > 0 and (due or BackupKind.TEST in self._requested)
+        return self.state.last_full_at > 0 and (due or BackupObjectKind.TEST in self._requested)
 
     async def _verify_newest_backup(self) -> None:
         """Read the newest backup, and compare it with the cluster's data."""
@@ -611,7 +616,7 @@ class BackupScheduler:
             raise
         await write_verification_marker(self.archive, newest, expected, started_at)
         self.state.last_verified_at, self.state.corruption = started_at, ""
-        self._requested.discard(BackupKind.TEST)
+        self._requested.discard(BackupObjectKind.TEST)
         self._on_event("The newest backup was read back and verified", False)
 
     def _report_unrestorable_backup(self, reason: str) -> None:
@@ -619,5 +624,5 @@ class BackupScheduler:
             self._on_event(
                 f"The newest backup cannot be restored: {reason}. A new full backup follows.", True
             )
-            self._requested.add(BackupKind.FULL)
+            self._requested.add(BackupObjectKind.FULL)
         self.state.corruption = reason

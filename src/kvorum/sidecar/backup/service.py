@@ -10,14 +10,14 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.common.redact import redact_text
 from kvorum.config import ConfigError, ServerConfig
-from kvorum.member.ipc.sidecar_messages import ActivityReport, ServerStatus
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport, ServerStatus
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.member_source import MemberBackupSource
-from kvorum.sidecar.backup.object_names import BackupKind
+from kvorum.sidecar.backup.object_names import BackupObjectKind
 from kvorum.sidecar.backup.retention import parse_retention_policy
 from kvorum.sidecar.backup.scheduler import (
     MAX_UNSIGNED_LISTED,
@@ -30,7 +30,7 @@ from kvorum.sidecar.insight.event_log import (
     KIND_BACKUPS,
     SEVERITY_OK,
     SEVERITY_WARNING,
-    EventRecord,
+    ClusterEventRecord,
 )
 from kvorum.sidecar.insight.service import InsightService
 
@@ -41,8 +41,8 @@ LISTING_CACHE_SECONDS: Final = 10.0
 # Ranks of members: the one with the lowest rank takes the backups.
 RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
 _KINDS_BY_REQUEST: Final = {
-    pb.BackupsRequest.FULL: BackupKind.FULL,
-    pb.BackupsRequest.TEST: BackupKind.TEST,
+    pb.BackupsRequest.FULL: BackupObjectKind.FULL,
+    pb.BackupsRequest.TEST: BackupObjectKind.TEST,
 }
 
 
@@ -104,7 +104,7 @@ class MemberBackupService:
     async def run(self) -> None:
         await self._scheduler.run()
 
-    def on_server_report(self, report: ActivityReport) -> None:
+    def on_server_report(self, report: ServerActivityReport) -> None:
         self._source.on_server_report(report)
         metrics = self._collect_metrics()
         if metrics != self._last_metrics:
@@ -170,7 +170,9 @@ class MemberBackupService:
     def _record_event(self, text: str, is_warning: bool) -> None:
         name, now = self._config.name, self._unix_time()
         severity = SEVERITY_WARNING if is_warning else SEVERITY_OK
-        event = EventRecord(now, text, f"backup {name} {now}", kind=KIND_BACKUPS, severity=severity)
+        event = ClusterEventRecord(
+            now, text, f"backup {name} {now}", kind=KIND_BACKUPS, severity=severity
+        )
         self._insight.events.record(event)
 
     # For metrics

@@ -118,7 +118,7 @@ def is_signed_by(backup: BackupObject, key: str) -> bool:
     )
 
 
-class KeyEndorsement(NamedTuple):
+class SigningKeyEndorsement(NamedTuple):
     """A statement by the key ``endorser`` that ``key`` can be trusted. ``stored_at`` is when the
     store received it, in seconds since 1970. Check `has_valid_signature` before you use it."""
 
@@ -128,7 +128,7 @@ class KeyEndorsement(NamedTuple):
     stored_at: float
 
     @classmethod
-    def parse(cls, name: str, stored_at: float) -> KeyEndorsement | None:
+    def parse(cls, name: str, stored_at: float) -> SigningKeyEndorsement | None:
         match = _ENDORSEMENT_PATTERN.fullmatch(name)
         return None if match is None else cls(name, match[1], match[2], stored_at)
 

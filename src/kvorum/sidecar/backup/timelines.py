@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, format_time
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind, format_time
 
 MAX_OVERLAP_SECONDS: Final = 600
 """Seconds for which two timelines of one cluster may overlap. Members that start at the same time
@@ -153,10 +153,10 @@ def _build_timeline(cluster: int, name: str, backups: list[BackupObject]) -> Tim
     fulls, changes, tests, markers = (
         tuple(backup for backup in backups if backup.kind is kind)
         for kind in (
-            BackupKind.FULL,
-            BackupKind.CHANGES,
-            BackupKind.TEST,
-            BackupKind.CORRUPTION_MARKER,
+            BackupObjectKind.FULL,
+            BackupObjectKind.CHANGES,
+            BackupObjectKind.TEST,
+            BackupObjectKind.CORRUPTION_MARKER,
         )
     )
     return Timeline(cluster, name, fulls, changes, tests, markers)

@@ -34,7 +34,7 @@ from kvorum.sidecar.backup.errors import (
     VerificationError,
 )
 from kvorum.sidecar.backup.listing import list_backups
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_into_timelines
 
 NICENESS: Final = 15
@@ -128,7 +128,7 @@ async def write_corruption_markers(
     try:
         for backup in failure.backups:
             if backup not in already_marked:
-                kind = BackupKind.CORRUPTION_MARKER
+                kind = BackupObjectKind.CORRUPTION_MARKER
                 marker = BackupObject(
                     backup.cluster,
                     backup.timeline,
@@ -146,7 +146,7 @@ async def write_verification_marker(
     archive: Archive, timeline: Timeline, expected: KeyValueHash, started_at: float
 ) -> None:
     """Record in the archive that everything up to a revision was read back."""
-    kind, last = BackupKind.TEST, int(expected.rev)
+    kind, last = BackupObjectKind.TEST, int(expected.rev)
     marker = BackupObject(timeline.cluster, timeline.name, kind, last, ceil(started_at))
     await archive.write_json_marker(
         marker, {"hash": expected.hash, "compacted": expected.compact_rev}

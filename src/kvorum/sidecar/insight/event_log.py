@@ -28,8 +28,8 @@ from kvorum.member.ipc.sidecar_messages import (
     OUTCOME_EMPTY,
     OUTCOME_REJECTED,
     RECORD_REPAIRED,
-    ActivityReport,
     ClusterEvent,
+    ServerActivityReport,
 )
 from kvorum.pb import etcdserverpb as pb
 from kvorum.sidecar.insight.fsync_latency import FsyncLatencyTracker
@@ -91,7 +91,7 @@ request."""
 
 
 @dataclass(eq=False, repr=False)
-class EventRecord:
+class ClusterEventRecord:
     """One event. ``time`` is a Unix time in seconds. While a user keeps changing keys,
     ``key_count`` grows, and ``updated_at`` is the time of the latest change."""
 
@@ -111,28 +111,28 @@ class EventRecord:
         self.text, self.id = self.text[:MAX_TEXT_CHARS], self.id[:MAX_TEXT_CHARS]
 
 
-class EventLog:
+class ClusterEventLog:
     """Collects events. The server reports cluster events, and other parts of the sidecar add their
     own. Reports up to ``last_logged_sequence`` have already been logged."""
 
     def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
-        self.events: deque[EventRecord] = deque(maxlen=MAX_EVENTS)
+        self.events: deque[ClusterEventRecord] = deque(maxlen=MAX_EVENTS)
         self.repair_count = 0
         self._context = context
         self._last_logged_sequence = last_logged_sequence
         self._member_names: dict[int, str] = {}
-        self._ongoing: dict[tuple[str, str, bytes], EventRecord] = {}
+        self._ongoing: dict[tuple[str, str, bytes], ClusterEventRecord] = {}
         self._leader = 0
         self._leaderless_since: float | None = None
         self._is_already_logged = False
 
-    def record(self, event: EventRecord) -> None:
+    def record(self, event: ClusterEventRecord) -> None:
         self.events.append(event)
         if not self._is_already_logged:
             log = lg.info if event.severity == SEVERITY_OK else lg.warn
             log("event", event=event.text, user=event.user, member=event.member)
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         # Keep the names of removed members, because the event of their removal needs them.
         for member in report.members or ():
             self._member_names[member.id] = (
@@ -164,7 +164,7 @@ class EventLog:
             or now - record.updated_at > MERGE_WINDOW_SECONDS
             or now - record.time > MAX_EVENT_DURATION_SECONDS
         ):
-            record = EventRecord(
+            record = ClusterEventRecord(
                 now,
                 _describe_key_changes(user, verb, count, prefix),
                 f"revision {event.revision}",
@@ -198,7 +198,9 @@ class EventLog:
         }
         name = self._get_member_name(member)
         event_id = f"{kind} {member:x} {' '.join(urls)}".rstrip()
-        self.record(EventRecord(event.time, f"{name} {descriptions[kind]}", event_id, member=name))
+        self.record(
+            ClusterEventRecord(event.time, f"{name} {descriptions[kind]}", event_id, member=name)
+        )
 
     def _on_member_started(self, event: ClusterEvent) -> None:
         """Record that a member has published its name, which it does once after each start."""
@@ -249,7 +251,9 @@ class EventLog:
             text += f" because {self._get_member_name(previous)} {reason}"
         if leaderless_seconds >= 1:
             text += f", after {leaderless_seconds:,.0f} s without a leader"
-        self.record(EventRecord(now, text, f"term {term}", member=self._get_member_name(leader)))
+        self.record(
+            ClusterEventRecord(now, text, f"term {term}", member=self._get_member_name(leader))
+        )
 
     def _on_record_repaired(self, event: ClusterEvent) -> None:
         self.repair_count += 1
@@ -259,7 +263,7 @@ class EventLog:
             f"Revision {revision:,} was damaged on {name}'s disk, and repaired with {member}'s copy"
         )
         self.record(
-            EventRecord(
+            ClusterEventRecord(
                 event.time,
                 text,
                 f"mended {name} {revision}",
@@ -293,7 +297,7 @@ class EventLog:
         # The request's bytes can differ between members, because the leader may have encoded them
         # again. The ID in them is the same.
         request_id = _decode_raft_request(event).header.ID
-        self.record(EventRecord(event.time, text, f"entry {request_id:x}", **fields))
+        self.record(ClusterEventRecord(event.time, text, f"entry {request_id:x}", **fields))
 
 
 def _decode_raft_request(event: ClusterEvent) -> pb.InternalRaftRequest:
@@ -317,16 +321,16 @@ def _is_join_token_change(event: ClusterEvent, names: dict[str, Label]) -> bool:
 
 
 _EVENT_HANDLERS: Final = {
-    MANY_KEYS_CHANGED: EventLog._on_many_keys_changed,
-    MEMBER_CHANGED: EventLog._on_member_changed,
-    LEADER_CHANGED: EventLog._on_leader_changed,
-    RECORD_REPAIRED: EventLog._on_record_repaired,
-    "compaction": EventLog._on_compaction,
-    "alarm": EventLog._on_alarm,
-    "cluster_version_set": EventLog._on_cluster_version_set,
-    "cluster_member_attr_set": EventLog._on_member_started,
-    "downgrade_info_set": EventLog._on_downgrade,
-    **dict.fromkeys(_AUTH_EVENT_TEMPLATES, EventLog._on_auth_change),
+    MANY_KEYS_CHANGED: ClusterEventLog._on_many_keys_changed,
+    MEMBER_CHANGED: ClusterEventLog._on_member_changed,
+    LEADER_CHANGED: ClusterEventLog._on_leader_changed,
+    RECORD_REPAIRED: ClusterEventLog._on_record_repaired,
+    "compaction": ClusterEventLog._on_compaction,
+    "alarm": ClusterEventLog._on_alarm,
+    "cluster_version_set": ClusterEventLog._on_cluster_version_set,
+    "cluster_member_attr_set": ClusterEventLog._on_member_started,
+    "downgrade_info_set": ClusterEventLog._on_downgrade,
+    **dict.fromkeys(_AUTH_EVENT_TEMPLATES, ClusterEventLog._on_auth_change),
 }
 
 
@@ -335,7 +339,7 @@ class SlowDiskDetector:
     owner calls `poll` every second."""
 
     def __init__(
-        self, context: SidecarContext, fsync_latency: FsyncLatencyTracker, events: EventLog
+        self, context: SidecarContext, fsync_latency: FsyncLatencyTracker, events: ClusterEventLog
     ) -> None:
         self._context, self._fsync_latency, self._events = context, fsync_latency, events
         self._baseline_seconds = 0.0
@@ -368,7 +372,7 @@ class SlowDiskDetector:
         name, now = self._context.config.name, self._context.unix_time()
         text = f"{name}'s log sync time {description}"
         self._events.record(
-            EventRecord(now, text, f"disk {name} {now}", severity=severity, member=name)
+            ClusterEventRecord(now, text, f"disk {name} {now}", severity=severity, member=name)
         )
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvorum.member.ipc.exit_report import ExitReport
+from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.pb import insightpb as pb
 
 
-def exit_report_to_proto(exit_report: ExitReport) -> pb.LastWords:
+def exit_report_to_proto(exit_report: MemberExitReport) -> pb.LastWords:
     """Convert an exit report. A cause that only a later release knows becomes OTHER."""
     causes = dict(pb.LastWords.Cause.items())
     return pb.LastWords(

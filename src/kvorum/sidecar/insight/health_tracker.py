@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from kvorum.common.types import MemberID
-from kvorum.member.ipc.sidecar_messages import ActivityReport
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.sidecar.insight.fsync_latency import SLICE_SECONDS, FsyncLatencyTracker
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 
@@ -21,10 +21,10 @@ class HealthTracker:
         self.fsync_latency = FsyncLatencyTracker()
         self._context = context
         self._last_seen: dict[MemberID, float] = {}
-        self._samples: deque[ActivityReport] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
-        self._newest: ActivityReport | None = None
+        self._samples: deque[ServerActivityReport] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
+        self._newest: ServerActivityReport | None = None
 
-    def observe(self, report: ActivityReport) -> bool:
+    def observe(self, report: ServerActivityReport) -> bool:
         """Record a report. Return whether a second has passed since this last returned true."""
         self._newest = report
         for seconds in report.fsync_durations:

@@ -167,7 +167,7 @@ def read_launch_info_file(member_dir: str) -> list[pb.MemberReport]:
     return reports
 
 
-class LaunchInfoTracker:
+class MemberLaunchInfoTracker:
     """Tracks how this member and its peers were launched. Peers are also looked up by peer URL,
     because a member that rejoins keeps its URLs but gets a new ID."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.member.ipc.key_truncation import Label, truncate_label
-from kvorum.member.ipc.sidecar_messages import ActivityReport
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 
 MAX_TRACKED_LEASES: Final = 50_000
 """Maximum number of leases to remember, which takes about 5 MB. The oldest are forgotten first."""
@@ -17,7 +17,7 @@ class LeaseOwnerTracker:
     def __init__(self) -> None:
         self.users: dict[int, Label] = {}
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         for lease in report.leases:
             if not lease.ttl:
                 self.users.pop(lease.id, None)

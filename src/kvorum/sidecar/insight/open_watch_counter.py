@@ -9,8 +9,8 @@ from kvorum.sidecar.insight.key_prefix_totals import merge_smallest_totals
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 from kvorum.sidecar.insight.traffic_history import (
     MAX_SENDERS,
-    TrafficSource,
-    TrafficUsage,
+    TrafficCostTotals,
+    TrafficGroupKey,
     UsageBySender,
     generalize_traffic_source,
 )
@@ -41,10 +41,10 @@ class OpenWatchCounter:
         usages: UsageBySender = {}
         total, sampled, rows = await self._context.server.request("watches")
         for (user, address, key), watches in rows:
-            sender = TrafficSource(
+            sender = TrafficGroupKey(
                 truncate_label(user), truncate_label(address), "Watch", truncate_key(key)
             )
-            usages.setdefault(sender, TrafficUsage()).watches += watches * total / sampled
+            usages.setdefault(sender, TrafficCostTotals()).watches += watches * total / sampled
             if len(usages) > 4 * MAX_SENDERS:
                 merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
         merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)

@@ -27,7 +27,7 @@ def estimate_size_on_disk(size: int) -> int:
     return _RECORD_OVERHEAD_BYTES + -(-(size + _PAGE_HEADER_BYTES) // _PAGE_BYTES) * _PAGE_BYTES
 
 
-class StorageUsage:
+class PrefixStorageUsage:
     """A number of keys, the bytes of their current versions (``live``), and the bytes of earlier
     versions and deletions (``history``)."""
 
@@ -40,13 +40,13 @@ class StorageUsage:
     def size(self) -> float:
         return self.live + self.history
 
-    def add(self, other: StorageUsage) -> None:
+    def add(self, other: PrefixStorageUsage) -> None:
         self.keys += other.keys
         self.live += other.live
         self.history += other.history
 
 
-class PrefixSizeTable(dict[Prefix, StorageUsage]):
+class PrefixSizeTable(dict[Prefix, PrefixStorageUsage]):
     """Sizes by key or prefix. Small sizes are added to a shorter prefix, so up to ``max_error``
     bytes may be missing from each size."""
 
@@ -54,7 +54,7 @@ class PrefixSizeTable(dict[Prefix, StorageUsage]):
         super().__init__()
         self.max_error = 0.0  # when compiled, subclasses of dict have no class attributes
 
-    def add(self, name: Prefix, size: StorageUsage) -> None:
+    def add(self, name: Prefix, size: PrefixStorageUsage) -> None:
         existing = self.get(name)
         if existing is not None:
             existing.add(size)
@@ -64,4 +64,4 @@ class PrefixSizeTable(dict[Prefix, StorageUsage]):
                 self.max_error, merge_smallest_totals(self, MAX_PREFIXES // 2, get_parent_prefix)
             )
         # A copy, because the caller may add the same size to another table.
-        self[name] = StorageUsage(size.keys, size.live, size.history)
+        self[name] = PrefixStorageUsage(size.keys, size.live, size.history)

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.member.ipc.key_truncation import EMPTY_LABEL, Label, truncate_label
-from kvorum.member.ipc.sidecar_messages import ActivityReport
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 
 TIME_RESOLUTION_MS: Final = 1000
 """Milliseconds. Writes within a second of each other share the time of the first one."""
@@ -62,7 +62,7 @@ class RevisionAuthorTracker:
         self._authors = _RevisionAuthorTable()
         self._latest_revision = 0
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         for writes in report.writes:
             self._mark_unknown_up_to(writes.first_revision - 1, report.time)
             self._times.record(writes.first_revision, writes.time, is_exact=writes.is_timely)

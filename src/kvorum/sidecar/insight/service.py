@@ -9,24 +9,27 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.request_error_log import log_request_error
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
-from kvorum.member.ipc.sidecar_messages import ActivityReport
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.sidecar.insight.cached_result import CachedResult
-from kvorum.sidecar.insight.event_log import EventLog, SlowDiskDetector
+from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.handlers.backups import BackupsHandler
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
-from kvorum.sidecar.insight.handlers.events import EventsHandler
+from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler
 from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
 from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
 from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
-from kvorum.sidecar.insight.handlers.members import MembersHandler
-from kvorum.sidecar.insight.handlers.permissions import PermissionsHandler, UserLastSeenHandler
+from kvorum.sidecar.insight.handlers.members import MemberStatusHandler
+from kvorum.sidecar.insight.handlers.permissions import (
+    PrefixPermissionsHandler,
+    UserLastSeenHandler,
+)
 from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
 from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
 from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
 from kvorum.sidecar.insight.health_tracker import HealthTracker
-from kvorum.sidecar.insight.launch_info import LaunchInfoTracker
+from kvorum.sidecar.insight.launch_info import MemberLaunchInfoTracker
 from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
 from kvorum.sidecar.insight.peer_client import PeerClient
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
@@ -38,16 +41,16 @@ HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
 """The status, body and headers of an HTTP response."""
 
 _HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
-    MembersHandler,
+    MemberStatusHandler,
     DiagnoseHandler,
-    EventsHandler,
+    ClusterEventsHandler,
     TrafficHandler,
     SpaceUsageHandler,
     KeyTreeHandler,
     KeyHistoryHandler,
     RevisionAuthorsHandler,
     LeasesAndLocksHandler,
-    PermissionsHandler,
+    PrefixPermissionsHandler,
     UserLastSeenHandler,
     BackupsHandler,
 )
@@ -62,9 +65,9 @@ class InsightService:
         self.authors = RevisionAuthorTracker()
         self.lease_owners = LeaseOwnerTracker()
         self.peers = PeerClient(context)
-        self.launches = LaunchInfoTracker(context, self.peers)
+        self.launches = MemberLaunchInfoTracker(context, self.peers)
         self.health = HealthTracker(context)
-        self.events = EventLog(context, last_logged_sequence)
+        self.events = ClusterEventLog(context, last_logged_sequence)
         self.sizes = SpaceUsageTracker(context.files, context.unix_time)
         self.disk = DiskAndCertStatus(context.config)
         self.backups: Any = None
@@ -73,7 +76,7 @@ class InsightService:
         self._handlers = {handler.method: handler(self) for handler in _HANDLER_TYPES}
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""
         self.context.observe(report)
         self.launches.observe(report.connected)

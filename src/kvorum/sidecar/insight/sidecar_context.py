@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from kvorum.common.types import MemberID, Revision
 from kvorum.config import ServerConfig
 from kvorum.member.backend import ReadView
-from kvorum.member.ipc.sidecar_messages import ActivityReport, ServerStatus
+from kvorum.member.ipc.sidecar_messages import ServerActivityReport, ServerStatus
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.store_reader import StoreReader
 
@@ -71,7 +71,7 @@ class SidecarContext:
         self.loop = asyncio.get_running_loop()
         self.members: list[ClusterMember] = []
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         if report.members is not None:
             self.members = report.members
 

@@ -11,7 +11,11 @@ from kvorum.member.ipc.key_truncation import truncate_key
 from kvorum.member.mvcc.revision import is_tombstone, main_revision
 from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, StoreReader
 from kvorum.sidecar.insight.key_prefix_totals import get_parent_prefix
-from kvorum.sidecar.insight.prefix_sizes import PrefixSizeTable, StorageUsage, estimate_size_on_disk
+from kvorum.sidecar.insight.prefix_sizes import (
+    PrefixSizeTable,
+    PrefixStorageUsage,
+    estimate_size_on_disk,
+)
 
 BATCH_SIZE: Final = 8
 """Number of keys, or versions of one key, to count before checking the clock. Each may have to be
@@ -39,7 +43,7 @@ class SpaceUsageScan:
         self._position: bytes | None = None
         self.steps = self._scan_keys()
 
-    def on_key_changed(self, key: bytes, delta: StorageUsage) -> None:
+    def on_key_changed(self, key: bytes, delta: PrefixStorageUsage) -> None:
         """Add a change, if its key has already been counted."""
         if self._position is not None and key <= self._position:
             self.sizes.add(truncate_key(key), delta)
@@ -67,7 +71,7 @@ class SpaceUsageScan:
     def _scan_key_versions(self, name: bytes, batch_size: int) -> Iterator[None]:
         """Count the versions of a key, a few at a time. `on_key_changed` adds versions that are
         written in the meantime."""
-        usage = StorageUsage()
+        usage = PrefixStorageUsage()
         versions = self._store.index.iter_key_revisions(name, self._store.compact_rev)
         next_version: RevKey | None = None
         while batch := list(islice(versions, batch_size)):
@@ -78,7 +82,7 @@ class SpaceUsageScan:
         self._record_key_usage(name, usage)
 
     def _add_version_sizes(
-        self, usage: StorageUsage, revs: Sequence[RevKey], next_version: RevKey | None
+        self, usage: PrefixStorageUsage, revs: Sequence[RevKey], next_version: RevKey | None
     ) -> None:
         """Add some versions of a key, the newest first. ``next_version`` is the version after them,
         or None if they start with the latest one."""
@@ -98,7 +102,7 @@ class SpaceUsageScan:
                     self.freed[seconds] += size
             next_version = rev
 
-    def _record_key_usage(self, key: bytes, usage: StorageUsage) -> None:
+    def _record_key_usage(self, key: bytes, usage: PrefixStorageUsage) -> None:
         name = truncate_key(key)
         parent_prefix = get_parent_prefix(name)
         is_large = usage.size > self._large_key_bytes

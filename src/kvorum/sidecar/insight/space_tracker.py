@@ -25,7 +25,11 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     get_parent_prefix,
     merge_smallest_totals,
 )
-from kvorum.sidecar.insight.prefix_sizes import PrefixSizeTable, StorageUsage, estimate_size_on_disk
+from kvorum.sidecar.insight.prefix_sizes import (
+    PrefixSizeTable,
+    PrefixStorageUsage,
+    estimate_size_on_disk,
+)
 from kvorum.sidecar.insight.sidecar_context import StoreProvider
 from kvorum.sidecar.insight.space_scan import SpaceUsageScan
 
@@ -152,9 +156,9 @@ class SpaceUsageTracker:
                 new_size if previous_record is None else estimate_size_on_disk(len(previous_record))
             )
         if is_tombstone(revision):
-            delta = StorageUsage(-weight, -old_size * weight, (old_size + new_size) * weight)
+            delta = PrefixStorageUsage(-weight, -old_size * weight, (old_size + new_size) * weight)
         else:
-            delta = StorageUsage(
+            delta = PrefixStorageUsage(
                 0 if old_size else weight, (new_size - old_size) * weight, old_size * weight
             )
         # Keys that stand out have had their own entry since the last scan. Others do not need one.

@@ -50,7 +50,7 @@ def estimate_latency_quantile(histogram: dict[int, float], fraction: float) -> f
     return -1.0
 
 
-class TrafficSource(NamedTuple):
+class TrafficGroupKey(NamedTuple):
     """Who sends requests, and for which keys. ``prefix`` is a complete key if that key stands
     out."""
 
@@ -60,24 +60,26 @@ class TrafficSource(NamedTuple):
     prefix: Prefix
 
 
-def generalize_traffic_source(sender: TrafficSource) -> TrafficSource | None:
+def generalize_traffic_source(sender: TrafficGroupKey) -> TrafficGroupKey | None:
     """Return the broader sender to which a small one is added, or None if there is none."""
     user, address, method, prefix = sender
     parent_prefix = get_parent_prefix(prefix)
     if parent_prefix is not None:
-        return TrafficSource(user, address, method, parent_prefix)
+        return TrafficGroupKey(user, address, method, parent_prefix)
     if address != OTHERS_LABEL:
-        return TrafficSource(user, OTHERS_LABEL, method, prefix)
+        return TrafficGroupKey(user, OTHERS_LABEL, method, prefix)
     return (
-        TrafficSource(OTHERS_LABEL, OTHERS_LABEL, method, prefix) if user != OTHERS_LABEL else None
+        TrafficGroupKey(OTHERS_LABEL, OTHERS_LABEL, method, prefix)
+        if user != OTHERS_LABEL
+        else None
     )
 
 
 USAGE_FIELDS: Final = ("calls", "bytes", "errors", "seconds", "watches")
-"""The fields that `TrafficUsage` and the message ``Load`` have in common."""
+"""The fields that `TrafficCostTotals` and the message ``Load`` have in common."""
 
 
-class TrafficUsage:
+class TrafficCostTotals:
     """The total cost of some calls. ``seconds`` is their total duration, and ``times`` is their
     latency histogram (see `get_latency_bucket`). ``watches`` is the number of open watches, which
     is not stored in the history."""
@@ -94,7 +96,7 @@ class TrafficUsage:
         only matter if everything else is equal."""
         return self.calls + self.bytes / 1024 + self.watches / 1e6
 
-    def add(self, other: TrafficUsage, weight: float = 1.0) -> None:
+    def add(self, other: TrafficCostTotals, weight: float = 1.0) -> None:
         self.calls += other.calls * weight
         self.bytes += other.bytes * weight
         self.errors += other.errors * weight
@@ -104,7 +106,7 @@ class TrafficUsage:
             self.times[bucket] = self.times.get(bucket, 0.0) + calls * weight
 
 
-UsageBySender = dict[TrafficSource, TrafficUsage]
+UsageBySender = dict[TrafficGroupKey, TrafficCostTotals]
 
 
 class SlowRequest(NamedTuple):
@@ -113,7 +115,7 @@ class SlowRequest(NamedTuple):
     # This is the first field because calls are sorted by it.
     seconds: float
     time: float
-    sender: TrafficSource
+    sender: TrafficGroupKey
     is_range: bool
     steps: tuple[tuple[str, float], ...]
     result: str
@@ -124,7 +126,7 @@ class TrafficPeriod(NamedTuple):
 
     start: int
     seconds: int
-    total: TrafficUsage
+    total: TrafficCostTotals
     slowest: tuple[SlowRequest, ...]
     packed: bytes
 
@@ -132,13 +134,13 @@ class TrafficPeriod(NamedTuple):
     def end(self) -> int:
         return self.start + self.seconds
 
-    def iter_usage_by_sender(self) -> Iterator[tuple[TrafficSource, TrafficUsage]]:
+    def iter_usage_by_sender(self) -> Iterator[tuple[TrafficGroupKey, TrafficCostTotals]]:
         """Yield the usage of each sender."""
         for sender, *counters, histogram in marshal.loads(zlib.decompress(self.packed)):
-            usage = TrafficUsage()
+            usage = TrafficCostTotals()
             usage.calls, usage.bytes, usage.errors, usage.seconds = counters
             usage.times = histogram
-            yield TrafficSource(*sender), usage
+            yield TrafficGroupKey(*sender), usage
 
 
 def make_traffic_period(
@@ -146,7 +148,7 @@ def make_traffic_period(
 ) -> TrafficPeriod:
     """Create a period. This may merge the smallest senders in ``usages``."""
     merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
-    total = TrafficUsage()
+    total = TrafficCostTotals()
     for usage in usages.values():
         total.add(usage)
     rows = [

@@ -14,7 +14,11 @@ from typing import Final
 from kvorum.common.errors import Code
 from kvorum.common.metrics.definitions import GRPC_CODE_NAMES
 from kvorum.member.ipc.key_truncation import truncate_key, truncate_label
-from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES, ActivityReport, RpcSample
+from kvorum.member.ipc.sidecar_messages import (
+    LARGE_MESSAGE_BYTES,
+    SampledRpcRecord,
+    ServerActivityReport,
+)
 from kvorum.sidecar.insight.key_prefix_totals import merge_smallest_totals
 from kvorum.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
@@ -22,10 +26,10 @@ from kvorum.sidecar.insight.traffic_history import (
     MAX_SLOW_CALLS,
     SECONDS_PER_MINUTE,
     SlowRequest,
+    TrafficCostTotals,
+    TrafficGroupKey,
     TrafficHistory,
     TrafficPeriod,
-    TrafficSource,
-    TrafficUsage,
     UsageBySender,
     generalize_traffic_source,
     get_latency_bucket,
@@ -65,7 +69,7 @@ class TrafficRecorder:
         self._exact: UsageBySender = {}
         self._slowest: list[SlowRequest] = []
 
-    def observe(self, report: ActivityReport) -> None:
+    def observe(self, report: ServerActivityReport) -> None:
         self._now = report.time
         self._interval_start = self._interval_start or _floor_to_interval(report.time)
         for path, calls in report.finished_calls.items():
@@ -84,7 +88,7 @@ class TrafficRecorder:
 
     # Calls
 
-    def _add_sample(self, call: RpcSample) -> None:
+    def _add_sample(self, call: SampledRpcRecord) -> None:
         sender = _get_traffic_source(call)
         usage = self._get_or_create_usage(self._sampled, sender)
         usage.calls += call.calls
@@ -100,19 +104,21 @@ class TrafficRecorder:
         ):
             self._record_slow_call(sender, call)
 
-    def _get_or_create_usage(self, usages: UsageBySender, sender: TrafficSource) -> TrafficUsage:
+    def _get_or_create_usage(
+        self, usages: UsageBySender, sender: TrafficGroupKey
+    ) -> TrafficCostTotals:
         """Return the counters of a sender."""
         usage = usages.get(sender)
         if usage is None:
             if len(usages) >= MAX_ACTIVE_SENDERS:
                 merge_smallest_totals(usages, MAX_ACTIVE_SENDERS // 2, generalize_traffic_source)
-            usage = usages.setdefault(sender, TrafficUsage())
+            usage = usages.setdefault(sender, TrafficCostTotals())
         return usage
 
     def _is_among_slowest(self, seconds: float) -> bool:
         return len(self._slowest) < MAX_SLOW_CALLS or seconds > self._slowest[0].seconds
 
-    def _record_slow_call(self, sender: TrafficSource, call: RpcSample) -> None:
+    def _record_slow_call(self, sender: TrafficGroupKey, call: SampledRpcRecord) -> None:
         result = "ok" if call.code == Code.OK else GRPC_CODE_NAMES[call.code]
         slow = SlowRequest(
             call.seconds, self._now, sender, call.is_range, tuple(call.steps), result
@@ -122,7 +128,7 @@ class TrafficRecorder:
         else:
             heappushpop(self._slowest, slow)
 
-    def _add_logged_slow_call(self, call: RpcSample) -> None:
+    def _add_logged_slow_call(self, call: SampledRpcRecord) -> None:
         """Record a call that was slow enough to be logged."""
         sender = _get_traffic_source(call)
         # The same call may have been sampled. Also, if many calls of a sender waited for the same
@@ -172,7 +178,7 @@ class TrafficRecorder:
         sampled_calls: dict[str, float] = defaultdict(float)
         for sender, usage in self._sampled.items():
             sampled_calls[sender.method] += usage.calls
-        usages: UsageBySender = defaultdict(TrafficUsage)
+        usages: UsageBySender = defaultdict(TrafficCostTotals)
         for sender, usage in self._exact.items():
             usages[sender].add(usage)
         for sender, usage in self._sampled.items():
@@ -188,12 +194,12 @@ def _get_method_name(path: str) -> str:
     return path.rpartition("/")[2]
 
 
-def _get_traffic_source(call: RpcSample) -> TrafficSource:
+def _get_traffic_source(call: SampledRpcRecord) -> TrafficGroupKey:
     client = truncate_label(call.user), truncate_label(call.address)
-    return TrafficSource(*client, _get_method_name(call.path), truncate_key(call.key))
+    return TrafficGroupKey(*client, _get_method_name(call.path), truncate_key(call.key))
 
 
-def _count_small_message_bytes(call: RpcSample) -> int:
+def _count_small_message_bytes(call: SampledRpcRecord) -> int:
     """Return the bytes of a call, excluding large messages, which are reported separately."""
     received, sent = call.received, call.sent
     if call.path in _WRITE_METHODS and received >= LARGE_MESSAGE_BYTES:

@@ -11,7 +11,7 @@ from kvorum.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
     RETENTION_HOURS,
     SECONDS_PER_MINUTE,
-    TrafficUsage,
+    TrafficCostTotals,
     estimate_latency_quantile,
 )
 
@@ -21,7 +21,7 @@ UNKNOWN_VALUE: Final = -1.0
 QUANTITIES: Final = (pb.Line.CALLS, pb.Line.BYTES, pb.Line.SECONDS)
 
 
-class TimeGrid(NamedTuple):
+class ChartTimeAxis(NamedTuple):
     """The time steps of all lines: ``size`` steps of ``step`` seconds each, starting at
     ``start``."""
 
@@ -34,7 +34,7 @@ class TimeGrid(NamedTuple):
         return int((time - self.start) // self.step)
 
 
-def make_time_grid(seconds: int, until: int, now: float) -> TimeGrid:
+def make_time_grid(seconds: int, until: int, now: float) -> ChartTimeAxis:
     """Return the steps for the last ``seconds`` before ``until``. The last step is incomplete."""
     seconds = min(max(seconds, INTERVAL_SECONDS), RETENTION_HOURS * 3600)
     # Data older than `FINE_RETENTION_SECONDS` is only available by the minute.
@@ -47,31 +47,31 @@ def make_time_grid(seconds: int, until: int, now: float) -> TimeGrid:
     count = -(-seconds // step)
     # Steps start at whole units, as the recorded periods do. Otherwise, a minute could overlap two
     # steps, but would count for only one of them.
-    return TimeGrid(until - until % unit + unit - count * step, step, count)
+    return ChartTimeAxis(until - until % unit + unit - count * step, step, count)
 
 
 class TrafficSeries:
     """What was sent in each step, and for how many seconds of the step that is known."""
 
-    def __init__(self, grid: TimeGrid) -> None:
+    def __init__(self, grid: ChartTimeAxis) -> None:
         self.grid = grid
-        self._totals = [TrafficUsage() for _ in range(grid.size)]
+        self._totals = [TrafficCostTotals() for _ in range(grid.size)]
         self._covered_seconds = [0.0] * grid.size
 
-    def add(self, time: float, seconds: float, usage: TrafficUsage) -> None:
+    def add(self, time: float, seconds: float, usage: TrafficCostTotals) -> None:
         index = self.grid.get_step_index(time)
         if 0 <= index < self.grid.size:
             self._totals[index].add(usage)
             self._covered_seconds[index] += seconds
 
-    def merge_peer_rates(self, time: float, rates: TrafficUsage) -> None:
+    def merge_peer_rates(self, time: float, rates: TrafficCostTotals) -> None:
         """Add the rates that another member reports for a step."""
         index = self.grid.get_step_index(time)
         if 0 <= index < self.grid.size:
             self._totals[index].add(rates)
             self._covered_seconds[index] = 1.0
 
-    def set_last_point(self, rates: TrafficUsage, *, has_data: bool) -> None:
+    def set_last_point(self, rates: TrafficCostTotals, *, has_data: bool) -> None:
         """Replace the last value with the current rates, as in the tables."""
         self._totals[-1] = rates
         self._covered_seconds[-1] = 1.0 if has_data else 0.0
@@ -92,7 +92,7 @@ class TrafficSeries:
 
 
 def sum_member_series(
-    grid: TimeGrid, responses: Iterable[pb.TrafficResponse], *, filtered: bool
+    grid: ChartTimeAxis, responses: Iterable[pb.TrafficResponse], *, filtered: bool
 ) -> list[pb.Line]:
     """Return the total of the members' lines."""
     total = TrafficSeries(grid)
@@ -110,7 +110,7 @@ def sum_member_series(
         )
         for index, value in enumerate(calls.values):
             if value != UNKNOWN_VALUE:
-                usage = TrafficUsage()
+                usage = TrafficCostTotals()
                 usage.calls, usage.bytes = value, size.values[index]
                 times = seconds.times[index]
                 usage.times = dict(zip(times.buckets, times.calls, strict=True))

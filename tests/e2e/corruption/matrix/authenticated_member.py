@@ -29,8 +29,8 @@ class AdminCredentials(NamedTuple):
 
 
 class AuthenticatedMember(MemberProcess):
-    """A member that tests call as the administrator. Runs with ``kvorum up`` if ``up_dir`` is
-    set."""
+    """A member to which tests send requests as the administrator. It is started with ``kvorum up``
+    if ``up_dir`` is set."""
 
     def __init__(
         self, directory: Path, name: str, credentials: AdminCredentials, flags: list[str]
@@ -79,7 +79,8 @@ class AuthenticatedMember(MemberProcess):
         return "\n".join(lines)
 
     def read_server_log(self) -> str:
-        """Return the log of all processes so far. ``kvorum up`` writes it to a separate file."""
+        """Return the server log of all of this member's runs so far. ``kvorum up`` writes this log
+        to a separate file."""
         return self.log_text() if self.up_dir is None else Path(self.up_dir.log_file).read_text()
 
     def close(self) -> None:
@@ -91,7 +92,8 @@ class AuthenticatedMember(MemberProcess):
     def call_with_token(
         self, token: str, rpc: RpcMethod, timeout: float = 5.0, **fields: Any
     ) -> Any:
-        """Make a call with this token, or anonymously. Raises RpcFailed."""
+        """Make a call with the given token, or anonymously if there is none. Raises
+        `RpcFailedError` on failure."""
         if self._client is None:
             up_dir = self.credentials.up_dir
             tls = up_dir and grpc.ssl_channel_credentials(Path(up_dir.ca_cert_file).read_bytes())
@@ -104,7 +106,7 @@ class AuthenticatedMember(MemberProcess):
         return rpc.response.FromString(reply.body)
 
     def call(self, rpc: RpcMethod, timeout: float = 5.0, **fields: Any) -> Any:
-        """Make a call as the administrator. Raises RpcFailed."""
+        """Make a call as the administrator. Raises `RpcFailedError` on failure."""
         try:
             return self.call_with_token(self._token, rpc, timeout, **fields)
         except RpcFailedError as error:
@@ -119,7 +121,8 @@ class AuthenticatedMember(MemberProcess):
     def call_with_retry(self, rpc: RpcMethod, *accepted_errors: str, **fields: Any) -> Any:
         """Retry a call until it succeeds or fails with one of the ``accepted_errors``.
 
-        Such an error usually means that an earlier attempt succeeded. The result is then True.
+        An accepted error usually means that an earlier attempt succeeded. In that case, return True
+        instead of a response.
         """
         errors = [""]
 

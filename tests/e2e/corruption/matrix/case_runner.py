@@ -28,15 +28,16 @@ from tests.harness.polling import WaitTimeoutError, wait_for
 from tests.harness.wal_corruption import copy_sparse_directory
 
 RECOVERY_TIMEOUT_SECONDS = 150.0
-"""A repair may wait twice for other members, 20 seconds each, before the operator acts."""
+"""Long enough for a repair to wait 20 seconds for the other members twice before the simulated
+operator steps in."""
 MAX_EXITS = 6
 FAILED_OUTCOME = "FAILED"
 _REPAIR_MESSAGE = re.compile("damaged|index will be rebuilt|index does not match")
 
 
 class RecoveryOutcome(StrEnum):
-    """How the member recovered in a passing case. If several outcomes apply, the last one
-    counts."""
+    """How the member recovered in a case that passed. If several outcomes apply, the one listed
+    last is reported."""
 
     HARMLESS = "served; only unused data was corrupted"
     REPAIRED = "repaired itself"
@@ -152,8 +153,8 @@ class _CaseRunner:
         wait_for(try_move_leader, f"the leadership of {transferee.name}", interval=0.2)
 
     def _roll_back_single_member(self) -> RecoveryOutcome:
-        """Roll back a single member. This is undetectable, so check that it serves its old
-        state."""
+        """Roll back the only member of a cluster. The member cannot detect the rollback, so check
+        that it serves its old state."""
         victim = self.victim
         earlier = victim.call_with_retry(RANGE, key=b"k", range_end=b"o").kvs
         self.workload.modify_all_tables(victim)
@@ -169,8 +170,8 @@ class _CaseRunner:
     def _corrupt_and_restart(self) -> None:
         time.sleep(self.rng.uniform(0.3, 0.8))  # so that writes are in flight
         for node in self.corrupt_nodes:
-            # Stop a single member cleanly: losing the tail of both its WAL and its database would
-            # be undetectable.
+            # If the cluster has only one member, stop it cleanly. It would have no way to detect
+            # that the latest writes were missing from both its WAL and its database.
             node.stop() if self.case.role == "single" else node.kill()
         for node in self.corrupt_nodes:
             older = node.directory / "older"
@@ -271,7 +272,8 @@ class _CaseRunner:
         self.outcomes.add(RecoveryOutcome.FORCED)
         self.workload.allow_loss_of_prefix(prefix=b"new-")
         self.cluster.force_new_cluster(survivor)
-        # The advice does not cover intact members that the cluster no longer lists.
+        # Forcing a new cluster also removed the healthy members. The advice in the error message
+        # does not cover them, so add them back here.
         for node in self.nodes:
             if node is not survivor and node not in self.corrupt_nodes:
                 node.kill()

@@ -1,4 +1,5 @@
-"""Builds a cluster in which the victim's data directory has a given origin, such as a restore."""
+"""Builds a cluster in which the data directory of the victim (the member to be corrupted) was
+created in a given way, such as by a restore."""
 
 from __future__ import annotations
 
@@ -169,7 +170,8 @@ class MatrixCluster:
         first_node.stop()
         with Path(up_dir.config_file).open("a") as config:
             config.writelines(f"{flag[2:].replace('=', ': ')}\n" for flag in self._flags)
-        # The other members share the certificate, which `up` replaces at each start.
+        # The other members use the same certificate. Give them a copy, because `up` replaces the
+        # original each time it starts.
         shared = MemberDir(str(self.directory / "shared"))
         shutil.copytree(Path(up_dir.path, "tls"), Path(shared.path, "tls"))
         credentials = up_dir.load_access()
@@ -268,7 +270,8 @@ class MatrixCluster:
     def is_caught_up(self, node: AuthenticatedMember) -> bool:
         with suppress(RpcFailedError):
             voter = self.get_running_voter()
-            # Learners cannot issue tokens, but accept a voter's token after applying its entry.
+            # A learner cannot issue tokens. It accepts a token issued by a voter once it has
+            # applied the log entry for that login.
             token = voter.log_in(self.credentials.user, self.credentials.password)
             applied = voter.call_with_token(token, STATUS).raftAppliedIndex
             time.sleep(0.1)

@@ -86,7 +86,7 @@ def _list_page_offsets(path: Path, table: bytes | None) -> list[int]:
 
 
 def _flip_random_bit(page: bytes, rng: random.Random) -> bytes:
-    # Zeros are mostly unused space.
+    # Prefer a nonzero byte, because most zero bytes are unused space.
     index = rng.choice([index for index, byte in enumerate(page) if byte] or [0])
     return page[:index] + bytes([page[index] ^ 1 << rng.randrange(8)]) + page[index + 1 :]
 
@@ -108,7 +108,8 @@ def _choose_stale_page(
             [start for start in offsets if read_current(start) != read_older(start)] or offsets
         )
         return offset, read_older(offset).ljust(len(read_current(offset)), b"\0")
-    # Simulate the worst case: the stale page has the same page number and table.
+    # Simulate the worst case: the stale page has the same page number as the page that it replaces,
+    # and belongs to the same table.
     offset = rng.choice(offsets)
     return offset, read_current(offset)[:8] + read_older(
         rng.choice(_list_page_offsets(older, table))

@@ -74,7 +74,8 @@ class VerifyingWorkload:
         node.call_with_retry(COMPACT, "has been compacted", revision=revision, physical=True)
 
     def write_initial_data(self, node: AuthenticatedMember) -> None:
-        """Write the users, leases and keys that exist before a backup or a migration from etcd."""
+        """Create the initial users, leases and keys. This runs before any backup or migration from
+        etcd."""
         users = {"reader": USER_PASSWORD, "leaver": USER_PASSWORD}
         if node.up_dir is None:
             users["root"] = node.credentials.password
@@ -92,7 +93,8 @@ class VerifyingWorkload:
             self._put(node, b"key-%02d" % number, b"first-%02d " % number * 20)
 
     def force_index_and_snapshot_files(self, node: AuthenticatedMember) -> None:
-        """Make all members write their key index, and a snapshot if ``--snapshot-count`` is low."""
+        """Make all members write their key index to disk. If ``--snapshot-count`` is low, they also
+        take a snapshot."""
         for _ in range(LOW_SNAPSHOT_COUNT + 1):
             revision = self._put(node, b"kept", b"")
         self._compact(node, revision - 5)
@@ -125,7 +127,8 @@ class VerifyingWorkload:
                 del self.expected[key]
 
     def allow_loss_of_revisions(self, revisions: Collection[int]) -> None:
-        """Stop checking the keys last changed at these revisions, which ``salvage`` dropped."""
+        """Stop checking each key whose last change was at one of these revisions, because
+        ``salvage`` dropped the revisions."""
         for key, revision in list(self._revisions.items()):
             if revision in revisions:
                 self.expected.pop(key, None)
@@ -135,7 +138,8 @@ class VerifyingWorkload:
     def run_in_background(
         self, get_nodes: Callable[[], list[AuthenticatedMember]], victim: AuthenticatedMember
     ) -> Iterator[None]:
-        """Write to any of the nodes, and read from the victim, whether they are running or not."""
+        """In the background, keep writing to the nodes and reading from the victim, even while they
+        are down."""
         stopped = Event()
 
         def repeat_until_stopped(step: Callable[[], None]) -> None:

@@ -1,7 +1,8 @@
-"""Makes a Python process on Linux look like one on macOS, if this directory is in PYTHONPATH.
+"""Makes a Python process on Linux appear to be running on macOS. It takes effect when this
+directory is in PYTHONPATH.
 
-It removes what macOS lacks, and adds what only macOS has. The kernel and the compiled libraries,
-such as LMDB and uvloop, remain those of Linux.
+It removes the APIs that macOS lacks, and adds those that only macOS has. The process still uses the
+Linux kernel and the Linux builds of compiled libraries such as LMDB and uvloop.
 """
 
 import ctypes
@@ -71,7 +72,7 @@ def hide_proc(event, arguments):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
 
 
-sysconfig.get_config_vars()  # the name of its data file depends on the platform
+sysconfig.get_config_vars()  # load these first: their file is named after sys.platform
 sys.platform = "darwin"
 sys.modules["caio"] = None
 sys.addaudithook(hide_proc)
@@ -82,7 +83,7 @@ for module, text in MISSING_ATTRIBUTES.items():
         if name in names or name.startswith(prefixes):
             delattr(module, name)
 sys.modules.pop("selectors", None)  # it may already have chosen epoll
-os.process_cpu_count = os.cpu_count  # since 3.13, it would use sched_getaffinity
+os.process_cpu_count = os.cpu_count  # the original (3.13+) calls sched_getaffinity
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
 fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = fake_fcntl, fake_fsync, fake_dlsym

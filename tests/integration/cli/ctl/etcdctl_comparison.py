@@ -51,7 +51,7 @@ class CommandResult(NamedTuple):
     code: int
 
 
-class EtcdPair:
+class CtlComparisonServerPair:
     """Two identical etcd servers: one for etcdctl and one for kvorumctl."""
 
     def __init__(self, binaries: EtcdBinaries, member_factory: MemberFactory) -> None:
@@ -138,8 +138,10 @@ class EtcdPair:
 
 
 def _extract_error_line(text: str) -> str:
-    """Return the ``Error:`` line that scripts may match, without known mistakes in etcdctl's
-    wording."""
+    """Return the ``Error:`` line, which scripts may depend on.
+
+    Known mistakes in etcdctl's wording are corrected, so that they do not count as differences.
+    """
     for line in text.splitlines():
         if line.startswith("Error: "):
             return line.partition("; got ")[0].replace("txn compare request", "txn request")

@@ -135,7 +135,7 @@ def read_is_leader_column(member: MemberProcess) -> str:
 def test_commands_work_with_one_member_down(
     etcd37: EtcdBinaries, three_members: list[MemberProcess]
 ) -> None:
-    """The other two members are still reachable."""
+    """Commands still work through the two remaining members after the third is killed."""
     three_members[2].kill()
     base_args = ["--endpoints", three_members[0].endpoint, "--command-timeout", "1s"]
     for line in ("endpoint health --cluster", "endpoint status --cluster", "endpoint hashkv"):
@@ -181,7 +181,8 @@ def test_output_matches_etcdctl_during_alarm(
 
 
 def normalize_output(out: bytes) -> bytes:
-    """Remove values that vary between runs, and spaces, whose number depends on the Go build."""
+    """Remove values that vary between runs. Also remove spaces, because the spacing varies between
+    builds of etcdctl."""
     volatile = rb'"took":"[^"]*"|"(raft\w*Index|dbSize(InUse)?)":\d+|,"storageVersion":"[^"]*"| '
     return re.sub(volatile, b"", out)
 

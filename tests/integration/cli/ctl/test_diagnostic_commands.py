@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvorum import Client
-from kvorum.cli.up.member_dir import ClusterAccess
+from kvorum.cli.up.member_dir import AdminConnectionSettings
 from kvorum.testing import Cluster
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import KVORUM_BINARY, MemberFactory
@@ -22,7 +22,8 @@ from tests.integration.cli.ctl.etcdctl_comparison import FAST_SERVER_FLAGS, run_
 
 
 def run_ctl(endpoints: list[str], *args: str) -> tuple[list[str], int]:
-    """Return a command's output lines, with non-breaking spaces replaced, and its exit code."""
+    """Return a command's output lines and exit code. Non-breaking spaces are replaced with ordinary
+    ones."""
     result = run_kvorumctl(["--endpoints", ",".join(endpoints), *args], b"", {})
     return result.out.decode().replace("\xa0", " ").splitlines(), result.code
 
@@ -67,7 +68,7 @@ def test_doctor_queries_other_members_if_local_member_is_frozen(
 ) -> None:
     leader = kvorum_cluster.leader()
     frozen, other = (member for member in kvorum_cluster.members if member is not leader)
-    access = ClusterAccess(frozen.url, "", "", members=f"{leader.url},{other.url}")
+    access = AdminConnectionSettings(frozen.url, "", "", members=f"{leader.url},{other.url}")
     (tmp_path / "kvorumctl.env").write_text(access.format_env_file())
     frozen.pause()
     result = run_kvorumctl(["doctor"], b"", {"KVORUM_DIR": str(tmp_path)})
@@ -153,7 +154,7 @@ def test_doctor_diagnoses_etcd_member(etcd_endpoints: list[str]) -> None:
         run_kvorumctl(["--endpoints", *etcd_endpoints, "put", "a"], b"x" * 1_000_000, {})
     lines, code = run_ctl(etcd_endpoints, "doctor")
     assert code == 2
-    # The value that raises the alarm is not stored, so the database may be only half full.
+    # The write that triggers the alarm is rejected, so the database might be only half full.
     reasons = ("the database is full", "the NOSPACE alarm is still active")
     assert lines[0] in [f"FAILING  Writes are refused: {reason}" for reason in reasons]
     assert any(line.startswith("         do: kvorumctl ") for line in lines), lines

@@ -1,4 +1,4 @@
-"""kvorumctl has every command and flag that etcdctl's help lists."""
+"""Tests that kvorumctl supports every command and flag listed in etcdctl's help."""
 
 from __future__ import annotations
 

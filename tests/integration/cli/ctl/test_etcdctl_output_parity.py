@@ -16,7 +16,7 @@ from tests.harness.server_binaries import EtcdBinaries
 from tests.integration.cli.ctl.etcdctl_comparison import (
     OUTPUT_FORMATS,
     CommandResult,
-    EtcdPair,
+    CtlComparisonServerPair,
     run_kvorumctl,
 )
 
@@ -25,11 +25,13 @@ CommandCase = str | tuple[str, str]
 
 
 @pytest.fixture(scope="module")
-def etcd_pair(etcd37: EtcdBinaries, module_members: MemberFactory) -> EtcdPair:
-    return EtcdPair(etcd37, module_members)
+def etcd_pair(etcd37: EtcdBinaries, module_members: MemberFactory) -> CtlComparisonServerPair:
+    return CtlComparisonServerPair(etcd37, module_members)
 
 
-def assert_same_output(etcd_pair: EtcdPair, cases: Iterable[CommandCase], **environ: str) -> None:
+def assert_same_output(
+    etcd_pair: CtlComparisonServerPair, cases: Iterable[CommandCase], **environ: str
+) -> None:
     """Run the cases in order, and report all differences together."""
     differences = [
         difference
@@ -50,12 +52,15 @@ def _expand_formats(cases: Iterable[CommandCase]) -> Iterator[tuple[str, str]]:
 
 
 def expand_mutating_command(line: str, stdin: str = "") -> Iterator[CommandCase]:
-    """Return a case for each output format that a mutating command supports. With ``table``,
-    etcdctl applies the change and then fails."""
+    """Return a test case for each output format that a mutating command supports.
+
+    The ``table`` format is skipped, because with that format etcdctl applies the change and then
+    fails.
+    """
     return ((f"{line} -w {name}", stdin) for name in OUTPUT_FORMATS if name != "table")
 
 
-def test_get_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_get_matches_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -115,7 +120,7 @@ def test_get_matches_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_put_and_delete_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_put_and_delete_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -165,13 +170,13 @@ def test_put_and_delete_match_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_range_delete_prints_warning(etcd_pair: EtcdPair) -> None:
+def test_range_delete_prints_warning(etcd_pair: CtlComparisonServerPair) -> None:
     expected, actual = etcd_pair.run_both(["del", "r1", "r3"])
     assert actual == expected
     assert "Warning: Keys between" in actual.error
 
 
-def test_txn_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_txn_matches_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     condition = 'mod("t") > "0"\n'
     operations = '\nput t2 "some val"\nget t\ndel missing --prev-kv\n\nput x y\n\n'
     assert_same_output(
@@ -214,7 +219,7 @@ def test_txn_matches_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_lease_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_lease_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -234,19 +239,21 @@ def test_lease_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
             "lease revoke",
             "lease revoke x",
             "lease list x -w simple",
-            # After the list, since it expires in 2 s at different times per server.
+            # This must come after `lease list`. The lease expires after 2 s, at a slightly
+            # different time on each server, so the lists could differ.
             "lease grant 0",
         ],
     )
 
 
-def _diff_with_ids(etcd_pair: EtcdPair, line: str, ids: list[str]) -> str:
-    """Call `EtcdPair.diff_output` for a command whose ID argument differs between the servers."""
+def _diff_with_ids(etcd_pair: CtlComparisonServerPair, line: str, ids: list[str]) -> str:
+    """Call `CtlComparisonServerPair.diff_output` for a command whose ID argument differs between
+    the servers."""
     etcd_pair.ids = ids
     return etcd_pair.diff_output(line.split())
 
 
-def test_member_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_member_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -275,7 +282,7 @@ def test_member_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     """Each server assigns the learner a different ID, which affects the order of the members."""
     differences = []
     for port, flags in enumerate(("-w simple", "-w json", "-w json --hex"), 1):
@@ -302,7 +309,7 @@ def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: EtcdPair) -> Non
 
 
 def sorted_output_tokens(
-    etcd_pair: EtcdPair, member: MemberProcess, result: CommandResult
+    etcd_pair: CtlComparisonServerPair, member: MemberProcess, result: CommandResult
 ) -> list[str]:
     """Split the normalized output into tokens, and sort them so that order does not matter."""
     assert result.code == 0, result
@@ -318,7 +325,9 @@ def _parse_learner_id(result: CommandResult) -> str:
 @pytest.mark.parametrize(
     "endpoints", ["ftp://127.0.0.1:1", "http://127.0.0.1:1:2", "127.0.0.1:x", ""]
 )
-def test_invalid_endpoints_fail_with_same_exit_code(etcd_pair: EtcdPair, endpoints: str) -> None:
+def test_invalid_endpoints_fail_with_same_exit_code(
+    etcd_pair: CtlComparisonServerPair, endpoints: str
+) -> None:
     """Only the exit codes match, because etcdctl keeps retrying and then reports a timeout."""
     args = [f"--endpoints={endpoints}", "--command-timeout=200ms", "get", "a"]
     expected = subprocess.run([etcd_pair.etcdctl, *args], capture_output=True, check=False)
@@ -327,7 +336,7 @@ def test_invalid_endpoints_fail_with_same_exit_code(etcd_pair: EtcdPair, endpoin
     assert actual.error.startswith("Error: ")
 
 
-def test_endpoint_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_endpoint_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -356,7 +365,7 @@ def test_endpoint_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_downgrade_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_downgrade_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -371,7 +380,8 @@ def test_downgrade_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
         ],
     )
     for output_format in ("simple", "json", "protobuf"):
-        # The cluster version may already have dropped before the previous downgrade was canceled.
+        # The previous downgrade may have lowered the cluster version before it was canceled, so
+        # wait for the version to return to 3.7.
         wait_for(
             lambda: all(
                 map(
@@ -390,7 +400,7 @@ def _has_cluster_version_3_7(member: MemberProcess) -> bool:
     return b'"etcdcluster":"3.7' in member.http_get("/version")[1]
 
 
-def test_role_and_user_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_role_and_user_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -476,7 +486,7 @@ def test_role_and_user_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_miscellaneous_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_miscellaneous_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -511,7 +521,7 @@ def test_miscellaneous_commands_match_etcdctl(etcd_pair: EtcdPair) -> None:
     )
 
 
-def test_global_flags_match_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_global_flags_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [
@@ -540,7 +550,7 @@ def test_global_flags_match_etcdctl(etcd_pair: EtcdPair) -> None:
         assert_same_output(etcd_pair, ["get a", "get a -w simple"], **{name: value})
 
 
-def test_authentication_matches_etcdctl(etcd_pair: EtcdPair) -> None:
+def test_authentication_matches_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
     assert_same_output(
         etcd_pair,
         [

@@ -43,7 +43,7 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"", **environ: st
 def test_health_waits_until_all_members_are_healthy(
     etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """The member is still starting, as it would be during a rolling restart."""
+    """``--wait`` waits for a member that is still starting, as needed during a rolling restart."""
     member = members(etcd37.etcd, flags=FAST_SERVER_FLAGS)
     member.spawn()
     assert run_ctl(member, "endpoint", "health", "--cluster", "--wait", "1m").code == 0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.ctl.history_undo import KeyEvent, diff_key_values, format_history
+from kvorum.cli.ctl.history_undo import KeyHistoryEvent, diff_key_values, format_history
 from kvorum.pb import insightpb, mvccpb
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
@@ -27,7 +27,8 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"") -> CommandRes
 def run_ctl_in_new_interpreter(server: MemberProcess, *args: str) -> bytes:
     """Run a command that reads an archive, and return its output.
 
-    `run_ctl` forks to save startup time, but the object store library is not fork-safe.
+    Such commands cannot use `run_ctl`, because it forks to save startup time and the object store
+    library is not fork-safe.
     """
     command = [*KVORUMCTL_COMMAND, "--endpoints", server.endpoint, *args]
     return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
@@ -99,7 +100,9 @@ def test_history_groups_related_changes() -> None:
     def make_writer(revision: int, second: int, user: str) -> insightpb.Writer:
         return insightpb.Writer(revision=revision, time=second * 1000, user=user)
 
-    events = [KeyEvent(revision, b"/p/%d" % revision, revision > 3) for revision in range(1, 8)]
+    events = [
+        KeyHistoryEvent(revision, b"/p/%d" % revision, revision > 3) for revision in range(1, 8)
+    ]
     writers = {revision: make_writer(revision, 1_797_800_000, "deploy") for revision in range(1, 8)}
     assert list(format_history(events, writers)) == [
         "2026-12-20 20:53:20  revision 3  deploy wrote /p/1, /p/2, /p/3",

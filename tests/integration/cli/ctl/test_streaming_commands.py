@@ -31,7 +31,7 @@ def destination(etcd37: EtcdBinaries, module_members: MemberFactory) -> MemberPr
     return module_members(etcd37.etcd, flags=FAST_SERVER_FLAGS).start()
 
 
-class CtlRunner:
+class EtcdctlAndKvorumctlRunner:
     """Runs etcdctl and kvorumctl against the same server."""
 
     def __init__(self, etcdctl: Path, server: MemberProcess) -> None:
@@ -58,14 +58,14 @@ class CtlRunner:
 
 
 @pytest.fixture
-def runner(etcd37: EtcdBinaries, server: MemberProcess) -> Iterator[CtlRunner]:
-    ctl_runner = CtlRunner(etcd37.etcdctl, server)
+def runner(etcd37: EtcdBinaries, server: MemberProcess) -> Iterator[EtcdctlAndKvorumctlRunner]:
+    ctl_runner = EtcdctlAndKvorumctlRunner(etcd37.etcdctl, server)
     yield ctl_runner
     for command in ctl_runner.running:
         command.process.kill()
 
 
-def get_current_revision(runner: CtlRunner) -> int:
+def get_current_revision(runner: EtcdctlAndKvorumctlRunner) -> int:
     match = re.search(rb'"revision":(\d+)', runner.run_command("get x -w json").out)
     assert match is not None
     return int(match.group(1))
@@ -73,8 +73,9 @@ def get_current_revision(runner: CtlRunner) -> int:
 
 @pytest.fixture(scope="module")
 def start_revision(etcd37: EtcdBinaries, server: MemberProcess) -> int:
-    """The revision of the first of four changes. The last change writes the key w/end."""
-    runner = CtlRunner(etcd37.etcdctl, server)
+    """Make four changes, and return the revision of the first. The last change writes the key
+    ``w/end``."""
+    runner = EtcdctlAndKvorumctlRunner(etcd37.etcdctl, server)
     first_revision = get_current_revision(runner) + 1
     for line in ("put w/a 1", "put w/a 2", "del w/a", "put w/end end"):
         runner.run_command(line)
@@ -87,7 +88,8 @@ LAST_EVENT_MARKERS = {
     "protobuf": b"*\x03end",
     "ETCD_WATCH_VALUE": b'\n"end"\n',
 }
-"""The output that marks the last event in each format. Other formats print the line "end"."""
+"""The text that identifies the last event, by output format. Formats that are not listed print the
+line "end"."""
 WATCH_OPTIONS = (
     "-w simple",
     "-w json",
@@ -101,7 +103,9 @@ WATCH_OPTIONS = (
 )
 
 
-def test_watch_output_matches_etcdctl(runner: CtlRunner, start_revision: int) -> None:
+def test_watch_output_matches_etcdctl(
+    runner: EtcdctlAndKvorumctlRunner, start_revision: int
+) -> None:
     for batch in (WATCH_OPTIONS[:5], WATCH_OPTIONS[5:]):
         pairs = [
             runner.start_both(f"watch w/ --prefix --rev {start_revision} {line}") for line in batch
@@ -114,7 +118,7 @@ def test_watch_output_matches_etcdctl(runner: CtlRunner, start_revision: int) ->
 
 
 def test_watch_from_compacted_revision_matches_etcdctl(
-    runner: CtlRunner, start_revision: int
+    runner: EtcdctlAndKvorumctlRunner, start_revision: int
 ) -> None:
     runner.run_command(f"compaction {start_revision}")
     for output_format in ("simple", "json", "fields"):
@@ -126,7 +130,9 @@ def test_watch_from_compacted_revision_matches_etcdctl(
         assert actual.error.splitlines()[-1] == expected.error.splitlines()[-1]
 
 
-def test_interactive_watch_matches_etcdctl(runner: CtlRunner, start_revision: int) -> None:
+def test_interactive_watch_matches_etcdctl(
+    runner: EtcdctlAndKvorumctlRunner, start_revision: int
+) -> None:
     line = f'watch "w/end" --rev {start_revision + 1}'
     pair = runner.start_both("watch -i")
     for command in pair:
@@ -147,7 +153,11 @@ def test_interactive_watch_matches_etcdctl(runner: CtlRunner, start_revision: in
     ],
 )
 def test_watch_reads_key_from_environment(
-    runner: CtlRunner, start_revision: int, line: str, marker: bytes, environ: dict[str, str]
+    runner: EtcdctlAndKvorumctlRunner,
+    start_revision: int,
+    line: str,
+    marker: bytes,
+    environ: dict[str, str],
 ) -> None:
     pair = runner.start_both(f"{line} --rev {start_revision + 3}", **environ)
     for command in pair:
@@ -157,7 +167,9 @@ def test_watch_reads_key_from_environment(
 
 
 @pytest.mark.parametrize("output_format", ["simple", "json", "fields"])
-def test_locks_and_elections_are_released_on_signal(runner: CtlRunner, output_format: str) -> None:
+def test_locks_and_elections_are_released_on_signal(
+    runner: EtcdctlAndKvorumctlRunner, output_format: str
+) -> None:
     """Each tool holds the lock in turn. Their output differs only in the key and its revisions."""
     for line in (f"lock l -w {output_format}", f"elect e p -w {output_format}"):
         etcdctl, kvorumctl = runner.start_both(line)
@@ -180,7 +192,9 @@ def test_locks_and_elections_are_released_on_signal(runner: CtlRunner, output_fo
 
 
 @pytest.mark.parametrize("line", ["lock q", "elect q mine"])
-def test_interrupted_waiter_fails_and_leaves_queue(runner: CtlRunner, line: str) -> None:
+def test_interrupted_waiter_fails_and_leaves_queue(
+    runner: EtcdctlAndKvorumctlRunner, line: str
+) -> None:
     """Scripts rely on the exit code to know whether the lock was acquired."""
     holder = runner.start_command(line)
     holder.wait_for_output(b"\n")
@@ -197,7 +211,7 @@ def test_interrupted_waiter_fails_and_leaves_queue(runner: CtlRunner, line: str)
     holder.stop()
 
 
-def test_elect_listen_prints_each_leader(runner: CtlRunner) -> None:
+def test_elect_listen_prints_each_leader(runner: EtcdctlAndKvorumctlRunner) -> None:
     listeners = runner.start_both("elect f -l")
     for proposal in (b"first", b"second"):
         leader = runner.start_command(f"elect f {proposal.decode()}")
@@ -208,7 +222,9 @@ def test_elect_listen_prints_each_leader(runner: CtlRunner) -> None:
     assert actual == expected
 
 
-def test_losing_lock_terminates_its_command(runner: CtlRunner, tmp_path: Path) -> None:
+def test_losing_lock_terminates_its_command(
+    runner: EtcdctlAndKvorumctlRunner, tmp_path: Path
+) -> None:
     path = tmp_path / "note"
     path.write_text("it is held")
     command = runner.start_command(f"lock m -- tail -f {path}")
@@ -221,11 +237,11 @@ def test_losing_lock_terminates_its_command(runner: CtlRunner, tmp_path: Path) -
     assert "was lost" in result.error
 
 
-def test_lease_keep_alive_renews_until_interrupted(runner: CtlRunner) -> None:
+def test_lease_keep_alive_renews_until_interrupted(runner: EtcdctlAndKvorumctlRunner) -> None:
     lease = runner.run_command("lease grant 5").out.split()[1]
     pair = runner.start_both(f"lease keep-alive {lease.decode()}")
     for command in pair:
-        # Two renewals for kvorumctl.
+        # Wait until etcdctl has renewed the lease once and kvorumctl has renewed it twice.
         command.wait_for_output(b"\n" if command is pair[0] else b")\nlease")
     expected, actual = (command.stop() for command in pair)
     assert actual.code == expected.code == -signal.SIGINT
@@ -234,7 +250,7 @@ def test_lease_keep_alive_renews_until_interrupted(runner: CtlRunner) -> None:
 
 
 def test_snapshot_save_matches_etcdctl(
-    runner: CtlRunner, tmp_path: Path, etcd37: EtcdBinaries
+    runner: EtcdctlAndKvorumctlRunner, tmp_path: Path, etcd37: EtcdBinaries
 ) -> None:
     path = tmp_path / "backup.db"
 
@@ -259,7 +275,7 @@ def test_snapshot_save_matches_etcdctl(
     ["--dest-prefix x/", "--prefix w/ --dest-prefix x/", "--prefix w/ --no-dest-prefix"],
 )
 def test_make_mirror_matches_etcdctl(
-    runner: CtlRunner, destination: MemberProcess, start_revision: int, flags: str
+    runner: EtcdctlAndKvorumctlRunner, destination: MemberProcess, start_revision: int, flags: str
 ) -> None:
     endpoint_args = ["--endpoints", destination.endpoint]
     contents = []

@@ -1,4 +1,4 @@
-"""Test the server's command line, comparing it with etcd and running a real member."""
+"""Tests for the server's command line. Some compare it with etcd's, and some run a real member."""
 
 from __future__ import annotations
 
@@ -355,7 +355,8 @@ class TestMemberProcess:
 def test_unused_settings_do_not_prevent_startup(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:
-    """Templates may leave settings empty, and TLS flags may remain after a switch to http URLs."""
+    """Unused settings are common: configuration templates leave values empty, and TLS flags get
+    left behind after a switch to http URLs."""
     flags = [
         "--auth-token=",
         "--cert-file=missing.pem",

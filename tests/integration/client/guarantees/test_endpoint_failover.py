@@ -12,7 +12,7 @@ import pytest
 
 from kvorum import AccessDenied, AsyncClient, Client, OutcomeUnknown, Unavailable
 from kvorum.client.rpc_methods import AUTHENTICATE, MEMBER_LIST, RANGE, STATUS, WATCH
-from kvorum.client.session import Endpoint, Plan, SendStep, Session
+from kvorum.client.session import Endpoint, Plan, RpcAttemptStep, SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
@@ -95,7 +95,9 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
     with Client(first.endpoint, user=login[0], password=login[1]) as db, db.watch() as changes:
         db.put("a", "1")
         first.kill()
-        db.get("a")  # read first: a write that races the disconnect has an unknown outcome
+        # Read first, because a write sent before the client notices the disconnect would have an
+        # unknown outcome.
+        db.get("a")
         db.put("a", "2")
         assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]  # type: ignore[union-attr]
 
@@ -103,15 +105,16 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
 def test_client_does_not_use_discovered_address_of_another_cluster(
     kvorum_factory: Factory,
 ) -> None:
-    """A member may advertise an address, such as localhost, that leads to a different server from
-    the client's machine."""
+    """A member might advertise an address such as localhost. On the client's machine, that address
+    can belong to a different server."""
     with kvorum_factory.member() as other, kvorum_factory.member() as member:
         with Client(member.endpoint, timeout=1) as db:
             db.with_options(timeout=60).put("a", "1")
             url = parse_endpoint(other.endpoint, secure=False)
             db._transport.session.endpoints.append(Endpoint(url, is_configured=False))
             member.kill()
-            # Read first: a write that races the disconnect has an unknown outcome.
+            # Read first, because a write sent before the client notices the disconnect would have
+            # an unknown outcome.
             with pytest.raises(Unavailable):
                 db.get("a")
             with pytest.raises(Unavailable):
@@ -120,7 +123,7 @@ def test_client_does_not_use_discovered_address_of_another_cluster(
             assert db.revision() == 1
 
 
-SESSION_PLANS: dict[str, Callable[[Session], Plan[object]]] = {
+SESSION_PLANS: dict[str, Callable[[SharedConnectionState], Plan[object]]] = {
     "call": lambda session: session.call(RANGE, pb.RangeRequest(), 1),
     "open": lambda session: session.open_stream(WATCH, pb.WatchRequest(), 1),
     "compacted": lambda session: session.fetch_compact_revision(1),
@@ -130,21 +133,22 @@ SESSION_PLANS: dict[str, Callable[[Session], Plan[object]]] = {
 @pytest.mark.parametrize("plan", SESSION_PLANS)
 def test_token_is_not_sent_to_unverified_address(plan: str) -> None:
     url = parse_endpoint("localhost", secure=False)
-    session = Session(ClientSettings((url,), token="secret"))
+    session = SharedConnectionState(ClientSettings((url,), token="secret"))
     session.endpoint = Endpoint(url, is_configured=False)  # as if another call had failed over
     first_step = next(SESSION_PLANS[plan](session))
-    assert isinstance(first_step, SendStep)
+    assert isinstance(first_step, RpcAttemptStep)
     assert not first_step.metadata
 
 
 def test_member_discovery_is_retried_after_failed_login() -> None:
-    """MemberList requires an auth token, but Status does not."""
+    """After a failed login, Status succeeds because it needs no auth token, but MemberList fails.
+    The next call must try MemberList again."""
     responses = {
         AUTHENTICATE.path: RpcError(Code.UNAVAILABLE, "etcdserver: no leader"),
         STATUS.path: b"",
         MEMBER_LIST.path: RpcError(Code.INVALID_ARGUMENT, "etcdserver: user name is empty"),
     }
-    session = Session(
+    session = SharedConnectionState(
         ClientSettings((parse_endpoint("localhost", secure=False),), "root", "secret")
     )
     for _ in range(2):
@@ -153,7 +157,7 @@ def test_member_discovery_is_retried_after_failed_login() -> None:
         step = next(plan)
         with suppress(StopIteration):
             while True:
-                assert isinstance(step, SendStep)
+                assert isinstance(step, RpcAttemptStep)
                 requested.append(step.path)
                 response = responses[step.path]
                 step = plan.send(response) if isinstance(response, bytes) else plan.throw(response)

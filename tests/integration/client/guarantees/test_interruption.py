@@ -68,7 +68,7 @@ def trace_lines(
     thread_id = threading.get_ident()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
-        # Under gevent, the other threads are traced, too.
+        # Under gevent, the trace function is also called for other threads, so ignore those calls.
         if threading.get_ident() != thread_id or not frame.f_code.co_filename.startswith(
             path_prefix
         ):
@@ -103,7 +103,7 @@ Scenario = Callable[[Member, str], None]
 
 
 def collect_executed_lines(member: Member, scenario: Scenario) -> dict[SourceLine, str]:
-    """Map each line that the scenario executes to a resource kind that reaches that line."""
+    """Map each line that the scenario executes to one kind of resource for which that line runs."""
     kind_by_line: dict[SourceLine, str] = {}
     for _ in range(2):
         kind_by_line.clear()  # discard the first pass, which includes one-time work such as imports
@@ -193,7 +193,8 @@ def test_interrupted_watch_resumes_without_losing_events(member: Member) -> None
 
 
 class CancellationInjector:
-    """Wraps a coroutine and cancels its task at the suspension points numbered in `cancel_at`."""
+    """Wraps a coroutine and counts how often it is suspended. Cancels its task whenever the count
+    is in `cancel_at`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], cancel_at: range) -> None:
         self.coroutine = coroutine
@@ -257,8 +258,11 @@ def exit_child(_: Client) -> None:
 
 
 def use_client_in_child(db: Client) -> None:
-    """Use the client without resuming the interrupted operation, as if another thread had
-    forked."""
+    """Use the client in the child process, and exit without resuming the interrupted operation.
+
+    This simulates a fork from another thread. Only the forking thread survives in the child, so an
+    operation on any other thread never finishes there.
+    """
     db.put("child", "")
     with db.lease(ttl=TTL_SECONDS) as lease:
         assert lease.held
@@ -283,10 +287,11 @@ async def use_async_client_in_child(endpoint: str, parent_client: AsyncClient) -
 @pytest.mark.slow
 @posix_only("fork")
 def test_async_client_survives_fork_at_any_line(member: Member) -> None:
-    """Each child runs its own event loop and calls ``os._exit``, as multiprocessing does. The
-    parent must keep its resources.
+    """The parent must keep its resources after a fork.
 
-    A child that closed the inherited loop would break the parent's loop even without Kvorum.
+    Each child runs its own event loop and calls ``os._exit``, as multiprocessing does. The children
+    do not close the inherited loop, because that would break the parent's loop in any program, with
+    or without Kvorum.
     """
     exit_statuses: dict[SourceLine, int] = {}
     seen: set[SourceLine] = set()

@@ -1,5 +1,8 @@
-"""The loss of a lease, lock or leadership is reported no later than its local expiry time, so at
-most one client believes that it holds a lock."""
+"""Tests that a client reports the loss of a lease, lock or leadership in time.
+
+The loss must be reported by the time the lease expires according to the client's own clock. This
+ensures that two clients never believe that they hold the same lock.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ from kvorum.testing import Cluster
 
 TTL_SECONDS = 2
 MIN_ACQUISITIONS = 4
-"""The test runs until the lock has been acquired this many times, even if faults delay it."""
+"""The test runs until the lock has been acquired this many times, even if faults make that take
+longer than planned."""
 
 
 def test_lock_never_has_two_holders(faulty_cluster: Cluster, duration_seconds: float) -> None:

@@ -15,7 +15,7 @@ import pytest
 from kvorum import Client, InvalidRequest, StaleMirror, Unavailable, WatchEvent
 from kvorum.client.blocking.connection import Connection
 from kvorum.client.rpc_methods import LEASES
-from kvorum.client.session import SendStep
+from kvorum.client.session import RpcAttemptStep
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory, Member
 from tests.harness.client_portability import make_python_command, posix_only
@@ -93,7 +93,7 @@ def test_call_finishing_after_close_leaks_no_connection(
     db = Client(member.endpoint)
     original_call = Connection.call
 
-    def close_then_call(connection: Connection, send: SendStep) -> bytes:
+    def close_then_call(connection: Connection, send: RpcAttemptStep) -> bytes:
         db.close()
         return original_call(connection, send)
 

@@ -21,7 +21,8 @@ SENTINEL_KEY = "last"
 
 
 class WriterThread(threading.Thread):
-    """Writes each pair of new keys once, and records the reported outcome."""
+    """Repeatedly writes two new keys in one transaction, and records the outcome that the client
+    reports. Failed writes are not retried."""
 
     def __init__(self, db: Client, name: str, stop_event: threading.Event) -> None:
         super().__init__()
@@ -68,7 +69,8 @@ async def collect_events_async(endpoints: list[str], changes: list[WatchEvent]) 
                     if changes[-1].key == SENTINEL_KEY:
                         return
                 after = watch.revision
-                # The next watch repeats every event of a partly delivered revision.
+                # If a revision was only partly delivered, drop its events. The next watch delivers
+                # all of them again.
                 while changes and changes[-1].revision > after:
                     changes.pop()
 
@@ -106,7 +108,8 @@ def test_watch_events_are_never_lost_duplicated_or_reordered(
 
 
 def inject_member_faults(cluster: Cluster, seconds: float) -> None:
-    """Kill, pause and isolate members. Do not compact, which could legitimately end the watches."""
+    """Kill, pause and isolate members. Compaction is left out, because it could legitimately end
+    the watches."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         leader = cluster.leader()

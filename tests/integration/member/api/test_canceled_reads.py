@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.config import make_config
 from kvorum.http2.server import GrpcMethod
@@ -43,8 +43,9 @@ class ReadCountingStore:
         return getattr(self.store, name)
 
 
-class FakeMember:
-    """A fake member with `KEY_COUNT` keys that queues linearizable reads for the test to run."""
+class FakeReadQueuingMember:
+    """A fake member that stores `KEY_COUNT` keys. It queues linearizable reads, so that the test
+    decides when they run."""
 
     def __init__(self, backend: Backend) -> None:
         self.store = ReadCountingStore(Store(backend))
@@ -66,7 +67,7 @@ class FakeMember:
                 proposer=None,
                 reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0),
             ),
-            telemetry=MemberMetrics(),
+            telemetry=MemberMetricGroups(),
             maintenance=SimpleNamespace(
                 slow_requests=SimpleNamespace(threshold=inf), no_space=None
             ),
@@ -83,7 +84,7 @@ class FakeMember:
     def _queue_read(self, run: Callable[[Any, Any], None], request: object, caller: object) -> None:
         self.waiting.append(lambda: run(request, caller))
 
-    def dispatch_request(self, name: str, request: Message, call: FakeCall) -> None:
+    def dispatch_request(self, name: str, request: Message, call: FakeCancelingCall) -> None:
         """Pass the request to the handler of the named method."""
         method = self.methods[name]
         if method.streaming:
@@ -94,7 +95,7 @@ class FakeMember:
             method.handler(call, request.SerializeToString())
 
 
-class FakeCall:
+class FakeCancelingCall:
     """A fake call that the client cancels after `max_messages` messages."""
 
     principal = ANONYMOUS
@@ -128,9 +129,9 @@ class FakeCall:
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> Iterator[FakeMember]:
+def member(tmp_path: Path) -> Iterator[FakeReadQueuingMember]:
     backend = Backend(tmp_path / "kvorum.mdb")
-    yield FakeMember(backend)
+    yield FakeReadQueuingMember(backend)
     backend.close()
 
 
@@ -144,9 +145,9 @@ def member(tmp_path: Path) -> Iterator[FakeMember]:
     ],
 )
 def test_read_canceled_while_queued_is_not_executed(
-    member: FakeMember, name: str, request_: Message
+    member: FakeReadQueuingMember, name: str, request_: Message
 ) -> None:
-    active, canceled = FakeCall(), FakeCall()
+    active, canceled = FakeCancelingCall(), FakeCancelingCall()
     member.dispatch_request(name, request_, canceled)
     canceled.done = True
     member.dispatch_request(name, request_, active)
@@ -160,9 +161,9 @@ def test_read_canceled_while_queued_is_not_executed(
     assert active.done
 
 
-def test_canceled_stream_stops_reading(member: FakeMember) -> None:
+def test_canceled_stream_stops_reading(member: FakeReadQueuingMember) -> None:
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
-    member.dispatch_request("RangeStream", request, FakeCall(max_messages=2))
+    member.dispatch_request("RangeStream", request, FakeCancelingCall(max_messages=2))
     while member.waiting:
         member.waiting.pop()()
     assert member.store.read_count == 2

@@ -1,7 +1,8 @@
-"""An exception while serving a client ends the call or connection, but never the member.
+"""An exception raised while serving a client ends the call or connection, but never stops the
+member.
 
 The test traces which functions run while requests are served, then injects an exception into each
-of them, one at a time.
+of those functions, one at a time.
 """
 
 from __future__ import annotations
@@ -47,8 +48,8 @@ STATE_CHANGING_FUNCTIONS: Final = frozenset(
         "Backend.put",
         "RaftNode._step_and_process_ready",
         "RaftNode._on_wal_write_done",
-        "EventDispatcher.after_commit",
-        "EventDispatcher.before_commit",
+        "ServerEventDispatcher.after_commit",
+        "ServerEventDispatcher.before_commit",
     )
 )
 """Exceptions raised in these functions may leave the member's state inconsistent."""
@@ -159,9 +160,10 @@ REQUEST_SENDERS: Final[dict[str, RequestSender]] = {
 
 
 async def _find_injection_points(member: Member) -> dict[CodeType, str]:
-    """Map each function that serves clients to the name of a request that reaches it.
+    """Map each function that serves clients to the name of a request that causes it to run.
 
-    Only the second pass counts, because the first also runs code that fills caches.
+    The requests are sent twice. Only the second pass is used, because the first also runs code that
+    fills caches.
     """
     points: dict[CodeType, str] = {}
     for name, request in (*REQUEST_SENDERS.items(), *REQUEST_SENDERS.items()):
@@ -178,7 +180,8 @@ async def _find_injection_points(member: Member) -> dict[CodeType, str]:
 
 
 async def _inject_failure(member: Member, point: CodeType, request: RequestSender) -> bool:
-    """Make `point` raise once while a request is served, and return whether it was reached.
+    """Make the function `point` raise an exception once while a request is served. Return whether
+    the function was called.
 
     The request must finish with a response, an error or a closed connection.
     """

@@ -41,7 +41,8 @@ async def measure_peak_pending_proposals(member: Member, calls: Sequence[Awaitab
 @pytest.mark.slow
 @async_test
 async def test_pending_expensive_writes_are_limited_per_client(tmp_path: Path) -> None:
-    """Deleted keys stay in the index for a while, and each delete has to visit them."""
+    """These deletes are expensive because deleted keys stay in the index for a while, so each
+    request has to scan them again."""
     async with run_embedded_member(tmp_path) as (member, client):
         for start in range(0, 10_000, 100):
             puts = [pb.PutRequest(key=b"k%d" % n) for n in range(start, start + 100)]

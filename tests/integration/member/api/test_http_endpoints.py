@@ -15,7 +15,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.common import errors
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.config import ServerConfig, make_config, parse_urls
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.http2.server.path_normalization import decode_path_for_routing
@@ -31,7 +31,7 @@ CORRUPT_ALARM = pb.AlarmMember(memberID=7, alarm=pb.CORRUPT)
 
 
 @dataclass
-class FakeServer:
+class FakeHealthCheckedServer:
     """A fake server whose health is controlled by the test."""
 
     config: ServerConfig = field(default_factory=make_config)
@@ -105,10 +105,10 @@ def make_request(
 
 
 def handle_request(
-    server: FakeServer, request: HttpRequest, *, metrics_listener: bool = False
+    server: FakeHealthCheckedServer, request: HttpRequest, *, metrics_listener: bool = False
 ) -> HttpResponse:
     async def run_handler() -> HttpResponse:
-        service = HttpService(cast(Server, server), MemberMetrics())
+        service = HttpService(cast(Server, server), MemberMetricGroups())
         handle = service.handle_metrics if metrics_listener else service.handle
         response = handle(request)
         return await response if inspect.isawaitable(response) else response
@@ -116,8 +116,10 @@ def handle_request(
     return asyncio.run(run_handler())
 
 
-def http_get(target: str, server: FakeServer | None = None, **headers: str) -> HttpResponse:
-    return handle_request(server or FakeServer(), make_request(target, **headers))
+def http_get(
+    target: str, server: FakeHealthCheckedServer | None = None, **headers: str
+) -> HttpResponse:
+    return handle_request(server or FakeHealthCheckedServer(), make_request(target, **headers))
 
 
 def decode_body(response: HttpResponse) -> str:
@@ -141,46 +143,54 @@ class TestVersionEndpoint:
 
     def test_reports_placeholders_for_undecided_versions(self) -> None:
         versions = json.loads(
-            decode_body(http_get("/version", FakeServer(version="", storage_version="")))
+            decode_body(
+                http_get("/version", FakeHealthCheckedServer(version="", storage_version=""))
+            )
         )
         assert (versions["etcdcluster"], versions["storage"]) == ("not_decided", "unknown")
 
 
 HEALTH_CASES = [
-    ("/health", FakeServer(), ""),
-    ("/health?serializable=true", FakeServer(leader=0, consensus_error="x"), ""),
-    ("/health", FakeServer(leader=0), "RAFT NO LEADER"),
-    ("/health", FakeServer(active_alarms=[NOSPACE_ALARM]), "ALARM NOSPACE"),
-    ("/health", FakeServer(active_alarms=[CORRUPT_ALARM]), "ALARM CORRUPT"),
-    ("/health?serializable=true", FakeServer(active_alarms=[CORRUPT_ALARM]), "ALARM CORRUPT"),
-    ("/health?exclude=NOSPACE", FakeServer(active_alarms=[NOSPACE_ALARM]), ""),
+    ("/health", FakeHealthCheckedServer(), ""),
+    ("/health?serializable=true", FakeHealthCheckedServer(leader=0, consensus_error="x"), ""),
+    ("/health", FakeHealthCheckedServer(leader=0), "RAFT NO LEADER"),
+    ("/health", FakeHealthCheckedServer(active_alarms=[NOSPACE_ALARM]), "ALARM NOSPACE"),
+    ("/health", FakeHealthCheckedServer(active_alarms=[CORRUPT_ALARM]), "ALARM CORRUPT"),
+    (
+        "/health?serializable=true",
+        FakeHealthCheckedServer(active_alarms=[CORRUPT_ALARM]),
+        "ALARM CORRUPT",
+    ),
+    ("/health?exclude=NOSPACE", FakeHealthCheckedServer(active_alarms=[NOSPACE_ALARM]), ""),
     (
         "/health?exclude=NOSPACE&exclude=CORRUPT",
-        FakeServer(active_alarms=[NOSPACE_ALARM, CORRUPT_ALARM]),
+        FakeHealthCheckedServer(active_alarms=[NOSPACE_ALARM, CORRUPT_ALARM]),
         "",
     ),
     (
         "/health?exclude=NOSPACE&exclude=",
-        FakeServer(active_alarms=[NOSPACE_ALARM, CORRUPT_ALARM]),
+        FakeHealthCheckedServer(active_alarms=[NOSPACE_ALARM, CORRUPT_ALARM]),
         "ALARM CORRUPT",
     ),
-    ("/health?exclude=NOSPACE", FakeServer(leader=0), "RAFT NO LEADER"),
+    ("/health?exclude=NOSPACE", FakeHealthCheckedServer(leader=0), "RAFT NO LEADER"),
     (
         "/health",
-        FakeServer(consensus_error="etcdserver: request timed out"),
+        FakeHealthCheckedServer(consensus_error="etcdserver: request timed out"),
         "RANGE ERROR:etcdserver: request timed out",
     ),
     (
         "/health?serializable=true",
-        FakeServer(read_error=errors.Corrupt()),
+        FakeHealthCheckedServer(read_error=errors.Corrupt()),
         "RANGE ERROR:etcdserver: corrupt cluster",
     ),
-    ("/health?serializable=false", FakeServer(leader=0), "RAFT NO LEADER"),
+    ("/health?serializable=false", FakeHealthCheckedServer(leader=0), "RAFT NO LEADER"),
 ]
 
 
 @pytest.mark.parametrize(("target", "server", "reason"), HEALTH_CASES)
-def test_health_reports_status_and_reason(target: str, server: FakeServer, reason: str) -> None:
+def test_health_reports_status_and_reason(
+    target: str, server: FakeHealthCheckedServer, reason: str
+) -> None:
     response = http_get(target, server)
     assert response.status == (503 if reason else 200)
     healthy = "false" if reason else "true"
@@ -191,7 +201,7 @@ def test_health_reports_status_and_reason(target: str, server: FakeServer, reaso
 
 
 def test_health_uses_linearizable_read_by_default() -> None:
-    server = FakeServer()
+    server = FakeHealthCheckedServer()
     http_get("/health?serializable=true", server)
     assert server.read_count == 0
     http_get("/health", server)
@@ -235,12 +245,18 @@ def test_verbose_lists_the_checks(target: str, names: list[str]) -> None:
 @pytest.mark.parametrize(
     ("server", "name", "reason"),
     [
-        (FakeServer(active_alarms=[CORRUPT_ALARM]), "data_corruption", "alarm activated: CORRUPT"),
-        (FakeServer(learner=True), "non_learner", "not supported for learner"),
-        (FakeServer(consensus_error="no quorum"), "linearizable_read", "no quorum"),
+        (
+            FakeHealthCheckedServer(active_alarms=[CORRUPT_ALARM]),
+            "data_corruption",
+            "alarm activated: CORRUPT",
+        ),
+        (FakeHealthCheckedServer(learner=True), "non_learner", "not supported for learner"),
+        (FakeHealthCheckedServer(consensus_error="no quorum"), "linearizable_read", "no quorum"),
     ],
 )
-def test_readyz_reports_failed_check(server: FakeServer, name: str, reason: str) -> None:
+def test_readyz_reports_failed_check(
+    server: FakeHealthCheckedServer, name: str, reason: str
+) -> None:
     response = http_get("/readyz", server)
     lines = decode_body(response).splitlines()
     assert response.status == 503
@@ -253,13 +269,13 @@ def test_readyz_reports_failed_check(server: FakeServer, name: str, reason: str)
 
 
 def test_nospace_alarm_does_not_fail_readyz() -> None:
-    assert http_get("/readyz", FakeServer(active_alarms=[NOSPACE_ALARM])).status == 200
+    assert http_get("/readyz", FakeHealthCheckedServer(active_alarms=[NOSPACE_ALARM])).status == 200
 
 
 def test_health_check_results_are_counted() -> None:
-    async def run_health_checks() -> MemberMetrics:
-        telemetry = MemberMetrics()
-        server = FakeServer()
+    async def run_health_checks() -> MemberMetricGroups:
+        telemetry = MemberMetricGroups()
+        server = FakeHealthCheckedServer()
         service = HttpService(cast(Server, server), telemetry)
         for learner in (False, True):
             server.learner = learner
@@ -284,7 +300,7 @@ def test_health_check_results_are_counted() -> None:
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "HEAD"])
 @pytest.mark.parametrize("path", ["/health", "/livez", "/readyz/non_learner", "/version"])
 def test_methods_other_than_get_return_405(path: str, method: str) -> None:
-    response = handle_request(FakeServer(), make_request(path, method))
+    response = handle_request(FakeHealthCheckedServer(), make_request(path, method))
     assert (response.status, decode_body(response)) == (405, "Method Not Allowed\n")
     assert get_header(response, "allow") == "GET"
 
@@ -302,7 +318,7 @@ def test_unknown_paths_return_404(path: str) -> None:
 class TestOriginAndHostChecks:
     @pytest.mark.parametrize("target", ["/version", "/health", "/nope"])
     def test_cors_header_is_sent_only_for_allowed_origins(self, target: str) -> None:
-        server = FakeServer(config=make_config(cors=("http://a.example:80",)))
+        server = FakeHealthCheckedServer(config=make_config(cors=("http://a.example:80",)))
         # Browsers omit the default port.
         for origin in ("http://a.example:80", "http://a.example"):
             allowed = http_get(target, server, origin=origin)
@@ -323,7 +339,7 @@ class TestOriginAndHostChecks:
         self, cors: list[str], allowed_origins: set[str]
     ) -> None:
         urls = parse_urls("http://db:2379")
-        server = FakeServer(config=make_config(cors=cors, advertise_client_urls=urls))
+        server = FakeHealthCheckedServer(config=make_config(cors=cors, advertise_client_urls=urls))
         for origin in ("http://db:2379", "http://a.example", "http://b.example", "null"):
             response = http_get("/version", server, host="DB:2379", origin=origin)
             assert response.status == (200 if origin in allowed_origins else 403), origin
@@ -348,11 +364,12 @@ class TestOriginAndHostChecks:
         ],
     )
     def test_same_origin_requires_trusted_host_name(self, host: str, status: int) -> None:
-        """With DNS rebinding, an attacker can make any name resolve to a member."""
+        """With DNS rebinding, an attacker can make their own host name resolve to a member's
+        address."""
         urls = parse_urls("http://db.example:2379")
         hosts = ("*", "listed.example")
         config = make_config(advertise_client_urls=urls, host_whitelist=hosts)
-        server = FakeServer(config=config)
+        server = FakeHealthCheckedServer(config=config)
         headers = {"host": host, "origin": f"http://{host}"}
         assert http_get("/version", server, **headers).status == status
         assert http_get("/version", server, host=host).status == 200, "curl sends no origin"
@@ -365,33 +382,33 @@ class TestOriginAndHostChecks:
             text = decode_body(http_get("/version", server, **headers))
             assert "DNS rebinding" in text
             [flag] = re.findall(r'--cors="(.*)"', text)
-            server = FakeServer(config=make_config(cors=flag))
+            server = FakeHealthCheckedServer(config=make_config(cors=flag))
             assert http_get("/version", server, **headers).status == 200
 
     @pytest.mark.parametrize(
         "origin", ["https://a.example", "http://a.example:8080", "http://[::1]", "null"]
     )
     def test_suggested_cors_flag_allows_rejected_origin(self, origin: str) -> None:
-        rejection = http_get("/version", FakeServer(), host="db", origin=origin)
+        rejection = http_get("/version", FakeHealthCheckedServer(), host="db", origin=origin)
         flag = re.findall(r'--cors="(.*)"', decode_body(rejection))[0]
-        server = FakeServer(config=make_config(cors=flag))
+        server = FakeHealthCheckedServer(config=make_config(cors=flag))
         assert http_get("/version", server, host="db", origin=origin).status == 200
 
     @pytest.mark.parametrize("host", ["a.example", "a.example:2379"])
     def test_whitelisted_host_is_accepted(self, host: str) -> None:
-        server = FakeServer(config=make_config(host_whitelist=("a.example",)))
+        server = FakeHealthCheckedServer(config=make_config(host_whitelist=("a.example",)))
         assert http_get("/version", server, host=host).status == 200
 
     @pytest.mark.parametrize("host", ["b.example:2379", "127.0.0.1:2379", ""])
     def test_unlisted_host_is_rejected(self, host: str) -> None:
-        server = FakeServer(config=make_config(host_whitelist=("a.example",)))
+        server = FakeHealthCheckedServer(config=make_config(host_whitelist=("a.example",)))
         response = http_get("/version", server, host=host)
         assert response.status == 421
         assert "CVE-2018-5702" in decode_body(response)
         assert get_header(response, "access-control-allow-origin") is None
 
     def test_host_whitelist_is_ignored_over_tls(self) -> None:
-        server = FakeServer(config=make_config(host_whitelist=("a.example",)))
+        server = FakeHealthCheckedServer(config=make_config(host_whitelist=("a.example",)))
         request = make_request("/version", secure=True, host="b.example")
         assert handle_request(server, request).status == 200
 
@@ -414,7 +431,7 @@ class TestOriginAndHostChecks:
 class TestMetricsListener:
     @pytest.mark.parametrize("path", ["/metrics", "/health", "/livez", "/readyz/non_learner"])
     def test_serves_metrics_and_health(self, path: str) -> None:
-        server = FakeServer(config=make_config(host_whitelist=("a.example",)))
+        server = FakeHealthCheckedServer(config=make_config(host_whitelist=("a.example",)))
         response = handle_request(
             server, make_request(path, host="b.example"), metrics_listener=True
         )
@@ -423,7 +440,12 @@ class TestMetricsListener:
 
     @pytest.mark.parametrize("path", ["/version", "/debug/vars", "/v3/kv/put", "/ui/"])
     def test_other_paths_return_404(self, path: str) -> None:
-        assert handle_request(FakeServer(), make_request(path), metrics_listener=True).status == 404
+        assert (
+            handle_request(
+                FakeHealthCheckedServer(), make_request(path), metrics_listener=True
+            ).status
+            == 404
+        )
 
 
 class TestDebugEndpoints:
@@ -445,7 +467,7 @@ class TestDebugEndpoints:
         "config", [make_config(enable_pprof=True), make_config(log_level="debug")]
     )
     def test_pprof_is_served_when_enabled(self, config: ServerConfig) -> None:
-        server = FakeServer(config=config)
+        server = FakeHealthCheckedServer(config=config)
         redirect = http_get("/debug/pprof", server)
         assert (redirect.status, get_header(redirect, "location")) == (307, "/debug/pprof/")
         assert "goroutine" in decode_body(http_get("/debug/pprof/", server))
@@ -455,10 +477,10 @@ class TestDebugEndpoints:
         assert http_get("/debug/pprof/profile?seconds=x", server).status == 400
 
     def test_concurrent_profile_is_rejected(self) -> None:
-        server = FakeServer(config=make_config(enable_pprof=True))
+        server = FakeHealthCheckedServer(config=make_config(enable_pprof=True))
 
         async def run_scenario() -> None:
-            service = HttpService(cast(Server, server), MemberMetrics())
+            service = HttpService(cast(Server, server), MemberMetricGroups())
             first, second = (
                 service.handle(make_request(f"/debug/pprof/{name}")) for name in ("profile", "heap")
             )

@@ -1,6 +1,7 @@
-"""Tests for requests that are rejected on a learner or when there is no leader.
+"""Tests for requests that are rejected because the member is a learner or has no leader.
 
-The tests set both states directly, because a single-member cluster never reaches them.
+The tests put the member into these states directly, because a single-member cluster never reaches
+them.
 """
 
 from __future__ import annotations
@@ -140,7 +141,8 @@ async def test_require_leader_streams_close_after_prolonged_leader_loss(
 async def test_handler_is_skipped_if_call_ends_during_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Per-call state is freed when the call ends, so a handler that ran later would leak it."""
+    """A call's state is freed when the call ends. If the handler ran after that, any state that it
+    created would never be freed."""
     handled: list[Any] = []
     waiting: list[Any] = []
     async with run_embedded_member(tmp_path) as (member, _):

@@ -274,7 +274,8 @@ async def test_chunks_start_small_and_grow_toward_max_request_size(tmp_path: Pat
             len(chunk.kvs)
             for chunk in await read_chunks(await open_range_stream(client, **ALL_KEYS))
         ]
-        assert sizes[:4] == [10, 20, 40, 80]  # about 110 bytes per key; the target is 20,000
+        # Each key takes about 110 bytes, and the target size of a chunk is 20,000 bytes.
+        assert sizes[:4] == [10, 20, 40, 80]
         assert sum(sizes) == 300
         assert max(sizes) <= 160
 
@@ -282,7 +283,8 @@ async def test_chunks_start_small_and_grow_toward_max_request_size(tmp_path: Pat
 @pytest.mark.slow
 @async_test
 async def test_range_stream_reads_at_fixed_revision(tmp_path: Path) -> None:
-    """Writes on either side of the stream's current position do not affect its results."""
+    """Concurrent writes do not affect the results, whether their keys sort before or after the
+    stream's current position."""
     async with run_embedded_member(tmp_path) as (_, client):
         await put_keys(client, 200, 100_000)
         stream = await open_range_stream(client, **ALL_KEYS)
@@ -351,8 +353,8 @@ async def test_range_stream_fails_when_its_revision_is_compacted(tmp_path: Path)
             (Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
         ),
         (
-            # etcd accepts this request, but duplicates and drops keys because it resumes after the
-            # last key sent.
+            # etcd accepts this request, but then returns some keys twice and omits others, because
+            # it starts each chunk after the last key that it sent.
             {"key": b"a", "sort_target": 1},
             (Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
         ),

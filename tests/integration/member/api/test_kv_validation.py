@@ -149,7 +149,8 @@ def test_invalid_operation_is_rejected_in_any_branch_at_any_depth(
 
 
 def test_validation_order_matches_etcd() -> None:
-    """The order is: operation counts, compares, each operation in sequence, duplicate keys."""
+    """Validation checks the number of operations first, then the comparisons, then each operation
+    in order, and finally whether any key is written twice."""
     duplicate_puts = [put_op(b"a"), put_op(b"a")]
     with pytest.raises(errors.TooManyOps):
         validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=duplicate_puts), 1)
@@ -200,7 +201,11 @@ def test_duplicate_keys_are_rejected(ops: list[pb.RequestOp], branch: str) -> No
     ],
 )
 def test_overlaps_that_etcd_misses_are_accepted(ops: list[pb.RequestOp]) -> None:
-    """etcd misses overlaps with an open-ended range or a delete in a later nested transaction."""
+    """Kvorum accepts the same overlapping writes as etcd.
+
+    etcd does not detect that a put overlaps a delete if the deleted range is open-ended, or if the
+    delete is in a later nested transaction.
+    """
     validate_txn(make_txn(ops), 128)
 
 
@@ -290,9 +295,10 @@ def find_deleted_keys(request: pb.DeleteRangeRequest) -> set[bytes]:
 
 
 def test_validation_cost_is_not_quadratic() -> None:
-    """Comparing these interleaved ranges and puts pairwise would take minutes.
+    """Validation must not compare every delete with every put, which would take minutes for this
+    request.
 
-    The test counts executed lines, so it only has an effect on interpreted code.
+    The test counts executed lines of Python, so it cannot detect a regression in compiled code.
     """
     ops = [delete_op(b"%06d" % i, b"%06d5" % i) for i in range(LARGE_OP_COUNT)]
     ops += [put_op(b"%06d7" % i) for i in range(LARGE_OP_COUNT)]
@@ -316,18 +322,19 @@ def test_validation_cost_is_not_quadratic() -> None:
 
 
 def fake_key_count(key: bytes, end: bytes) -> int:
-    """Return the number of keys in a range, which the test encodes in the start key."""
+    """Return a fake key count for a range. The test passes the desired count as the start key."""
     assert end
     return int(key)
 
 
 def fake_record_size(key: bytes) -> int:
-    """Return the size of a record in bytes, which the test encodes in the key."""
+    """Return a fake record size in bytes. The test passes the desired size as the key."""
     return int(key)
 
 
 def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
-    """Return the count and size of the live keys. A range that ends in b"deleted" has none."""
+    """Return the count and size of the live keys in a range. There are none if `end` is
+    b"deleted"."""
     return 0 if end == b"deleted" else int(key), 0
 
 
@@ -379,7 +386,8 @@ def test_compared_keys_per_txn_are_limited() -> None:
 
 
 def test_compared_bytes_per_txn_are_limited() -> None:
-    """The cost is the size of the value in the request times the number of keys."""
+    """The cost of a comparison is the size of its value multiplied by the number of keys in its
+    range."""
     key_count = 1000
     max_value_bytes = MAX_PROCESSED_BYTES // key_count
     for value, fits in ((bytes(max_value_bytes), True), (bytes(max_value_bytes + 1), False)):
@@ -430,9 +438,12 @@ def test_txn_flattening_stops_at_total_operation_limit() -> None:
         flatten_txn(request, 10_000)
 
 
-class HugeUnreadableList:
-    """A huge operation list that fails the test if read, as each real access allocates an
-    object."""
+class OversizedTxnOpList:
+    """A fake list of operations that reports a huge length, and fails the test if an item is read.
+
+    Validation must reject it by its length alone, because reading an item from a real protobuf list
+    allocates an object.
+    """
 
     def __len__(self) -> int:
         return 1_000_000
@@ -448,7 +459,7 @@ def test_oversized_operation_list_is_rejected_without_being_read(field: str) -> 
         "success": [],
         "failure": [],
         "compare": [],
-        field: HugeUnreadableList(),
+        field: OversizedTxnOpList(),
     }
     with pytest.raises(errors.TooManyOps):
         validate_txn_request(flatten_txn(SimpleNamespace(**lists), LARGE_OP_COUNT), 128)  # type: ignore[arg-type]

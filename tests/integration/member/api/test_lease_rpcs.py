@@ -110,7 +110,8 @@ async def test_stream_renews_many_leases_and_returns_zero_ttl_for_unknown_ids(
 async def test_pending_renewals_of_expired_lease_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each excess renewal fails its own stream, and the member keeps running."""
+    """A renewal that exceeds the limit ends its stream with an error. Other streams are unaffected,
+    and the member keeps running."""
     async with run_embedded_member(tmp_path) as (member, client):
         lessor = member.server.state.lessor
         monkeypatch.setattr(lessor, "limits", LessorLimits(max_waiters=3))

@@ -126,7 +126,7 @@ async def test_aborted_call_leaves_queue(tmp_path: Path) -> None:
 
 @async_test
 async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -> None:
-    """Calls are canceled at random points between their arrival and joining the queue."""
+    """Each call is canceled at a random point after it arrives and before it joins the queue."""
     async with run_embedded_member(tmp_path) as (_, client):
         await grant_lease(client, 1)
         lock = await client.call(LOCK, name=b"l", lease=1)

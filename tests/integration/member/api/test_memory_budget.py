@@ -15,7 +15,7 @@ from kvorum.common import errors
 from kvorum.config import ConfigError
 from kvorum.embed import Member
 from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.member.server.kv import chunked_reads
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import v3electionpb
@@ -141,7 +141,9 @@ async def test_slow_reader_cannot_block_compaction(
         await poll_until(lambda: member.server.state.chunked_reads._paused)
         await client.call(COMPACT, revision=await client.put(b"other"), physical=True)
         stream.rpc.resume_reading()
-        assert await wait_for_stream_end(stream) == to_grpc_status(errors.SlowReader)
+        assert await wait_for_stream_end(stream) == to_grpc_status(
+            errors.SlowClientBlockedCompaction
+        )
 
 
 @pytest.mark.slow
@@ -174,7 +176,7 @@ async def test_write_responses_wait_for_budget(
     tmp_path: Path, rpc: RpcMethod[Any], fields: dict[str, Any]
 ) -> None:
     async with start_populated_member(tmp_path, 1) as (member, client, budget):
-        account = MemoryAccount(budget)
+        account = ConnectionMemoryAccount(budget)
         account.add_buffered(budget.soft_limit)
         store, slow_client = member.server.state.store, client.new_connection()
         revision = store.rev
@@ -193,7 +195,7 @@ async def test_oversized_response_that_cannot_be_chunked_is_rejected(tmp_path: P
         error = await client.expect_error(
             RANGE, **ALL_KEYS, sort_target="VALUE", sort_order="ASCEND"
         )
-        assert error == to_grpc_status(errors.ResponseExceedsBudget)
+        assert error == to_grpc_status(errors.ResponseExceedsMemoryBudget)
         port = member.config.listen_client_urls[0].port
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         body = json.dumps({"key": "aw==", "range_end": "bA=="})
@@ -202,7 +204,7 @@ async def test_oversized_response_that_cannot_be_chunked_is_rejected(tmp_path: P
         response = (await reader.readuntil(b"}")).decode()
         writer.close()
         assert response.startswith("HTTP/1.1 429")
-        assert errors.ResponseExceedsBudget.message in response
+        assert errors.ResponseExceedsMemoryBudget.message in response
 
 
 @pytest.mark.slow
@@ -241,7 +243,7 @@ async def test_previous_values_arrive_in_batches_unless_single_revision_is_too_l
             previous += [event.prev_kv.value for event in response.events]
         assert previous == LARGE_VALUES[:100]
         assert response.compact_revision == last + 1
-        assert response.cancel_reason == errors.ResponseExceedsBudget.message
+        assert response.cancel_reason == errors.ResponseExceedsMemoryBudget.message
 
 
 @async_test
@@ -284,7 +286,7 @@ async def test_dropped_response_is_distinguishable_from_rejected_write(tmp_path:
         error = await client.expect_error(
             TXN, success=[txn_op("put", key=b"written"), sorted_range]
         )
-        assert error == to_grpc_status(errors.ResponseDropped)
+        assert error == to_grpc_status(errors.ExecutedButResponseDropped)
         assert (await client.call(RANGE, key=b"written")).count == 1
 
 
@@ -293,7 +295,8 @@ async def test_dropped_response_is_distinguishable_from_rejected_write(tmp_path:
 async def test_pending_responses_do_not_pause_connection_reads(
     tmp_path: Path,
 ) -> None:
-    """The pending responses need the connection's window updates to make progress."""
+    """The member must keep reading from the connection, because it cannot send the pending
+    responses until it receives the client's HTTP/2 window updates."""
     async with start_populated_member(tmp_path, 1) as (_, client, budget):
         reads = [client.call(RANGE, key=b"k000") for _ in range(1500)]
         reads += [client.call(TXN, success=[txn_op("range", key=b"k000")] * 30) for _ in range(30)]

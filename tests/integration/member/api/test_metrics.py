@@ -1,4 +1,4 @@
-"""Tests for the /metrics output, and that names, types, labels and buckets match etcd's."""
+"""Tests for the /metrics output. Metric names, types, labels and buckets must match etcd's."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import prometheus_client
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import MAX_CHILDREN, Histogram, MetricRegistry, exponential_buckets
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.api.http.metrics import (
+from kvorum.member.api.http.prometheus_exposition import (
     MetricsHandler,
     PrometheusCollector,
     PrometheusTextRenderer,
@@ -59,7 +59,7 @@ PROCESS_FAMILIES = {
 }
 
 
-def scrape_metrics(telemetry: MemberMetrics, query: str = "") -> str:
+def scrape_metrics(telemetry: MemberMetricGroups, query: str = "") -> str:
     request = HttpRequest("GET", "/metrics", query, [], b"", "1.1")
     response = MetricsHandler(telemetry).handle(request)
     assert isinstance(response, HttpResponse)
@@ -73,7 +73,7 @@ def parse_family_names(text: str) -> set[str]:
 
 @pytest.mark.parametrize("row", ETCD_METRICS, ids=lambda row: row["name"])
 def test_metric_declaration_matches_etcd(row: dict[str, Any]) -> None:
-    declared = {family.name: family for family in MemberMetrics().registry}
+    declared = {family.name: family for family in MemberMetricGroups().registry}
     family = declared[row["name"]]
     assert family.kind == row["type"]
     assert sorted(family.labels) == sorted(row["labels"])
@@ -82,7 +82,7 @@ def test_metric_declaration_matches_etcd(row: dict[str, Any]) -> None:
 
 
 def test_no_unexpected_metrics_are_declared() -> None:
-    names = {family.name for family in MemberMetrics().registry}
+    names = {family.name for family in MemberMetricGroups().registry}
     assert names - {row["name"] for row in ETCD_METRICS} == GRPC_FAMILIES | KVORUM_FAMILIES
 
 
@@ -90,7 +90,7 @@ def test_no_unexpected_metrics_are_declared() -> None:
     "row", [row for row in ETCD_METRICS if row["buckets"]], ids=lambda row: row["name"]
 )
 def test_histogram_buckets_match_etcd(row: dict[str, Any]) -> None:
-    declared = {family.name: family for family in MemberMetrics().registry}
+    declared = {family.name: family for family in MemberMetricGroups().registry}
     family = cast(Any, declared[row["name"]])
     child = family.with_labels(*("x" for _ in family.labels))
     assert isinstance(child, Histogram)
@@ -98,13 +98,13 @@ def test_histogram_buckets_match_etcd(row: dict[str, Any]) -> None:
 
 
 def test_extensive_metrics_include_grpc_handling_time() -> None:
-    names = {family.name for family in MemberMetrics(extensive=True).registry}
+    names = {family.name for family in MemberMetricGroups(extensive=True).registry}
     assert "grpc_server_handling_seconds" in names
 
 
 def test_first_scrape_includes_all_etcd_startup_families() -> None:
     expected = {row["name"] for row in ETCD_METRICS if row["at_start"]}
-    text = scrape_metrics(MemberMetrics())
+    text = scrape_metrics(MemberMetricGroups())
     handler_families = {
         "promhttp_metric_handler_requests_total",
         "promhttp_metric_handler_requests_in_flight",
@@ -142,7 +142,7 @@ def test_label_sets_are_bounded() -> None:
 
 
 def test_name_parameter_filters_families() -> None:
-    telemetry = MemberMetrics()
+    telemetry = MemberMetricGroups()
     query = "name[]=etcd_mvcc_put_total&name%5B%5D=etcd_mvcc_hash_duration_seconds_sum"
     text = scrape_metrics(telemetry, query)
     assert parse_family_names(text) == {"etcd_mvcc_put_total", "etcd_mvcc_hash_duration_seconds"}
@@ -188,7 +188,7 @@ def test_process_metrics_are_accurate() -> None:
 
 
 def test_collector_exports_metrics_to_application_registry() -> None:
-    telemetry = MemberMetrics()
+    telemetry = MemberMetricGroups()
     telemetry.mvcc.puts.value += 4
     telemetry.disk.wal_fsync.observe(0.003)
     telemetry.cluster.version.set_function(lambda: {("3.7",): 1})

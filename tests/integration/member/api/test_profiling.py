@@ -78,7 +78,8 @@ def test_heap_profile_groups_memory_by_type(monkeypatch: pytest.MonkeyPatch) -> 
 
     shared = bytes(1_000_000)
     markers = [Marker(shared) for _ in range(500)]
-    # Earlier tests may have left so many objects that only a sample would be counted.
+    # Hide the objects left over from earlier tests. If there are too many objects, the profiler
+    # counts only a sample of them.
     monkeypatch.setattr(gc, "get_objects", lambda generation: [] if generation else markers)
     by_type = {
         stack[-1].name.rpartition(".")[2]: v for stack, v in record_heap_profile().stacks.items()

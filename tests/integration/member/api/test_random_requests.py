@@ -72,7 +72,7 @@ STREAM_METHODS = {
 WEIGHTED_UNARY_PATHS = [*UNARY_METHODS, *["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn"] * 4]
 
 
-class MessageGenerator:
+class RandomProtobufGenerator:
     """Generates random messages in which any field may be set to any value of its type."""
 
     def __init__(self, seed: int) -> None:
@@ -145,7 +145,7 @@ async def try_unary_call(client: MemberClient, path: str, message: bytes) -> boo
     return True
 
 
-async def send_random_stream(client: MemberClient, generator: MessageGenerator) -> None:
+async def send_random_stream(client: MemberClient, generator: RandomProtobufGenerator) -> None:
     path = generator.rng.choice(list(STREAM_METHODS))
     call = await client.open_stream(path, timeout=20)
     try:
@@ -182,7 +182,7 @@ async def fetch_store_fingerprint(client: MemberClient) -> tuple[Any, ...]:
 async def test_random_requests_do_not_crash_member_or_break_restart(
     tmp_path: Path, seed: int
 ) -> None:
-    generator = MessageGenerator(seed)
+    generator = RandomProtobufGenerator(seed)
     config = make_member_config(tmp_path, bcrypt_cost=4)
     successes = 0
     async with run_member_with_config(config) as (member, client):
@@ -197,7 +197,7 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
                 await disarm_alarms(client)
             assert not member.server.failure.done(), (path, message)
         await disarm_alarms(client)
-        await client.put(b"last")  # the hash at the compaction revision itself would differ
+        await client.put(b"last")  # avoids hashing at the compaction revision
         before = await fetch_store_fingerprint(client)
     assert successes > REQUEST_COUNT / 4
     delete_database(config.snap_dir)
@@ -246,7 +246,7 @@ async def test_member_survives_concurrent_hostile_clients(tmp_path: Path) -> Non
     ):
 
         async def send_random_requests(seed: int) -> None:
-            generator, other_client = MessageGenerator(seed), client.new_connection()
+            generator, other_client = RandomProtobufGenerator(seed), client.new_connection()
             for _ in range(60):
                 path = generator.rng.choice(WEIGHTED_UNARY_PATHS)
                 await try_unary_call(

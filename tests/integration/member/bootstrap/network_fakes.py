@@ -8,11 +8,14 @@ from typing import Any
 
 from kvorum.member.bootstrap.dns_resolver import DnsLookupError, SrvRecord
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 
 
 class FakeResolver:
-    """Resolves hosts from a table and records the lookups. A list gives one address per lookup."""
+    """Resolves host names from a table and records the lookups.
+
+    If a host maps to a list of addresses, each lookup returns the next address in the list.
+    """
 
     def __init__(
         self,
@@ -42,11 +45,11 @@ class FakeResolver:
 class FakeHttpClient(HttpClient):
     """Serves GET requests from a table keyed by ``url + path``. Other URLs refuse connections."""
 
-    def __init__(self, responses: Mapping[str, ClientResponse] | None = None) -> None:
+    def __init__(self, responses: Mapping[str, HttpClientResponse] | None = None) -> None:
         self.responses = dict(responses or {})
         self.requests: list[tuple[str, float]] = []
 
-    async def request(self, method: str, url: str, path: str, **options: Any) -> ClientResponse:
+    async def request(self, method: str, url: str, path: str, **options: Any) -> HttpClientResponse:
         assert method == "GET"
         self.requests.append((url + path, options["timeout"]))
         response = self.responses.get(url + path)
@@ -55,15 +58,15 @@ class FakeHttpClient(HttpClient):
         return response
 
 
-def make_response(body: str | bytes, *, cluster: str = "", status: int = 200) -> ClientResponse:
+def make_response(body: str | bytes, *, cluster: str = "", status: int = 200) -> HttpClientResponse:
     headers = {"x-etcd-cluster-id": cluster} if cluster else {}
-    return ClientResponse(status, headers, body.encode() if isinstance(body, str) else body)
+    return HttpClientResponse(status, headers, body.encode() if isinstance(body, str) else body)
 
 
-def make_members_response(*members: ClusterMember, cluster: str = "abc") -> ClientResponse:
+def make_members_response(*members: ClusterMember, cluster: str = "abc") -> HttpClientResponse:
     body = b"[" + b",".join(member.to_json() for member in members) + b"]\n"
     return make_response(body, cluster=cluster)
 
 
-def make_version_response(cluster: str, server: str = "3.7.1") -> ClientResponse:
+def make_version_response(cluster: str, server: str = "3.7.1") -> HttpClientResponse:
     return make_response(json.dumps({"etcdserver": server, "etcdcluster": cluster}))

@@ -1,7 +1,7 @@
-"""Tests for bootstrap, join, restart and --force-new-cluster, also with real etcd 3.5 members.
+"""Tests for bootstrapping, joining and restarting a cluster, and for --force-new-cluster.
 
-A cluster that includes etcd 3.5 runs at version 3.5. A Kvorum-only cluster moves to version 3.7,
-after which etcd 3.5 cannot join.
+Some of the clusters include real etcd 3.5 members, and therefore run at version 3.5. A Kvorum-only
+cluster moves to version 3.7, after which etcd 3.5 cannot join.
 """
 
 from __future__ import annotations
@@ -174,8 +174,8 @@ def test_kvorum_takes_over_etcd_data_dir(
 def test_force_new_cluster_recovers_from_quorum_loss(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path, written_by_etcd: bool
 ) -> None:
-    """After permanent quorum loss, the survivor keeps all acknowledged writes and others can
-    join."""
+    """After a permanent loss of quorum, the surviving member keeps all acknowledged writes, and new
+    members can join it."""
     binary = etcd_binary if written_by_etcd else kvorum
     cluster = start_cluster([new_member(name, binary) for name in "abc"])
     put_keys(cluster[0], 30)

@@ -1,4 +1,5 @@
-"""A member with a corrupt database rebuilds it, or reports the file and how to recover."""
+"""A member rebuilds a corrupt database. If it cannot, it fails with an error that names the file
+and explains how to recover."""
 
 from __future__ import annotations
 
@@ -127,7 +128,8 @@ def test_index_is_checked_after_crash(member: MemberProcess) -> None:
 
 @pytest.mark.asyncio
 async def test_crash_marker_exists_while_embedded_member_runs(tmp_path: Path) -> None:
-    """The marker also covers a crash during catch-up, before `kvorum` enables crash reports."""
+    """The marker file lets the next start detect a crash, even one that happens while the member is
+    still catching up and the `kvorum` command has not enabled crash reports yet."""
     config = make_member_config(tmp_path)
     marker = Path(config.member_dir) / "reading-database"
     for _ in ("first start", "restart"):

@@ -17,7 +17,7 @@ from kvorum.config import ServerConfig, parse_urls
 from kvorum.member.backend import DB_FILE_NAME, DatabaseLockedError
 from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.membership import ClusterMember, compute_cluster_id, compute_member_id
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.raft.types import (
     NONE,
@@ -172,8 +172,8 @@ def test_start_recovers_from_interruption_before_wal_creation(config: ServerConf
 
 
 def test_start_recovers_from_interrupted_initial_write(config: ServerConfig) -> None:
-    """The hard state that commits the initial entries comes last in the write, so it can be
-    lost."""
+    """The first WAL write contains the initial entries, followed by the hard state that commits
+    them. If the write is interrupted, the entries can reach the disk without the hard state."""
     with boot_member(config) as booted:
         first = booted.storage.entries(Index(1), Index(2), 1 << 20)
     truncate_wal_to_metadata(config)
@@ -188,7 +188,8 @@ def test_start_recovers_from_interrupted_initial_write(config: ServerConfig) -> 
 
 
 def test_canceled_first_start_releases_files(config: ServerConfig, tmp_path: Path) -> None:
-    """Bootstrap is canceled while it waits for peers and holds files that the next start needs."""
+    """Bootstrap is canceled while it is waiting for peers. It must release its files, because the
+    next start needs them."""
     url = "http://127.0.0.1:1"
     config = make_member_config(tmp_path, initial_cluster=f"m={PEER_URL},a={url}")
     with boot_member(config):
@@ -196,7 +197,7 @@ def test_canceled_first_start_releases_files(config: ServerConfig, tmp_path: Pat
     truncate_wal_to_metadata(config)
 
     class HangingHttpClient(FakeHttpClient):
-        async def request(self, *args: Any, **options: Any) -> ClientResponse:
+        async def request(self, *args: Any, **options: Any) -> HttpClientResponse:
             request_started.set()
             await asyncio.get_running_loop().create_future()
             raise AssertionError("not reached")
@@ -429,7 +430,8 @@ def test_first_start_can_be_retried_after_full_disk(
 def test_database_of_other_cluster_logs_warning(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """This is not an error, because a member that has just joined is also missing from the list."""
+    """The local member is missing from the database's member list. This causes only a warning,
+    because the same is true of a member that has just joined."""
     local_config, other_config = (
         make_member_config(tmp_path / name, initial_cluster_token=name) for name in "ab"
     )

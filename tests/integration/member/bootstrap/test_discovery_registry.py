@@ -6,15 +6,15 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.member.bootstrap.discovery_registry import (
-    DiscoveryRegistry,
+    DiscoveredMemberList,
     DiscoveryRegistryError,
     parse_cluster_size,
 )
 
 
-def make_registry(*ids: int, token: str = "t") -> DiscoveryRegistry:
+def make_registry(*ids: int, token: str = "t") -> DiscoveredMemberList:
     """Return a registry with the members `ids` registered in order."""
-    registry = DiscoveryRegistry(token)
+    registry = DiscoveredMemberList(token)
     for revision, number in enumerate(ids, 10):
         assert (
             registry.add_member(
@@ -26,7 +26,7 @@ def make_registry(*ids: int, token: str = "t") -> DiscoveryRegistry:
 
 
 def test_registry_keys_are_derived_from_token() -> None:
-    registry = DiscoveryRegistry("tok/1/")
+    registry = DiscoveredMemberList("tok/1/")
     assert registry.size_key == b"/_etcd/registry/tok/1/_config/size"
     assert registry.members_key == b"/_etcd/registry/tok/1/members"
     assert registry.member_key(MemberID(0xAB)) == b"/_etcd/registry/tok/1/members/ab"
@@ -49,7 +49,7 @@ def test_missing_size_is_rejected() -> None:
 
 
 def test_earliest_registrations_form_cluster() -> None:
-    registry = DiscoveryRegistry("t")
+    registry = DiscoveredMemberList("t")
     for revision, number in ((30, 3), (10, 1), (20, 2)):
         registry.add_member(
             registry.member_key(MemberID(number)), b" m%d=u%d\n" % (number, number), revision

@@ -15,7 +15,7 @@ from kvorum.member.bootstrap.discovery_srv import discover_members_by_srv
 from kvorum.member.bootstrap.dns_resolver import DnsLookupError
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_member_id
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError
 from tests.harness.async_runner import async_test
 from tests.harness.dns_server import run_dns_server
@@ -53,7 +53,8 @@ def expect_discovery_error(
 
 
 def test_each_srv_record_becomes_member(tmp_path: Path) -> None:
-    """The local record gets the member's name, whether it advertises a host name or an address."""
+    """The SRV record that points to the local member is given that member's name, whether the
+    member advertises a host name or an IP address."""
     expected = "m=http://b.example:2380,0=http://a.example:2380,1=http://c.example:2380"
     for advertised in ("http://b.example:2380", "http://10.0.0.2:2380"):
         assert (
@@ -65,7 +66,7 @@ def test_each_srv_record_becomes_member(tmp_path: Path) -> None:
 
 
 def test_member_ids_are_derived_from_srv_host_names(tmp_path: Path) -> None:
-    async def bootstrap_cluster() -> BootstrappedCluster:
+    async def bootstrap_cluster() -> BootstrapMembership:
         async with run_dns_server(A_RECORDS | {(HTTP_SERVICE, "SRV"): SRV_RECORDS}) as resolver:
             return await resolve_new_cluster(
                 make_srv_config(tmp_path, "http://10.0.0.2:2380"), FakeHttpClient(), resolver
@@ -109,7 +110,8 @@ def test_discovery_fails_without_local_record(tmp_path: Path) -> None:
 
 
 def test_discovery_fails_on_scheme_mismatch(tmp_path: Path) -> None:
-    """Peers could not reach the member with the scheme in its SRV record."""
+    """Discovery must fail, because peers would use the URL scheme from the SRV record and would be
+    unable to reach the member."""
     message = expect_discovery_error(
         make_srv_config(tmp_path), {(HTTPS_SERVICE, "SRV"): SRV_RECORDS[2:]}
     )

@@ -14,7 +14,7 @@ from kvorum.config import ServerConfig, parse_urls
 from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_cluster_id, compute_member_id
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError, DiscoveryError
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_grpc_client import GrpcChannel
@@ -40,7 +40,7 @@ def discovery_service(
     process.kill()
 
 
-class RegistryClient:
+class DiscoveryRegistryClient:
     """Reads and writes registry keys on the discovery service, as an operator would."""
 
     def __init__(self, discovery_service: MemberProcess) -> None:
@@ -60,7 +60,7 @@ class RegistryClient:
     async def call_rpc(self, method: str, request: Any) -> None:
         await self._channel.unary(f"/etcdserverpb.{method}", request.SerializeToString())
 
-    async def __aenter__(self) -> RegistryClient:
+    async def __aenter__(self) -> DiscoveryRegistryClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -79,7 +79,7 @@ def make_discovery_config(
     return make_member_config(directory / str(number), **(settings | overrides))
 
 
-async def bootstrap_cluster(config: ServerConfig) -> BootstrappedCluster:
+async def bootstrap_cluster(config: ServerConfig) -> BootstrapMembership:
     async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
         return await resolve_new_cluster(config, FakeHttpClient(), FakeResolver())
 
@@ -98,7 +98,7 @@ async def test_three_members_find_each_other(
 
     A fourth member is rejected. A member whose first start was interrupted can register again.
     """
-    async with RegistryClient(discovery_service) as registry:
+    async with DiscoveryRegistryClient(discovery_service) as registry:
         await registry.put("three/_config/size", "3")
         first = asyncio.ensure_future(
             bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, "three", 1))
@@ -136,8 +136,8 @@ async def test_three_members_find_each_other(
 async def test_discovery_works_over_tls(
     tmp_path: Path, etcd35: EtcdBinaries, members: MemberFactory, scheme: str
 ) -> None:
-    """The service requires mutual TLS. An endpoint without a scheme uses TLS if it is
-    configured."""
+    """The discovery service requires mutual TLS. If TLS is configured, the member also uses it for
+    endpoints that have no URL scheme."""
     ca = CertificateAuthority(tmp_path / "tls")
     server_cert, client_cert = ca.issue("service"), ca.issue("client")
     discovery_service = members(etcd35.etcd)
@@ -156,7 +156,7 @@ async def test_discovery_works_over_tls(
         "discovery_key": client_cert.key,
         "discovery_cacert": ca.ca_file,
     }
-    async with RegistryClient(discovery_service) as registry:
+    async with DiscoveryRegistryClient(discovery_service) as registry:
         await registry.put("tls/_config/size", "1")
         await bootstrap_cluster(
             make_discovery_config(tmp_path, discovery_service, "tls", **tls_settings)
@@ -177,7 +177,7 @@ async def test_discovery_works_over_tls(
 async def test_token_with_missing_or_invalid_size_is_rejected(
     tmp_path: Path, discovery_service: MemberProcess, size: str, reason: str
 ) -> None:
-    async with RegistryClient(discovery_service) as registry:
+    async with DiscoveryRegistryClient(discovery_service) as registry:
         if size:
             await registry.put("bad/_config/size", size)
         message = await expect_discovery_error(
@@ -198,7 +198,7 @@ async def test_token_with_missing_or_invalid_size_is_rejected(
 async def test_invalid_peer_registration_is_rejected(
     tmp_path: Path, discovery_service: MemberProcess, registration: str, reason: str
 ) -> None:
-    async with RegistryClient(discovery_service) as registry:
+    async with DiscoveryRegistryClient(discovery_service) as registry:
         token = f"odd{registration.encode().hex()}"
         await registry.put(f"{token}/_config/size", "2")
         await registry.put(f"{token}/members/2", registration)
@@ -231,7 +231,7 @@ def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries
             await retried.wait()
             await asyncio.to_thread(process.spawn)
             await asyncio.to_thread(process.wait_ready)
-            async with RegistryClient(process) as registry:
+            async with DiscoveryRegistryClient(process) as registry:
                 # Connection errors are retried, but an unknown token is fatal.
                 with pytest.raises(DiscoveryError, match="size key not found"):
                     await join_task
@@ -248,7 +248,7 @@ def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries
             await asyncio.to_thread(process.kill)
             await retried.wait()  # the watch broke
             await asyncio.to_thread(process.start)
-            async with RegistryClient(process) as registry:
+            async with DiscoveryRegistryClient(process) as registry:
                 await registry.put("late/members/2", "m2=http://10.0.0.2:1")
                 assert await join_task == "m1=http://10.0.0.1:1,m2=http://10.0.0.2:1"
         finally:

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.config import ServerConfig
-from kvorum.member.bootstrap.force_new_cluster import ForcedClusterLog, build_forced_cluster_log
+from kvorum.member.bootstrap.force_new_cluster import ForceNewClusterLog, build_forced_cluster_log
 from kvorum.member.bootstrap.startup import BootState
 from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
@@ -65,7 +65,7 @@ def run_force_new_cluster(
     applied: int = 0,
     commit: int = 0,
     start: SnapshotRecord = INITIAL_SNAPSHOT,
-) -> ForcedClusterLog:
+) -> ForceNewClusterLog:
     log = ReadResult(b"", HardState(Term(2), PEER_B, Index(commit)), entries)
     return build_forced_cluster_log(log, start, Index(applied), cluster, SURVIVOR_URLS)
 
@@ -161,7 +161,10 @@ def test_stale_entries_after_received_snapshot_are_dropped() -> None:
 
 
 def create_three_member_data_dir(directory: Path) -> ServerConfig:
-    """Create the data directory of one of three members: 20 entries, 17 committed, 15 applied."""
+    """Create the data directory for one member of a three-member cluster.
+
+    Its log has 20 entries, of which 17 are committed and 15 are applied.
+    """
     others = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
     config = make_member_config(
         directory, initial_cluster=f"m={PEER_URL},a={others[0]},b={others[1]}"
@@ -199,7 +202,8 @@ def test_flag_commits_removal_of_other_members_to_wal(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("force", [False, True])
 def test_interrupted_forced_start_resumes(tmp_path: Path, force: bool) -> None:
-    """The unapplied removals are in the WAL, so a restart works with or without the flag."""
+    """The entries that remove the other members are already in the WAL, although they have not been
+    applied. A restart therefore works with or without the flag."""
     config = create_three_member_data_dir(tmp_path)
     with boot_member(make_member_config(tmp_path, force_new_cluster=True)):
         pass
@@ -220,9 +224,10 @@ def test_removed_member_fails_to_start_with_flag(tmp_path: Path) -> None:
 
 
 def test_leftover_flag_removes_no_members(tmp_path: Path) -> None:
-    """The flag is ignored if the previous start also had it, since members may have joined.
+    """--force-new-cluster is ignored if it was also passed on the previous start, because new
+    members may have joined since then.
 
-    The flag takes effect again after one start without it.
+    The flag takes effect again after the member has been started once without it.
     """
     config, force_config = (
         make_member_config(tmp_path),
@@ -254,7 +259,8 @@ def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
         booted.manifest.update(fault=StorageFault.LOG_LOST)
     expect_boot_error(force_config, LogLossError)
     expect_boot_error(config, LogLossError)
-    # A failed start, possibly by a second process, does not re-enable the flag.
+    # A start without the flag re-enables the flag only if it succeeds. A failed start might just be
+    # a second process trying to use the same directory.
     expect_boot_error(force_config, LogLossError)
     (Path(config.member_dir) / "forced-new-cluster").unlink()
     with boot_member(force_config) as booted:

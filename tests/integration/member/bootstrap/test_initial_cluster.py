@@ -26,8 +26,9 @@ URL_1 = "http://127.0.0.1:{peer}"
 URL_2 = "http://127.0.0.1:{other}"
 URL_3 = "http://127.0.0.1:{third}"
 
-# (advertised URLs, --initial-cluster, cluster state, expected error). The parenthesized end of a
-# message is not compared, because it differs between etcd 3.5 and 3.7.
+# Each case is (advertised URLs, --initial-cluster, cluster state, expected error). Text in
+# parentheses at the end of an error message is not compared, because it differs between etcd 3.5
+# and 3.7.
 INVALID_CONFIGS = {
     "local name missing": (URL_1, f"x={URL_1}", "new", "couldn't find local name"),
     "empty cluster": (URL_1, "", "new", "couldn't find local name"),

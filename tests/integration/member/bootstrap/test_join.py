@@ -13,11 +13,11 @@ from kvorum.config import parse_urls
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.bootstrap.join import join_existing_cluster
 from kvorum.member.bootstrap.startup import bootstrap
-from kvorum.member.bootstrap.url_match import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.types import EMPTY_HARD_STATE, ConfState
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import ClusterJoinError
 from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
 from tests.integration.member.bootstrap.network_fakes import (
@@ -39,7 +39,7 @@ def make_fake_cluster(
     *members: ClusterMember, version: str = "3.7.0", downgrade_enabled: str = "false"
 ) -> FakeHttpClient:
     """Return a fake HTTP client for a cluster in which all members except the new one respond."""
-    responses: dict[str, ClientResponse] = {}
+    responses: dict[str, HttpClientResponse] = {}
     for url in (URL_A, URL_B):
         responses[f"{url}/members"] = make_members_response(*members)
         responses[f"{url}/version"] = make_version_response(version)
@@ -53,11 +53,11 @@ def join_cluster(
     initial: str = INITIAL_CLUSTER,
     resolver: FakeResolver | None = None,
     **settings: Any,
-) -> BootstrappedCluster:
+) -> BootstrapMembership:
     config = make_member_config(directory, initial_cluster_state="existing", **settings)
 
-    async def run_join() -> BootstrappedCluster:
-        matcher = UrlMatcher(resolver or FakeResolver(), timeout=0)
+    async def run_join() -> BootstrapMembership:
+        matcher = UrlListComparator(resolver or FakeResolver(), timeout=0)
         return await join_existing_cluster(
             config, build_initial_cluster(initial, "m", "tok"), http, matcher
         )
@@ -67,7 +67,7 @@ def join_cluster(
 
 def test_member_and_cluster_ids_come_from_peers(tmp_path: Path) -> None:
     result = join_cluster(tmp_path, make_fake_cluster(MEMBER_B, NEW_MEMBER, MEMBER_A))
-    assert result == BootstrappedCluster(MemberID(9), 0xABC, remotes=[MEMBER_A, MEMBER_B])
+    assert result == BootstrapMembership(MemberID(9), 0xABC, remotes=[MEMBER_A, MEMBER_B])
 
 
 def test_host_names_match_their_resolved_addresses(tmp_path: Path) -> None:
@@ -88,7 +88,8 @@ def test_member_list_comes_from_first_reachable_peer(tmp_path: Path) -> None:
 
 
 def test_peer_with_stale_member_list_is_skipped(tmp_path: Path) -> None:
-    """If the quorum needs the new member, followers may not learn of it until it has started."""
+    """A follower's member list can be out of date: if the cluster has no quorum without the new
+    member, followers might not learn about that member until it has started."""
     http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
     for stale_members in [(), (MEMBER_A, MEMBER_B)]:
         http.responses[f"{URL_A}/members"] = make_members_response(*stale_members)
@@ -114,7 +115,7 @@ def test_peer_with_stale_member_list_is_skipped(tmp_path: Path) -> None:
         make_response("404 page not found\n", status=404),
     ],
 )
-def test_malformed_responses_are_skipped(tmp_path: Path, malformed: ClientResponse) -> None:
+def test_malformed_responses_are_skipped(tmp_path: Path, malformed: HttpClientResponse) -> None:
     http = make_fake_cluster(MEMBER_A, MEMBER_B, NEW_MEMBER)
     http.responses[f"{URL_A}/members"] = malformed
     assert join_cluster(tmp_path, http).member == 9

@@ -10,7 +10,7 @@ import pytest
 from kvorum.common.types import MemberID
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import ClusterMember
-from kvorum.member.server.boot_state import BootstrappedCluster
+from kvorum.member.server.boot_state import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
@@ -27,7 +27,7 @@ URL_A, URL_B = "http://10.0.0.1:1", "http://10.0.0.2:1"
 OTHER_MEMBER = ClusterMember(MemberID(1), (URL_A,), "a", ("http://c:1",))
 
 
-def bootstrap_cluster(directory: Path, http: FakeHttpClient) -> BootstrappedCluster:
+def bootstrap_cluster(directory: Path, http: FakeHttpClient) -> BootstrapMembership:
     config = make_member_config(directory, initial_cluster=f"m={PEER_URL},b={URL_B},a={URL_A}")
     return asyncio.run(resolve_new_cluster(config, http, FakeResolver()))
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvorum.member.bootstrap.url_match import UrlMatcher
+from kvorum.member.bootstrap.url_match import UrlListComparator
 from tests.integration.member.bootstrap.network_fakes import FakeResolver
 
 HOST_ADDRESSES = {"a.example": "10.0.0.1", "b.example": "10.0.0.2", "six.example": "fd00::1"}
@@ -16,7 +16,9 @@ def describe_mismatch(
     left: list[str], right: list[str], resolver: FakeResolver | None = None
 ) -> str:
     async def compare_urls() -> str:
-        matcher = UrlMatcher(resolver or FakeResolver(HOST_ADDRESSES), timeout=0.05, interval=0.01)
+        matcher = UrlListComparator(
+            resolver or FakeResolver(HOST_ADDRESSES), timeout=0.05, interval=0.01
+        )
         return await matcher.describe_mismatch(left, right)
 
     return asyncio.run(compare_urls())

@@ -148,7 +148,8 @@ async def test_learner_is_added_and_promoted_through_follower(tmp_path: Path) ->
         url = cluster.get_peer_url("d")
         await retry_membership_change(follower, "add", [url], learner=True)
         (learner_id,) = follower.server.state.cluster.learners()
-        # The followers can form a quorum without the leader's disk, so the leader may apply later.
+        # The followers can form a quorum before the leader has written the entry to its own disk,
+        # so the leader might apply the entry later than they do.
         await cluster.wait_until(
             "learner added", lambda: bool(leader.server.state.cluster.learners())
         )
@@ -220,8 +221,11 @@ async def test_membership_change_that_would_break_quorum_is_rejected(tmp_path: P
 @pytest.mark.parametrize("has_version", [False, True])
 @async_test
 async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: bool) -> None:
-    """Covers etcd 3.5 stopping before it sets a version, and Kvorum stopping just after raising
-    it."""
+    """A member that restarts with v2 requests in its log takes a snapshot.
+
+    One case simulates an etcd 3.5 member that stopped before it set the cluster version. The other
+    simulates a Kvorum member that stopped just after it raised the cluster version.
+    """
     with pytest.MonkeyPatch.context() as patch:
         if not has_version:
             patch.setattr(coordinator.ClusterVersionMonitor, "update_if_needed", lambda _: None)

@@ -68,7 +68,8 @@ async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Pat
 
 @async_test
 async def test_leader_transfers_leadership_before_stopping(tmp_path: Path) -> None:
-    """An election timeout would trigger a pre-vote, so the pre-vote count must not change."""
+    """The number of pre-votes must not change. A new pre-vote would mean that a follower reached
+    its election timeout instead of being handed the leadership."""
     async with run_inprocess_cluster(
         tmp_path, heartbeat_interval=50, election_timeout=2500
     ) as cluster:

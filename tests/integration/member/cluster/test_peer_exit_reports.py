@@ -11,7 +11,7 @@ import pytest
 from kvorum.member.ipc.exit_report import (
     EXIT_REPORT_PATH,
     MAX_REPORT_BYTES,
-    ExitReport,
+    MemberExitReport,
     decode_exit_report,
 )
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
@@ -47,7 +47,7 @@ async def test_exit_report_is_validated_and_withdrawn_when_member_returns(tmp_pa
     async with run_three_member_cluster(tmp_path) as cluster:
         server, stopped_id = cluster.members["a"].server, cluster.members["b"].server.id
         (url,) = urls_to_strings(server.config.listen_peer_urls)
-        http, report = HttpClient(), ExitReport(stopped_id, 1000, "DISK_FULL", "no space")
+        http, report = HttpClient(), MemberExitReport(stopped_id, 1000, "DISK_FULL", "no space")
 
         async def post_report(body: bytes, cluster_id: int = server.state.cluster.id) -> int:
             headers = {CLUSTER_ID_HEADER: f"{cluster_id:x}"}
@@ -56,7 +56,7 @@ async def test_exit_report_is_validated_and_withdrawn_when_member_returns(tmp_pa
             )
             return response.status
 
-        def get_stored_reports() -> list[ExitReport]:
+        def get_stored_reports() -> list[MemberExitReport]:
             return [
                 decode_exit_report(encoded)
                 for encoded in server.peers.exit_reports.encode_reports()

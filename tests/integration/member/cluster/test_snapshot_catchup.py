@@ -54,7 +54,8 @@ async def put_keys(node: InProcessNode, count: int, value: str = "v") -> None:
 async def write_until_log_compacted(leader: InProcessNode, index: int) -> None:
     """Write until the leader's in-memory log no longer has the entry after `index`.
 
-    An attempt to send a snapshot postpones compaction, which only new entries trigger again.
+    The leader postpones log compaction while it is trying to send a snapshot, and retries the
+    compaction only when new entries arrive.
     """
     storage = leader.server.maintenance.snapshots.storage
     async with asyncio.timeout(20):
@@ -121,9 +122,11 @@ async def test_lagging_member_catches_up_from_snapshot(tmp_path: Path) -> None:
 async def test_key_index_is_ready_when_snapshot_is_installed(
     tmp_path: Path, snapshot_format: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Building the index from millions of records would block the event loop.
+    """The member does not build the key index in its own process, because indexing millions of
+    records would block the event loop.
 
-    A Kvorum leader sends the index. For a bbolt file from etcd, a subprocess builds it.
+    A Kvorum leader sends its index with the snapshot. If the snapshot is a bbolt file from etcd, a
+    subprocess builds the index.
     """
     monkeypatch.setattr(
         index_subprocess, "MIN_DATABASE_BYTES", 0 if snapshot_format == "bolt" else 1 << 40
@@ -252,7 +255,8 @@ async def test_second_snapshot_supersedes_pending_snapshot(
 
 @async_test
 async def test_uncommitted_entries_of_old_leader_do_not_reappear(tmp_path: Path) -> None:
-    """The old leader's WAL has unreplicated entries beyond the snapshot that replaced them."""
+    """A snapshot replaces the old leader's log, but its WAL still contains unreplicated entries
+    with indexes higher than the snapshot's."""
     async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
         old_leader = await cluster.wait_for_leader()
         followers = cluster.get_followers(old_leader)
@@ -300,7 +304,8 @@ def make_snapshot_message(leader: InProcessNode, member: InProcessNode, index: i
 
 @async_test
 async def test_lagging_member_reports_behind_for_newer_record(tmp_path: Path) -> None:
-    """The member neither returns a different record nor reports the revision as absent."""
+    """When asked for a record that it has not received yet, the member replies that it is behind.
+    It must not return a different record or claim that the record does not exist."""
     async with start_cluster_with_lagging_member(tmp_path) as (_, leader, lagging):
         state = leader.server.state
         newest = state.backend.get_last_revision()
@@ -323,7 +328,8 @@ def list_received_snapshots(node: InProcessNode) -> list[Path]:
 async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old leader's snapshot is rejected, but its file is kept: both snapshots share a name."""
+    """A snapshot from the old leader is rejected. Its file must not be deleted, because the current
+    leader's snapshot has the same index and therefore the same file name."""
     async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
         host = lagging.server.peers.host
         receive = host.receive_snapshot
@@ -351,7 +357,8 @@ async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
 
 @async_test
 async def test_invalid_snapshot_database_is_rejected(tmp_path: Path) -> None:
-    """The file must be rejected before the snapshot is logged, or the member could not restart."""
+    """The file must be rejected before the snapshot is recorded in the WAL. Otherwise, the member
+    would be unable to restart."""
     async with run_inprocess_cluster(tmp_path, **SHORT_LOG_SETTINGS) as cluster:
         leader = await cluster.wait_for_leader()
         member = cluster.get_followers(leader)[0]
@@ -415,8 +422,8 @@ SNAPSHOT_FAILPOINTS = (
 async def test_member_recovers_from_crash_during_snapshot_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    """After a crash at any failpoint, the member restarts in the old or new state and catches
-    up."""
+    """After a crash at any failpoint, the member restarts with either its previous state or the
+    state from the snapshot, and then catches up."""
     hits: list[str] = []
 
     def crash_at_failpoint(name: str) -> None:

@@ -75,7 +75,7 @@ async def test_follower_stops_applying_at_uncommitted_limit(tmp_path: Path) -> N
 async def test_stalled_follower_eventually_stops_accepting_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise, unapplied entries would pile up in the follower's memory."""
+    """If the follower kept accepting entries that it cannot apply, they would pile up in memory."""
     monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await cluster.wait_for_leader()

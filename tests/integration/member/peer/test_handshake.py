@@ -12,12 +12,12 @@ import pytest
 
 from kvorum.http2.server import HttpRequest, HttpResponse
 from kvorum.member.peer.handshake import (
-    HistoryID,
+    ClusterLineageID,
     LocalIdentity,
     check_compatibility,
     parse_member_id,
 )
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.peer.rafthttp import MAX_REMOTES
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
@@ -25,8 +25,8 @@ from tests.harness.async_runner import async_test, poll_until, run_async
 from tests.integration.member.peer.fake_servers import run_scripted_server
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
+    PeerTransportHarness,
     RemovedMemberError,
-    TransportNode,
     WrongRecipientError,
 )
 
@@ -111,7 +111,7 @@ def test_member_id_is_parsed_as_64_bit_hex(text: str, member: int | None) -> Non
 
 
 async def send_request(
-    node: TransportNode,
+    node: PeerTransportHarness,
     method: str,
     path: str,
     headers: dict[str, str] | None = None,
@@ -124,10 +124,10 @@ async def send_request(
 
 
 def run_with_node(
-    directory: Path, scenario: Callable[[TransportNode], Coroutine[Any, Any, None]]
+    directory: Path, scenario: Callable[[PeerTransportHarness], Coroutine[Any, Any, None]]
 ) -> None:
     async def run_and_close() -> None:
-        node = TransportNode(0xA1, directory)
+        node = PeerTransportHarness(0xA1, directory)
         node.transport.add_peer(0xB2, ["http://127.0.0.1:1"])
         await scenario(node)
         await node.close()
@@ -276,7 +276,7 @@ def test_peer_port_responses_match_etcd(
     status: int,
     text: str | None,
 ) -> None:
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         node.host.removed = {0xDEAD}
         response = await send_request(node, method, path, headers, body)
         assert response.status == status
@@ -301,7 +301,7 @@ def test_message_rejected_by_host_returns_500_instead_of_403(
 ) -> None:
     """An etcd member that receives a 403 shuts down permanently."""
 
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         node.host.receive_error = type(error)
         response = await send_request(node, "POST", "/raft", PEER_HEADERS, ENCODED_HEARTBEAT)
         assert (response.status, response.body) == (500, b"error processing raft message\n")
@@ -311,7 +311,7 @@ def test_message_rejected_by_host_returns_500_instead_of_403(
 
 
 def test_local_message_types_from_peers_are_ignored(tmp_path: Path) -> None:
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         for kind in (0, 1, 10, 11, 12, 19, 20, 21, 22):
             response = await send_request(
                 node, "POST", "/raft", PEER_HEADERS, b"\x08%c\x10\x01" % kind
@@ -323,7 +323,7 @@ def test_local_message_types_from_peers_are_ignored(tmp_path: Path) -> None:
 
 
 def test_probing_endpoint_returns_current_time(tmp_path: Path) -> None:
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         node.transport.ctx.time_ns = lambda: 1_700_000_000_000_000_042
         response = await send_request(node, "GET", "/raft/probing")
         assert response.body == b'{"OK":true,"Now":"2023-11-14T22:13:20.000000042Z"}\n'
@@ -337,7 +337,7 @@ def test_probing_endpoint_returns_current_time(tmp_path: Path) -> None:
 
 
 def test_unknown_sender_with_peer_urls_is_added_as_remote(tmp_path: Path) -> None:
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         urls = {"X-PeerURLs": "http://127.0.0.1:5,http://127.0.0.1:6"}
         unknown_sender = PEER_HEADERS | RECIPIENT_HEADER | urls | {"X-Server-From": "c3"}
         await send_request(node, "GET", "/raft/stream/message/c3", unknown_sender)
@@ -345,7 +345,7 @@ def test_unknown_sender_with_peer_urls_is_added_as_remote(tmp_path: Path) -> Non
             "http://127.0.0.1:5",
             "http://127.0.0.1:6",
         ]
-        # Already a peer.
+        # This sender is already a peer, so it is not added as a remote.
         await send_request(node, "POST", "/raft", PEER_HEADERS | urls, ENCODED_HEARTBEAT)
         own_id = {"X-Server-From": "a1"}
         await send_request(node, "POST", "/raft", PEER_HEADERS | urls | own_id, ENCODED_HEARTBEAT)
@@ -370,7 +370,7 @@ def test_unknown_sender_with_peer_urls_is_added_as_remote(tmp_path: Path) -> Non
 
 
 def test_number_of_remotes_is_limited(tmp_path: Path) -> None:
-    async def run_scenario(node: TransportNode) -> None:
+    async def run_scenario(node: PeerTransportHarness) -> None:
         for member in range(0x1000, 0x1000 + 3 * MAX_REMOTES):
             unknown_sender = {"X-Server-From": f"{member:x}", "X-PeerURLs": "http://127.0.0.1:5"}
             await send_request(
@@ -411,7 +411,7 @@ def make_error_response(status: str, text: str = "", version: str = "3.7.1") -> 
 @async_test
 async def test_dialer_logs_error_and_retries(tmp_path: Path, response: Any, error: str) -> None:
     async with run_scripted_server(*[response] * 100) as server:
-        node = TransportNode(0xA1, tmp_path)
+        node = PeerTransportHarness(0xA1, tmp_path)
         node.transport.add_peer(0xB2, [server.url])
         await poll_until(lambda: len(server.request_headers) >= 6)
         logged_errors = [str(f.get("error")) for text, f in node.log.lines if "deactivated" in text]
@@ -426,7 +426,7 @@ async def test_410_notifies_host_of_removal_once(tmp_path: Path) -> None:
     async with run_scripted_server(
         *[make_error_response("410 Gone", "removed member")] * 100
     ) as server:
-        node = TransportNode(0xA1, tmp_path)
+        node = PeerTransportHarness(0xA1, tmp_path)
         node.transport.add_peer(0xB2, [server.url])
         await poll_until(lambda: len(server.request_headers) >= 6)
         assert node.host.removal_notices == 1
@@ -438,8 +438,8 @@ async def test_members_of_different_clusters_reject_each_other(tmp_path: Path) -
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     async with (
-        TransportNode(1, tmp_path / "a") as node1,
-        TransportNode(2, tmp_path / "b", cluster=CLUSTER_ID + 1) as node2,
+        PeerTransportHarness(1, tmp_path / "a") as node1,
+        PeerTransportHarness(2, tmp_path / "b", cluster=CLUSTER_ID + 1) as node2,
     ):
         node1.add_peers(node2)
         node2.add_peers(node1)
@@ -466,13 +466,13 @@ async def test_members_of_different_clusters_reject_each_other(tmp_path: Path) -
 async def test_failed_post_reports_unreachable_peer_and_detects_removal(
     tmp_path: Path, status: int, text: str, removal_notices: int
 ) -> None:
-    node = TransportNode(1, tmp_path)
-    other = TransportNode(2, tmp_path)
+    node = PeerTransportHarness(1, tmp_path)
+    other = PeerTransportHarness(2, tmp_path)
     requests: list[tuple[str, str]] = []
 
-    async def fake_request(method: str, url: str, path: str, **_: Any) -> ClientResponse:
+    async def fake_request(method: str, url: str, path: str, **_: Any) -> HttpClientResponse:
         requests.append((method, path))
-        return ClientResponse(status, {}, text.encode() + b"\n")
+        return HttpClientResponse(status, {}, text.encode() + b"\n")
 
     node.http.request = fake_request
     node.transport.add_remote(other.id, [other.url])
@@ -489,15 +489,19 @@ async def test_failed_post_reports_unreachable_peer_and_detects_removal(
 @pytest.mark.parametrize(
     ("first", "second", "is_accepted"),
     [
-        pytest.param(HistoryID(7, 1), HistoryID(), True, id="etcd, or joining"),
-        pytest.param(HistoryID(7, 50), HistoryID(0, 50), True, id="restored, and late"),
-        pytest.param(HistoryID(7, 50), HistoryID(8, 50), False, id="restored twice"),
-        pytest.param(HistoryID(7, 1), HistoryID(0, 50), False, id="before the first election"),
-        pytest.param(HistoryID(7, 50), HistoryID(0, 1), False, id="started empty"),
+        pytest.param(ClusterLineageID(7, 1), ClusterLineageID(), True, id="etcd, or joining"),
+        pytest.param(
+            ClusterLineageID(7, 50), ClusterLineageID(0, 50), True, id="restored, and late"
+        ),
+        pytest.param(ClusterLineageID(7, 50), ClusterLineageID(8, 50), False, id="restored twice"),
+        pytest.param(
+            ClusterLineageID(7, 1), ClusterLineageID(0, 50), False, id="before the first election"
+        ),
+        pytest.param(ClusterLineageID(7, 50), ClusterLineageID(0, 1), False, id="started empty"),
     ],
 )
 def test_peer_with_conflicting_history_id_is_rejected(
-    first: HistoryID, second: HistoryID, is_accepted: bool
+    first: ClusterLineageID, second: ClusterLineageID, is_accepted: bool
 ) -> None:
     pair = (
         LOCAL_IDENTITY._replace(history=lambda: first),

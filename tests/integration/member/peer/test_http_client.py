@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 from kvorum.member.peer.http_connection import MAX_HEADER_BYTES
 from kvorum.member.peer.http_errors import HttpClientError, ResponseTooLargeError
 from tests.harness.async_runner import async_test, poll_until, run_async
@@ -34,14 +34,16 @@ async def open_client(**options: Any) -> AsyncIterator[HttpClient]:
         await client.close()
 
 
-async def send_get(server: ScriptedHttpServer, http: HttpClient, **options: Any) -> ClientResponse:
+async def send_get(
+    server: ScriptedHttpServer, http: HttpClient, **options: Any
+) -> HttpClientResponse:
     return await http.request("GET", server.url, "/x?y=1", timeout=5.0, **options)
 
 
-def fetch_scripted_response(*responses: Any, **options: Any) -> ClientResponse:
+def fetch_scripted_response(*responses: Any, **options: Any) -> HttpClientResponse:
     """Send one request to a server that responds with the given bytes."""
 
-    async def send_request() -> ClientResponse:
+    async def send_request() -> HttpClientResponse:
         async with run_scripted_server(*responses) as server, open_client() as http:
             return await send_get(server, http, **options)
 

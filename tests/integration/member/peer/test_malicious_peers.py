@@ -12,7 +12,11 @@ import pytest
 from kvorum.member.peer.message_codec import encode_framed_message
 from kvorum.member.raft.types import Message, MsgType
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.member.peer.transport_harness import CLUSTER_ID, FAST_TIMING, TransportNode
+from tests.integration.member.peer.transport_harness import (
+    CLUSTER_ID,
+    FAST_TIMING,
+    PeerTransportHarness,
+)
 
 STREAM_LOST_MESSAGE = "lost TCP streaming connection with remote peer"
 OK_HEADERS = b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.1\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -26,8 +30,12 @@ def encode_chunk(data: bytes) -> bytes:
 @asynccontextmanager
 async def connect_to_malicious_peer(
     directory: Path, script: Callable[[asyncio.StreamWriter], object], path: bytes = b"/message/"
-) -> AsyncIterator[TransportNode]:
-    """Yield a node whose peer runs `script` on streams that match `path`, and ignores others."""
+) -> AsyncIterator[PeerTransportHarness]:
+    """Yield a node that is connected to a fake peer.
+
+    The peer runs `script` for each stream request that matches `path`. It does not respond to any
+    other request.
+    """
 
     async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         headers = await reader.readuntil(b"\r\n\r\n")
@@ -40,7 +48,7 @@ async def connect_to_malicious_peer(
         writer.close()
 
     server = await asyncio.start_server(handle_connection, "127.0.0.1", 0)
-    node = TransportNode(1, directory, timing=FAST_TIMING._replace(probe=50.0))
+    node = PeerTransportHarness(1, directory, timing=FAST_TIMING._replace(probe=50.0))
     node.transport.add_peer(2, [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"])
     try:
         yield node
@@ -135,7 +143,7 @@ async def test_stream_without_response_headers_times_out(tmp_path: Path) -> None
 
     server = await asyncio.start_server(never_respond, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    node = TransportNode(1, tmp_path, timing=FAST_TIMING._replace(idle=0.1))
+    node = PeerTransportHarness(1, tmp_path, timing=FAST_TIMING._replace(idle=0.1))
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
 
     def has_logged_timeout() -> bool:
@@ -156,7 +164,7 @@ PEER_HEADERS = (
 )
 
 
-async def send_raw_request(node: TransportNode, data: bytes) -> bytes:
+async def send_raw_request(node: PeerTransportHarness, data: bytes) -> bytes:
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(data)
     response = await reader.read()
@@ -193,6 +201,6 @@ async def send_raw_request(node: TransportNode, data: bytes) -> bytes:
 async def test_malformed_or_oversized_request_is_rejected(
     tmp_path: Path, data: bytes, status: bytes
 ) -> None:
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         assert (await send_raw_request(node, data)).startswith(b"HTTP/1.1 " + status)
         assert node.host.received == []

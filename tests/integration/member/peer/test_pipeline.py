@@ -1,4 +1,5 @@
-"""Tests for the pipeline, which sends each message in its own POST: limits and metrics."""
+"""Tests for the limits and metrics of the pipeline, which sends each Raft message in a separate
+POST request."""
 
 from __future__ import annotations
 
@@ -6,43 +7,43 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.peer.pipeline import MAX_QUEUED_MESSAGES, MAX_WORKERS
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.types import Message
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.member.peer.transport_harness import TransportNode
+from tests.integration.member.peer.transport_harness import PeerTransportHarness
 
 DROPPED_MESSAGE = "dropped internal Raft message since sending buffer is full"
 
 
-class PostInterceptor:
+class HttpPostInterceptor:
     """Replaces the HTTP client's `request` method. Each call blocks until the test responds."""
 
-    def __init__(self, node: TransportNode) -> None:
-        self.pending: list[tuple[Message, asyncio.Future[ClientResponse]]] = []
+    def __init__(self, node: PeerTransportHarness) -> None:
+        self.pending: list[tuple[Message, asyncio.Future[HttpClientResponse]]] = []
         self.headers: dict[str, str] = {}
         node.http.request = self
 
     async def __call__(
         self, method: str, url: str, path: str, *, body: bytes, headers: dict[str, str], **_: Any
-    ) -> ClientResponse:
+    ) -> HttpClientResponse:
         assert (method, path) == ("POST", "/raft")
         self.headers = headers
-        future: asyncio.Future[ClientResponse] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[HttpClientResponse] = asyncio.get_running_loop().create_future()
         self.pending.append((decode_message(body), future))
         return await future
 
     def respond(self, status: int = 204) -> Message:
         message, future = self.pending.pop(0)
-        future.set_result(ClientResponse(status, {}, b""))
+        future.set_result(HttpClientResponse(status, {}, b""))
         return message
 
 
 @async_test
 async def test_pipeline_limits_concurrent_posts_and_queue_length(tmp_path: Path) -> None:
-    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
-    posts = PostInterceptor(node)
+    node, peer = PeerTransportHarness(1, tmp_path), PeerTransportHarness(2, tmp_path)
+    posts = HttpPostInterceptor(node)
     node.transport.add_remote(2, [peer.url])
     node.transport.send(
         [node.make_message(peer, commit=n) for n in range(MAX_QUEUED_MESSAGES + 10)]
@@ -66,8 +67,8 @@ async def test_pipeline_limits_concurrent_posts_and_queue_length(tmp_path: Path)
 
 @async_test
 async def test_message_queued_as_all_posts_finish_is_sent(tmp_path: Path) -> None:
-    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
-    posts = PostInterceptor(node)
+    node, peer = PeerTransportHarness(1, tmp_path), PeerTransportHarness(2, tmp_path)
+    posts = HttpPostInterceptor(node)
     node.transport.add_remote(2, [peer.url])
     node.transport.send([node.make_message(peer)] * MAX_WORKERS)
     await poll_until(lambda: len(posts.pending) == MAX_WORKERS)
@@ -83,9 +84,9 @@ async def test_message_queued_as_all_posts_finish_is_sent(tmp_path: Path) -> Non
 
 @async_test
 async def test_dropped_messages_mark_peer_unreachable(tmp_path: Path) -> None:
-    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
+    node, peer = PeerTransportHarness(1, tmp_path), PeerTransportHarness(2, tmp_path)
     node.transport.add_peer(2, [peer.url])
-    PostInterceptor(node)
+    HttpPostInterceptor(node)
     node.transport.send([node.make_message(peer)] * (MAX_QUEUED_MESSAGES + 5))
     assert node.host.unreachable == []  # the report is deferred until after `send` returns
     await poll_until(lambda: node.host.unreachable)
@@ -96,8 +97,8 @@ async def test_dropped_messages_mark_peer_unreachable(tmp_path: Path) -> None:
 
 @async_test
 async def test_successful_post_activates_peer_and_failure_deactivates_it(tmp_path: Path) -> None:
-    node, peer = TransportNode(1, tmp_path), TransportNode(2, tmp_path)
-    posts = PostInterceptor(node)
+    node, peer = PeerTransportHarness(1, tmp_path), PeerTransportHarness(2, tmp_path)
+    posts = HttpPostInterceptor(node)
     node.transport.add_remote(2, [peer.url, "http://127.0.0.1:1"])
     contact = node.transport.remotes[2].state
     node.transport.send([node.make_message(peer)])

@@ -15,7 +15,11 @@ from kvorum.member.peer.http_client import HttpClient
 from tests.harness.async_runner import async_test, poll_until
 from tests.integration.member.peer.fake_servers import run_tcp_server
 from tests.integration.member.peer.test_snapshot_transfer import generate_blocks, set_fake_database
-from tests.integration.member.peer.transport_harness import CLUSTER_ID, FAST_TIMING, TransportNode
+from tests.integration.member.peer.transport_harness import (
+    CLUSTER_ID,
+    FAST_TIMING,
+    PeerTransportHarness,
+)
 
 MIB = 1 << 20
 
@@ -43,12 +47,12 @@ async def reset_large_uploads(reader: asyncio.StreamReader, writer: asyncio.Stre
 @asynccontextmanager
 async def connect_one_way(
     tmp_path: Path, url: str
-) -> AsyncIterator[tuple[TransportNode, TransportNode]]:
+) -> AsyncIterator[tuple[PeerTransportHarness, PeerTransportHarness]]:
     """Yield two nodes. The first dials the second at `url`, which is the wrong address."""
     timing = FAST_TIMING._replace(dial=0.3)
     async with (
-        TransportNode(1, tmp_path, timing=timing) as node1,
-        TransportNode(2, tmp_path, timing=timing) as node2,
+        PeerTransportHarness(1, tmp_path, timing=timing) as node1,
+        PeerTransportHarness(2, tmp_path, timing=timing) as node2,
     ):
         node1.transport.add_peer(node2.id, [url])
         node2.add_peers(node1)
@@ -56,7 +60,7 @@ async def connect_one_way(
         yield node1, node2
 
 
-async def send_snapshot(node1: TransportNode, node2: TransportNode) -> bool:
+async def send_snapshot(node1: PeerTransportHarness, node2: PeerTransportHarness) -> bool:
     """Send a 2 MiB snapshot, and return whether it arrived."""
     set_fake_database(node1, 32)
     report_count = len(node1.host.snapshot_reports)
@@ -103,7 +107,7 @@ async def test_snapshot_uses_reverse_connection_after_reset(tmp_path: Path) -> N
 async def test_streams_use_reverse_connection_if_responses_are_lost(tmp_path: Path) -> None:
     """The peer accepts the streams that we open, but nothing it writes to them arrives."""
     async with AsyncExitStack() as stack:
-        targets: list[TransportNode] = []
+        targets: list[PeerTransportHarness] = []
 
         async def forward_requests_only(
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -116,8 +120,8 @@ async def test_streams_use_reverse_connection_if_responses_are_lost(tmp_path: Pa
 
         url = await stack.enter_async_context(run_tcp_server(forward_requests_only))
         timing = FAST_TIMING._replace(dial=0.3)
-        node1 = await stack.enter_async_context(TransportNode(1, tmp_path, timing=timing))
-        node2 = await stack.enter_async_context(TransportNode(2, tmp_path, timing=timing))
+        node1 = await stack.enter_async_context(PeerTransportHarness(1, tmp_path, timing=timing))
+        node2 = await stack.enter_async_context(PeerTransportHarness(2, tmp_path, timing=timing))
         targets.append(node2)
         node1.transport.add_peer(node2.id, [url])
         node2.add_peers(node1)
@@ -137,7 +141,10 @@ async def test_streams_use_reverse_connection_if_responses_are_lost(tmp_path: Pa
 
 @async_test
 async def test_direct_connection_is_preferred(tmp_path: Path) -> None:
-    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(2, tmp_path) as node2,
+    ):
         node1.add_peers(node2)
         node2.add_peers(node1)
         await poll_until(lambda: node1.has_streams_to(node2))
@@ -151,7 +158,7 @@ async def test_etcd_peer_is_not_sent_reverse_dial_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """etcd would pass the request to Raft, which would mistake it for a local message."""
-    # The header value that identifies Kvorum peers.
+    # Clear the header value that identifies Kvorum peers, so that the peer looks like etcd.
     monkeypatch.setattr(handshake, "RAW_COPY_FORMAT", "")
     async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):
         assert not await send_snapshot(node1, node2)

@@ -23,8 +23,8 @@ from tests.integration.member.peer.fake_servers import ScriptedHttpServer
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
     FAST_TIMING,
+    PeerTransportHarness,
     RemovedMemberError,
-    TransportNode,
     WrongRecipientError,
     start_nodes,
 )
@@ -38,12 +38,12 @@ def generate_blocks(count: int, size: int = 65536) -> Iterator[bytes]:
         yield number.to_bytes(4, "big") * (size // 4)
 
 
-def set_fake_database(node: TransportNode, count: int, size: int = 65536) -> None:
+def set_fake_database(node: PeerTransportHarness, count: int, size: int = 65536) -> None:
     node.host.database = generate_blocks(count, size)
     node.host.database_size = count * size
 
 
-def list_snapshot_files(node: TransportNode) -> list[str]:
+def list_snapshot_files(node: PeerTransportHarness) -> list[str]:
     return os.listdir(node.host.directory)
 
 
@@ -153,10 +153,10 @@ async def test_stalled_receiver_fails_snapshot(tmp_path: Path) -> None:
 
     server = await asyncio.start_server(stop_reading, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    node = TransportNode(1, tmp_path, timing=FAST_TIMING._replace(idle=0.2))
+    node = PeerTransportHarness(1, tmp_path, timing=FAST_TIMING._replace(idle=0.2))
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
     set_fake_database(node, 10_000)
-    receiver = TransportNode(2, tmp_path)
+    receiver = PeerTransportHarness(2, tmp_path)
     node.transport.send([node.make_snapshot(receiver)])
     await poll_until(lambda: node.host.snapshot_reports)
     assert node.host.snapshot_reports == [(2, False)]
@@ -244,7 +244,7 @@ async def test_peer_that_rejects_index_still_receives_database(
 
 
 async def upload_snapshot(
-    node: TransportNode, body: Any, path: str = "/raft/snapshot", **extra_headers: str
+    node: PeerTransportHarness, body: Any, path: str = "/raft/snapshot", **extra_headers: str
 ) -> tuple[int, bytes]:
     headers = {
         "X-Server-From": "2",
@@ -259,7 +259,7 @@ async def upload_snapshot(
 
 
 async def upload_raw_copy(
-    node: TransportNode, content: bytes, format: str = RAW_COPY_FORMAT
+    node: PeerTransportHarness, content: bytes, format: str = RAW_COPY_FORMAT
 ) -> tuple[int, bytes]:
     body = encode_framed_message(node.make_snapshot(node)) + content
     return await upload_snapshot(node, body, RAW_DB_PATH, **{handshake.DB_FORMAT_HEADER: format})
@@ -268,7 +268,7 @@ async def upload_raw_copy(
 @pytest.mark.parametrize("size", [0, 1, 3_000_000])
 @async_test
 async def test_raw_copy_with_valid_checksum_is_accepted(tmp_path: Path, size: int) -> None:
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         data = os.urandom(size)
         assert await upload_raw_copy(node, data + crc32c(data).to_bytes(4, "little")) == (204, b"")
         ((_, path),) = node.host.snapshots
@@ -284,7 +284,7 @@ async def test_corrupt_raw_copy_is_rejected(tmp_path: Path, corruption: str) -> 
         data[1_234_567] ^= 1
     else:
         del data[-4096 if corruption == "the end" else 0 :]
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         status, text = await upload_raw_copy(node, bytes(data))
         assert status == 500
         assert b"its checksum is wrong" in text
@@ -316,7 +316,7 @@ async def test_malformed_snapshot_body_is_rejected(
         for byte in body:  # one byte per chunk
             yield bytes((byte,))
 
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         assert await upload_snapshot(node, iter_bytes()) == (status, text)
         assert list_snapshot_files(node) == []
         failures = node.telemetry.transfer.receive_failures.children()
@@ -326,13 +326,13 @@ async def test_malformed_snapshot_body_is_rejected(
 @async_test
 async def test_snapshot_for_another_member_is_rejected_before_saving(tmp_path: Path) -> None:
     async def generate_endless_body() -> AsyncIterator[bytes]:
-        other = TransportNode(3, tmp_path)
+        other = PeerTransportHarness(3, tmp_path)
         yield encode_framed_message(other.make_snapshot(other))
         await other.close()
         while True:
             yield b"x" * 65536
 
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         status, text = await upload_snapshot(node, generate_endless_body())
         assert status == 500
         assert text.startswith(b"failed to process raft message (")
@@ -344,7 +344,7 @@ async def test_concurrent_incoming_snapshots_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_receiver, "MAX_INCOMING_SNAPSHOTS", 1)
-    async with TransportNode(1, tmp_path) as node:
+    async with PeerTransportHarness(1, tmp_path) as node:
         release = asyncio.Event()
 
         async def generate_stalled_body() -> AsyncIterator[bytes]:
@@ -370,8 +370,8 @@ async def test_snapshot_wire_format_matches_etcd(tmp_path: Path) -> None:
     server = await asyncio.start_server(scripted.handle_connection, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     node, receiver = (
-        TransportNode(1, tmp_path, timing=FAST_TIMING._replace(probe=50.0)),
-        TransportNode(2, tmp_path),
+        PeerTransportHarness(1, tmp_path, timing=FAST_TIMING._replace(probe=50.0)),
+        PeerTransportHarness(2, tmp_path),
     )
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
     peer = node.transport.peers[2]

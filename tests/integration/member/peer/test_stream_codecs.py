@@ -30,7 +30,10 @@ payloads = st.binary(max_size=40) | st.integers(100, 17000).map(lambda size: b"x
 
 @st.composite
 def draw_append_sequence(draw: Any) -> list[Message]:
-    """Generate a leader's appends: mostly consecutive, with occasional rewinds and new terms."""
+    """Generate a sequence of append messages from a leader.
+
+    Most are consecutive, but some go back to an earlier index or start a new term.
+    """
     term, index, sequence = draw(st.integers(1, 3)), draw(st.integers(0, 1 << 20)), []
     for _ in range(draw(st.integers(0, 6))):
         log_term = draw(st.sampled_from([term, term, term, max(1, term - 1)]))
@@ -215,7 +218,7 @@ def test_non_consecutive_append_is_encoded_in_full(message: Message) -> None:
 
 
 def test_etcd_35_link_heartbeat_is_skipped() -> None:
-    """etcd 3.5 writes every field of its link heartbeat, and an empty snapshot."""
+    """etcd 3.5 encodes every field of its link heartbeat, including an empty snapshot field."""
     old_heartbeat = bytes.fromhex("0808100018002000280030004000 4a06 12040a0010001800 50005800")
     raw = len(old_heartbeat).to_bytes(8, "big") + old_heartbeat
     assert MessageDecoder().feed(raw + message_codec.LINK_HEARTBEAT) == []

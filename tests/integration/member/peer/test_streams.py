@@ -20,7 +20,11 @@ from tests.harness.async_runner import async_test, poll_until
 from tests.harness.free_ports import free_port
 from tests.harness.socket_blackhole import drop_incoming_packets
 from tests.integration.member.peer.fake_servers import run_tcp_server
-from tests.integration.member.peer.transport_harness import FAST_TIMING, TransportNode, start_nodes
+from tests.integration.member.peer.transport_harness import (
+    FAST_TIMING,
+    PeerTransportHarness,
+    start_nodes,
+)
 
 STREAM_LOST_MESSAGE = "lost TCP streaming connection with remote peer"
 
@@ -28,7 +32,7 @@ STREAM_LOST_MESSAGE = "lost TCP streaming connection with remote peer"
 class ManualStreamReader:
     """A fake peer that opens a stream with a raw HTTP request, and reads only on demand."""
 
-    def __init__(self, node: TransportNode, member: int, kind: str = "message") -> None:
+    def __init__(self, node: PeerTransportHarness, member: int, kind: str = "message") -> None:
         self.node = node
         self.request = (
             f"GET /raft/stream/{kind}/{member:x} HTTP/1.1\r\nHost: x\r\n"
@@ -99,8 +103,8 @@ async def test_batch_for_one_peer_takes_one_write_per_stream(tmp_path: Path) -> 
 
 @async_test
 async def test_streams_reconnect_after_peer_restarts(tmp_path: Path) -> None:
-    async with TransportNode(1, tmp_path) as node1:
-        async with TransportNode(2, tmp_path) as node2:
+    async with PeerTransportHarness(1, tmp_path) as node1:
+        async with PeerTransportHarness(2, tmp_path) as node2:
             node1.add_peers(node2)
             node2.add_peers(node1)
             await poll_until(lambda: node1.has_streams_to(node2) and node2.has_streams_to(node1))
@@ -112,7 +116,7 @@ async def test_streams_reconnect_after_peer_restarts(tmp_path: Path) -> None:
         )
         node1.transport.send([node1.make_message(node2)])
         await poll_until(lambda: node1.host.unreachable)
-        async with TransportNode(2, tmp_path, port=node2.port) as restarted:
+        async with PeerTransportHarness(2, tmp_path, port=node2.port) as restarted:
             restarted.add_peers(node1)
             await poll_until(
                 lambda: node1.transport.active_since(node2.id) and node1.has_streams_to(node2)
@@ -126,8 +130,9 @@ async def test_streams_reconnect_after_peer_restarts(tmp_path: Path) -> None:
 
 @async_test
 async def test_new_stream_replaces_old_stream(tmp_path: Path) -> None:
-    """This happens when a peer restarts before its old connection is detected as dead."""
-    async with TransportNode(1, tmp_path) as node:
+    """A peer opens a second stream if it restarts before we notice that its old connection is
+    dead."""
+    async with PeerTransportHarness(1, tmp_path) as node:
         node.transport.add_peer(2, ["http://127.0.0.1:1"])
         old, new = ManualStreamReader(node, 2), ManualStreamReader(node, 2)
         await old.open()
@@ -187,7 +192,10 @@ async def test_late_post_failure_does_not_leave_peer_inactive(tmp_path: Path) ->
 @async_test
 async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> None:
     """This simulates a firewall that allows connections in only one direction."""
-    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(2, tmp_path) as node2,
+    ):
         node1.transport.add_peer(node2.id, ["http://127.0.0.1:1"])
         disconnects = node1.transport.peers[2].state.status._disconnect_counter
         node2.add_peers(node1)
@@ -208,7 +216,8 @@ async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> N
 
 @async_test
 async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
-    """The proxy keeps our connections to the peer open, but those the peer opened are closed."""
+    """After the peer dies, the proxy keeps our outgoing connections open. Only the incoming
+    connections from the peer are closed."""
     async with AsyncExitStack() as stack:
         upstreams: list[asyncio.StreamWriter] = []
 
@@ -224,8 +233,8 @@ async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
                 writer.write(data)
 
         timing = FAST_TIMING._replace(idle=1000.0, probe=1000.0)
-        node1 = await stack.enter_async_context(TransportNode(1, tmp_path, timing=timing))
-        node2 = await stack.enter_async_context(TransportNode(2, tmp_path, timing=timing))
+        node1 = await stack.enter_async_context(PeerTransportHarness(1, tmp_path, timing=timing))
+        node2 = await stack.enter_async_context(PeerTransportHarness(2, tmp_path, timing=timing))
         node1.transport.add_peer(
             node2.id, [await stack.enter_async_context(run_tcp_server(proxy_connection))]
         )
@@ -239,16 +248,18 @@ async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
 @async_test
 async def test_peer_that_connects_is_dialed_back_immediately(tmp_path: Path) -> None:
     """An incoming connection cancels the redial backoff, however long it is."""
-    async with TransportNode(1, tmp_path, timing=FAST_TIMING._replace(redial=1000.0)) as node1:
+    async with PeerTransportHarness(
+        1, tmp_path, timing=FAST_TIMING._replace(redial=1000.0)
+    ) as node1:
         port = free_port()
         node1.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
         await poll_until(lambda: count_dial_failures(node1) == 2)
-        async with TransportNode(2, tmp_path, port=port) as node2:
+        async with PeerTransportHarness(2, tmp_path, port=port) as node2:
             node2.add_peers(node1)
             await poll_until(lambda: node1.has_streams_to(node2) and node2.has_streams_to(node1))
 
 
-def count_dial_failures(node: TransportNode) -> int:
+def count_dial_failures(node: PeerTransportHarness) -> int:
     """Return the number of failed attempts to open a stream."""
     errors = [str(fields.get("error")) for _, fields in node.log.lines]
     return sum(error.startswith("failed to dial") for error in errors)
@@ -256,10 +267,10 @@ def count_dial_failures(node: TransportNode) -> int:
 
 @async_test
 async def test_dead_peer_is_not_redialed_for_each_message(tmp_path: Path) -> None:
-    async with TransportNode(
+    async with PeerTransportHarness(
         1, tmp_path, timing=FAST_TIMING._replace(redial=1000.0, probe=1000.0)
     ) as node1:
-        node2 = TransportNode(2, tmp_path)
+        node2 = PeerTransportHarness(2, tmp_path)
         dials = DialCounter(node1)
         node1.transport.add_peer(2, [node2.url])
         await poll_until(lambda: count_dial_failures(node1) == 2)
@@ -276,7 +287,7 @@ async def test_dead_peer_is_not_redialed_for_each_message(tmp_path: Path) -> Non
 class DialCounter:
     """Counts the connections that a node opens, or tries to."""
 
-    def __init__(self, node: TransportNode) -> None:
+    def __init__(self, node: PeerTransportHarness) -> None:
         self.count = 0
         self._connect = node.http.dialer.connect
         node.http.dialer.connect = self.connect  # type: ignore[method-assign, assignment]
@@ -297,8 +308,11 @@ async def test_stream_without_heartbeats_is_closed(tmp_path: Path) -> None:
 
 @async_test
 async def test_dialer_falls_back_to_next_url(tmp_path: Path) -> None:
-    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
-        dead = TransportNode(3, tmp_path)
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(2, tmp_path) as node2,
+    ):
+        dead = PeerTransportHarness(3, tmp_path)
         node1.transport.add_peer(node2.id, [dead.url, node2.url])
         node2.add_peers(node1)
         await poll_until(lambda: node1.has_streams_to(node2) and node2.has_streams_to(node1))
@@ -307,7 +321,10 @@ async def test_dialer_falls_back_to_next_url(tmp_path: Path) -> None:
 
 @async_test
 async def test_updated_peer_is_dialed_at_new_urls(tmp_path: Path) -> None:
-    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(2, tmp_path) as node2,
+    ):
         node2.add_peers(node1)
         node1.transport.add_peer(node2.id, ["http://127.0.0.1:1"])
         established = "established TCP streaming connection with remote peer"
@@ -331,7 +348,7 @@ async def test_dials_are_rate_limited(tmp_path: Path) -> None:
 
     server = await asyncio.start_server(close_connection, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    node = TransportNode(1, tmp_path, timing=FAST_TIMING._replace(redial=0.1, probe=50.0))
+    node = PeerTransportHarness(1, tmp_path, timing=FAST_TIMING._replace(redial=0.1, probe=50.0))
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
     started_at = time.monotonic()
     await poll_until(lambda: dials >= 12)
@@ -348,9 +365,13 @@ async def test_dials_are_rate_limited(tmp_path: Path) -> None:
 async def test_slow_peer_does_not_delay_other_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A burst this large fills the socket at once, so the queue stays full after it overflows.
+    # A burst this large fills the socket's send buffer immediately, so the message queue cannot
+    # drain after it overflows.
     monkeypatch.setattr(stream_writer, "BURST_BYTES", 1 << 20)
-    async with TransportNode(1, tmp_path) as node1, TransportNode(3, tmp_path) as node3:
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(3, tmp_path) as node3,
+    ):
         node1.transport.add_peer(2, ["http://127.0.0.1:1"])
         node1.add_peers(node3)
         node3.add_peers(node1)
@@ -388,8 +409,9 @@ async def test_slow_peer_does_not_delay_other_peers(
 
 @async_test
 async def test_lost_stream_with_queued_messages_reports_peer_unreachable(tmp_path: Path) -> None:
-    """Otherwise the leader would keep sending entries that follow those the peer never received."""
-    async with TransportNode(1, tmp_path) as node1:
+    """The queued messages are lost with the stream. Unless the leader is told, it keeps sending
+    later entries, which the peer cannot append."""
+    async with PeerTransportHarness(1, tmp_path) as node1:
         node1.transport.add_peer(2, ["http://127.0.0.1:1"])
         slow = ManualStreamReader(node1, 2)
         await slow.open()
@@ -405,7 +427,7 @@ async def test_lost_stream_with_queued_messages_reports_peer_unreachable(tmp_pat
 @async_test
 async def test_peer_that_stops_reading_is_disconnected(tmp_path: Path) -> None:
     limits = PEER_LIMITS.with_overrides(write_stall_timeout=0.2)
-    async with TransportNode(1, tmp_path, limits=limits) as node1:
+    async with PeerTransportHarness(1, tmp_path, limits=limits) as node1:
         node1.transport.add_peer(2, ["http://127.0.0.1:1"])
         slow = ManualStreamReader(node1, 2, "msgapp")
         await slow.open()
@@ -422,10 +444,11 @@ async def test_peer_that_stops_reading_is_disconnected(tmp_path: Path) -> None:
 async def test_catch_up_appends_do_not_monopolize_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Bursts of committed entries are throttled, unless the follower would then never catch up.
+    """The leader pauses between bursts of committed entries, unless pausing would prevent the
+    follower from ever catching up.
 
-    Uncommitted entries wait only for those queued before them. Heartbeats use the other stream and
-    do not wait at all.
+    Uncommitted entries are not throttled, and wait only for the entries ahead of them in the queue.
+    Heartbeats use a separate stream and do not wait at all.
     """
     monkeypatch.setattr(stream_writer, "BURST_BYTES", 1000)
     async with start_nodes(2, tmp_path) as (node1, node2):
@@ -444,7 +467,7 @@ async def test_catch_up_appends_do_not_monopolize_event_loop(
         new = [node1.make_append(node2, n, 1500) for n in range(100, 103)]
         for message in (*old, *new):
             message.commit = 100
-        old[3].commit = old[4].commit = 101  # commits grow as fast as entries are sent
+        old[3].commit = old[4].commit = 101  # the commit index rises as fast as entries are sent
         heartbeats = [node1.make_message(node2, context=b"x" * 1500) for _ in range(10)]
         node1.transport.send([*old, *new, *heartbeats])
         await poll_until(lambda: len(node2.host.received) == 18)
@@ -489,7 +512,10 @@ async def test_close_ends_all_streams_so_listener_can_drain(tmp_path: Path) -> N
 
 @async_test
 async def test_prober_logs_clock_drift_and_dead_peer(tmp_path: Path) -> None:
-    async with TransportNode(1, tmp_path) as node1, TransportNode(2, tmp_path) as node2:
+    async with (
+        PeerTransportHarness(1, tmp_path) as node1,
+        PeerTransportHarness(2, tmp_path) as node2,
+    ):
         node2.transport.ctx.time_ns = lambda: 1_000_000_000
         node1.transport.add_peer(node2.id, [node2.url])
         prober = node1.transport.peers[node2.id]._prober

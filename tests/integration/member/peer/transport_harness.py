@@ -1,4 +1,4 @@
-"""Minimal members on 127.0.0.1 that consist only of a peer transport and its listener."""
+"""Minimal members that run on 127.0.0.1. Each consists of only a peer transport and a listener."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from kvorum.common.log import DEBUG, LogCore, Logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.log import DEBUG, Logger, SharedLoggerState
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.http2.core import Limits
 from kvorum.http2.server import GrpcServer
-from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_handler import (
     PEER_LIMITS,
@@ -94,8 +94,8 @@ class FakeTransportHost:
         index = self.index
         yield index and OutgoingSnapshot(message, len(index), iter_chunks(index), raw=True)
 
-    def history_id(self) -> HistoryID:
-        return HistoryID()
+    def history_id(self) -> ClusterLineageID:
+        return ClusterLineageID()
 
     def is_removed(self, member: int) -> bool:
         return member in self.removed
@@ -113,7 +113,7 @@ class FakeTransportHost:
         self.removal_notices += 1
 
 
-class RecordingLog(LogCore):
+class RecordingLog(SharedLoggerState):
     """A log that records each line as a (message, fields) pair."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class RecordingLog(LogCore):
         return [message for message, _ in self.lines]
 
 
-class TransportNode:
+class PeerTransportHarness:
     """A transport, its fake host, and a listener that can be stopped and started again."""
 
     def __init__(
@@ -145,7 +145,7 @@ class TransportNode:
         self.port = port or free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         self.host = FakeTransportHost(directory)
-        self.telemetry = MemberMetrics()
+        self.telemetry = MemberMetricGroups()
         self.http = HttpClient()
         self.log = RecordingLog()
         self.errors: list[BaseException] = []
@@ -195,11 +195,11 @@ class TransportNode:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def add_peers(self, *others: TransportNode) -> None:
+    def add_peers(self, *others: PeerTransportHarness) -> None:
         for other in others:
             self.transport.add_peer(other.id, [other.url])
 
-    def has_streams_to(self, other: TransportNode) -> bool:
+    def has_streams_to(self, other: PeerTransportHarness) -> bool:
         """Return whether both outgoing streams to `other` are open."""
         peer = self.transport.peers.get(other.id)
         return (
@@ -209,18 +209,20 @@ class TransportNode:
         )
 
     def make_message(
-        self, to: TransportNode, type: MsgType = MsgType.HEARTBEAT, **fields: Any
+        self, to: PeerTransportHarness, type: MsgType = MsgType.HEARTBEAT, **fields: Any
     ) -> Message:
         return Message(type, to.id, self.id, 1, **fields)
 
-    def make_append(self, to: TransportNode, index: int, *sizes: int, term: int = 1) -> Message:
+    def make_append(
+        self, to: PeerTransportHarness, index: int, *sizes: int, term: int = 1
+    ) -> Message:
         """Return a MsgApp with one entry per size, starting after `index`."""
         entries = [Entry(term, index + n, data=b"%d" % n * size) for n, size in enumerate(sizes, 1)]
         return Message(
             MsgType.APP, to.id, self.id, term, log_term=term, index=index, entries=entries
         )
 
-    def make_snapshot(self, to: TransportNode, index: int = 10) -> Message:
+    def make_snapshot(self, to: PeerTransportHarness, index: int = 10) -> Message:
         return self.make_message(
             to, MsgType.SNAP, snapshot=Snapshot(b"v2", SnapshotMetadata(index=index, term=1))
         )
@@ -229,7 +231,7 @@ class TransportNode:
 @contextlib.asynccontextmanager
 async def start_nodes(
     count: int, directory: Path, **options: Any
-) -> AsyncIterator[list[TransportNode]]:
+) -> AsyncIterator[list[PeerTransportHarness]]:
     """Start `count` nodes as peers of each other, and wait until all streams are open."""
     nodes = []
     async with contextlib.AsyncExitStack() as stack:
@@ -237,7 +239,7 @@ async def start_nodes(
             node_dir = directory / f"n{number}"
             node_dir.mkdir(exist_ok=True)
             nodes.append(
-                await stack.enter_async_context(TransportNode(number, node_dir, **options))
+                await stack.enter_async_context(PeerTransportHarness(number, node_dir, **options))
             )
         for node in nodes:
             node.add_peers(*(other for other in nodes if other is not node))
@@ -246,7 +248,9 @@ async def start_nodes(
         yield nodes
 
 
-def iter_node_pairs(nodes: list[TransportNode]) -> Iterator[tuple[TransportNode, TransportNode]]:
+def iter_node_pairs(
+    nodes: list[PeerTransportHarness],
+) -> Iterator[tuple[PeerTransportHarness, PeerTransportHarness]]:
     return ((node, other) for node in nodes for other in nodes if node is not other)
 
 
@@ -254,8 +258,8 @@ __all__ = [
     "CLUSTER_ID",
     "FAST_TIMING",
     "FakeTransportHost",
+    "PeerTransportHarness",
     "RemovedMemberError",
-    "TransportNode",
     "WrongRecipientError",
     "start_nodes",
 ]

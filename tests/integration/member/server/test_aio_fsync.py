@@ -35,8 +35,11 @@ StartSyncMethod = Callable[[AioFileSyncer, int, SyncCallback], None]
 
 @pytest.fixture(autouse=True)
 def _force_aio_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the writer from switching to its thread after a slow write, or to the event loop after a
-    fast sync."""
+    """Make the WAL writer always sync with kernel AIO.
+
+    Normally, it switches to its worker thread after a slow write, and to syncing directly on the
+    event loop after a fast sync.
+    """
     monkeypatch.setattr(wal_writer, "MAX_INLINE_SECONDS", math.inf)
     monkeypatch.setattr(wal_writer.WALWriter, "can_write_inline", False)
 

@@ -19,7 +19,7 @@ import kvorum
 from kvorum.common import errors, failpoint
 from kvorum.config import server_config as config_module
 from kvorum.embed import Member
-from kvorum.member.backend.derived_index_file import DerivedIndexFile
+from kvorum.member.backend.derived_index_file import KeyIndexFile
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server import server as server_module
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
@@ -156,8 +156,9 @@ FAILPOINTS_TESTED_ELSEWHERE = {
 async def test_every_failpoint_is_hit_without_blocking_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An unreachable failpoint would let tests that use it pass vacuously. A failpoint that sleeps
-    on the event loop would block all clients."""
+    """Every failpoint must be reachable, or the tests that use it would pass without testing
+    anything. Failpoints must also not sleep on the event loop, because that would block all
+    clients."""
     sleeping_threads = set()
     sleep = time.sleep
 
@@ -262,7 +263,7 @@ async def test_member_with_stalled_wal_reports_unhealthy(
         disk.healthy.clear()
         put = asyncio.create_task(client.expect_error(PUT, key=b"k"))
         await asyncio.to_thread(disk.stalled.wait)
-        # The first checks start before the disk can have been detected as slow.
+        # The first health checks start before the member has had time to detect the slow disk.
         for path in ("/health", "/readyz"):
             assert await asyncio.to_thread(get_http_status, member, path) == 503
         assert await put == to_grpc_status(errors.Timeout)
@@ -346,19 +347,20 @@ async def test_startup_defragments_above_threshold(tmp_path: Path) -> None:
 async def test_slow_index_flush_does_not_deadlock_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Applying pauses while too many changes await the flush, so no further commit can trigger the
-    next flush."""
+    """The member stops applying entries while too many index changes are waiting to be flushed. No
+    database commits happen during that pause, so the next flush must start without a commit to
+    trigger it."""
     monkeypatch.setattr(index_flush, "FLUSH_THRESHOLD_CHANGES", 20)
     monkeypatch.setattr(event_dispatcher, "MAX_UNFLUSHED_CHANGES", 40)
-    in_thread, is_first = DerivedIndexFile.run_in_thread, [True]
+    in_thread, is_first = KeyIndexFile.run_in_thread, [True]
     async with run_embedded_member(tmp_path) as (member, client):
         raft, backend = member.server.consensus.raft, member.server.state.backend
 
-        async def run_after_apply_pauses(self: DerivedIndexFile, work: Any) -> Any:
+        async def run_after_apply_pauses(self: KeyIndexFile, work: Any) -> Any:
             while is_first and not (raft.apply_paused and not backend.uncommitted_bytes):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             is_first.clear()
             return await in_thread(self, work)
 
-        monkeypatch.setattr(DerivedIndexFile, "run_in_thread", run_after_apply_pauses)
+        monkeypatch.setattr(KeyIndexFile, "run_in_thread", run_after_apply_pauses)
         await asyncio.gather(*(client.call(PUT, key=b"%d" % number) for number in range(500)))

@@ -1,7 +1,7 @@
 """Client requests must be written to the log in a form that every member, including etcd, can
 parse.
 
-The C protobuf parser accepts some input that Go's rejects. An etcd member crashes on an entry that
+The C protobuf parser accepts some input that Go rejects. An etcd member crashes on an entry that
 it cannot parse, and crashes again on every restart.
 """
 
@@ -43,7 +43,8 @@ LENGTH_DELIMITED_TYPES = (
 )
 
 TXN_NESTING_DEPTH = 40
-"""upb misses some unknown fields if transactions are nested more than 31 deep."""
+"""upb, the C protobuf parser, misses some unknown fields if transactions are nested more than 31
+levels deep."""
 
 UNKNOWN_FIELDS = {
     "unknown varint": b"\x78" + OVERFLOWING_VARINT,

@@ -1,5 +1,5 @@
-"""Tests for which clients the TLS acceptor admits, and for the limits on the cost of rejecting
-them."""
+"""Tests for the TLS acceptor: which clients it admits, and how it limits the resources that
+rejected clients can consume."""
 
 from __future__ import annotations
 
@@ -371,7 +371,8 @@ async def test_session_cannot_be_resumed_after_revocation(
 async def test_certificate_must_match_client_address(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in etcd, the address must match an IP SAN, or a DNS SAN by forward or reverse lookup."""
+    """As in etcd, the client's address must match a subject alternative name (SAN) in its
+    certificate. IP addresses are compared directly, and DNS names by forward or reverse lookup."""
 
     def fake_gethostbyaddr(address: str) -> tuple[str, list[str], list[str]]:
         assert address == "127.0.0.1"
@@ -476,7 +477,7 @@ async def test_handshakes_per_iteration_are_limited(
     """A burst of handshakes is spread over many event loop iterations."""
     counts: list[int] = []
     started = 0
-    run_handshake = acceptor.PendingConnection.perform_handshake
+    run_handshake = acceptor.PendingHandshakeConnection.perform_handshake
 
     async def count_handshake(pending: Any, context: Any) -> None:
         nonlocal started
@@ -489,7 +490,7 @@ async def test_handshakes_per_iteration_are_limited(
         started = 0
         loop.call_soon(record_iteration)
 
-    monkeypatch.setattr(acceptor.PendingConnection, "perform_handshake", count_handshake)
+    monkeypatch.setattr(acceptor.PendingHandshakeConnection, "perform_handshake", count_handshake)
     loop = asyncio.get_running_loop()
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         clients = [await echo_server.open_tcp_connection() for _ in range(40)]
@@ -527,14 +528,14 @@ def test_rejection_log_is_rate_limited(
 async def test_handshake_is_skipped_for_disconnected_client(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started: list[acceptor.PendingConnection] = []
-    run_handshake = acceptor.PendingConnection.perform_handshake
+    started: list[acceptor.PendingHandshakeConnection] = []
+    run_handshake = acceptor.PendingHandshakeConnection.perform_handshake
 
-    async def count_handshake(self: acceptor.PendingConnection, context: Any) -> None:
+    async def count_handshake(self: acceptor.PendingHandshakeConnection, context: Any) -> None:
         started.append(self)
         await run_handshake(self, context)
 
-    monkeypatch.setattr(acceptor.PendingConnection, "perform_handshake", count_handshake)
+    monkeypatch.setattr(acceptor.PendingHandshakeConnection, "perform_handshake", count_handshake)
     client = ca.issue("client")[:2]
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         client_hello = build_client_hello(ca)

@@ -22,8 +22,11 @@ from tests.harness.server_binaries import EtcdBinaries
 
 
 class PeerTlsCluster(ClusterEtcdctlRunner):
-    """A cluster with peer TLS. All members get `peer_flags`; `flags_by_member` adds individual
-    flags."""
+    """A cluster that uses TLS between its members.
+
+    `peer_flags` are passed to all members. `flags_by_member` holds extra flags for individual
+    members.
+    """
 
     peer_flags: tuple[str, ...] = ()
     flags_by_member: Mapping[str, tuple[str, ...]] = MappingProxyType({})
@@ -76,8 +79,8 @@ def test_mixed_cluster_replicates_over_tls(
 def test_member_serves_even_if_peers_reject_its_client_certificate(
     members: MemberFactory, tmp_path: Path, binary_fixture: str, request: pytest.FixtureRequest
 ) -> None:
-    """The peers can still dial the member, which sends its messages over the streams that they
-    open."""
+    """The member cannot connect to its peers, but they can still connect to it. It sends its
+    messages over those incoming connections."""
     ca, untrusted_ca = (
         CertificateAuthority(tmp_path / "tls"),
         CertificateAuthority(tmp_path / "others", "stranger"),

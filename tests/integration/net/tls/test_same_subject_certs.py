@@ -296,8 +296,8 @@ async def test_cluster_forms_with_same_subject_certificates(
 def test_context_is_replaced_when_certificate_limit_is_reached(
     harness: HandshakeHarness, root_ca: CertificateWithKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only a limited number of certificates are added to a context. The next poll replaces a full
-    one."""
+    """Only a limited number of certificates can be added to an SSL context. Once the limit is
+    reached, the next call to `reload_if_changed` replaces the context."""
     monkeypatch.setattr(same_subject_certs, "MAX_ADDED_CERTIFICATES", 2)
     server = harness._server
     for _ in range(2):

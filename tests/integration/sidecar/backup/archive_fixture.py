@@ -12,7 +12,7 @@ from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_reco
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.listing import list_backups
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.point_in_time import parse_revision_or_time, resolve_restore_point
 from kvorum.sidecar.backup.timelines import group_into_timelines
 from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
@@ -32,7 +32,7 @@ class ArchiveFixture:
     ) -> None:
         asyncio.run(history.save_backups(self.archive, self.work_dir, full_revisions, step))
 
-    def list_files(self, kind: BackupKind) -> list[Path]:
+    def list_files(self, kind: BackupObjectKind) -> list[Path]:
         """Return the backup files of the given kind, sorted by revision."""
         return sorted(self.directory.glob(f"*/*/{kind.value}/*"))
 

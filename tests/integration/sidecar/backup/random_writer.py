@@ -1,4 +1,5 @@
-"""A client that makes random writes, and a check that an archive can restore them."""
+"""A client that makes random writes, and a check that the writes can be restored from an
+archive."""
 
 from __future__ import annotations
 

@@ -19,7 +19,11 @@ from kvorum.pb import mvccpb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.compression_encryption import open_compressed_writer
 from kvorum.sidecar.backup.increment_codec import ChangeBatch, write_increment
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+)
 
 START_TIME: Final = 1_700_000_000
 """The Unix time at which a history starts. Revision N is written N seconds later."""
@@ -95,7 +99,7 @@ class SyntheticHistory:
         db_path.unlink()
         with open_compressed_writer(directory / "full") as file:
             file.write(data + hashlib.sha256(data).digest())
-        kind, time = BackupKind.FULL, START_TIME + revision
+        kind, time = BackupObjectKind.FULL, START_TIME + revision
         backup = BackupObject(self.cluster, self.timeline, kind, revision, time)
         return await archive.upload_and_verify(backup, directory / "full")
 
@@ -112,7 +116,7 @@ class SyntheticHistory:
             directory / "changes", self.cluster, ChangeBatch(after, last, 7, items, times, leases)
         )
         backup = BackupObject(
-            self.cluster, self.timeline, BackupKind.CHANGES, last, START_TIME + last, after, 7
+            self.cluster, self.timeline, BackupObjectKind.CHANGES, last, START_TIME + last, after, 7
         )
         return await archive.upload_and_verify(backup, directory / "changes")
 

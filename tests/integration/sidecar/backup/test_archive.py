@@ -15,17 +15,22 @@ from kvorum.sidecar.backup import archive as archive_module
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import ArchiveError
 from kvorum.sidecar.backup.listing import list_backups
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+)
 from tests.harness.free_ports import free_port
 
 
 def test_unreadable_backup_is_uploaded_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Saving is retried repeatedly, and must not fill the archive with duplicates."""
+    """The upload succeeds, but the backup cannot be read back for verification. Retrying must not
+    fill the archive with duplicates."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(b"data")
-    backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)
+    backup = BackupObject(1, generate_timeline_name(5), BackupObjectKind.FULL, 7, 5)
 
     async def deny_read(*_: object, **__: object) -> None:
         raise PermissionError("403")
@@ -41,7 +46,8 @@ def test_unreadable_backup_is_uploaded_only_once(
 
 
 def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each message is shown to users, and compared with the previous one."""
+    """Messages must be short and stable, because they are shown to users and each one is compared
+    with the previous message."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ALLOW_HTTP", "AWS_REGION"):
         monkeypatch.setenv(name, "true")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")
@@ -53,10 +59,10 @@ def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_slow_connection_reduces_chunk_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each range request must finish within a timeout."""
+    """If a request for a byte range times out, the download is retried with smaller ranges."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(random.randbytes(1 << 20))
-    backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)
+    backup = BackupObject(1, generate_timeline_name(5), BackupObjectKind.FULL, 7, 5)
     saved = asyncio.run(archive.upload_and_verify(backup, source))
     read, lengths = obstore.get_range_async, []
 
@@ -77,7 +83,7 @@ def test_listing_ignores_special_files_and_invalid_names(tmp_path: Path) -> None
     """An attacker who can add files to an archive cannot prevent it from being listed."""
     archive, source = Archive(f"file://{tmp_path}/archive", create=True), tmp_path / "source"
     source.write_bytes(b"data")
-    backup = BackupObject(1, generate_timeline_name(5), BackupKind.FULL, 7, 5)
+    backup = BackupObject(1, generate_timeline_name(5), BackupObjectKind.FULL, 7, 5)
     saved = asyncio.run(archive.upload_and_verify(backup, source))
     backup_dir = (tmp_path / "archive" / saved.name).parent
     for directory in (

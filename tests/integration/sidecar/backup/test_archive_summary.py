@@ -15,7 +15,7 @@ from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import NoMatchingBackupError, VerificationError
 from kvorum.sidecar.backup.listing import list_backups
-from kvorum.sidecar.backup.object_names import BackupKind
+from kvorum.sidecar.backup.object_names import BackupObjectKind
 from kvorum.sidecar.backup.retention import RetentionPolicy, find_expired_backups
 from kvorum.sidecar.backup.timelines import Timeline, group_into_timelines
 from kvorum.sidecar.backup.verify import download_and_hash, write_corruption_markers
@@ -23,13 +23,14 @@ from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
 from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
 
 HISTORY = SyntheticHistory(12)
-FULL, CHANGES = BackupKind.FULL, BackupKind.CHANGES
+FULL, CHANGES = BackupObjectKind.FULL, BackupObjectKind.CHANGES
 
 
-def make_corrupt_archive(directory: Path, *objects: tuple[BackupKind, int]) -> ArchiveFixture:
+def make_corrupt_archive(directory: Path, *objects: tuple[BackupObjectKind, int]) -> ArchiveFixture:
     """Create an archive, corrupt the given objects, and record the failed verification.
 
-    The archive has full backups at revisions 10 and 40, and increments up to 20, 30, ... 60.
+    The archive has full backups at revisions 10 and 40, and incremental backups that end at
+    revisions 20, 30, 40, 50 and 60.
     """
     storage = ArchiveFixture(directory)
     storage.save_history(HISTORY, (10, 40), 10)
@@ -65,7 +66,7 @@ def summarize_archive(storage: ArchiveFixture) -> pb.BackupTimeline:
     [([(FULL, 1)], 10, 60), ([(CHANGES, 4)], 10, 50), ([(FULL, 1), (CHANGES, 1)], 10, 20)],
 )
 def test_listed_range_is_restorable(
-    tmp_path: Path, objects: list[tuple[BackupKind, int]], first: int, last: int
+    tmp_path: Path, objects: list[tuple[BackupObjectKind, int]], first: int, last: int
 ) -> None:
     storage = make_corrupt_archive(tmp_path, *objects)
     summary = summarize_archive(storage)

@@ -21,7 +21,7 @@ from kvorum.net.urls import parse_url
 from kvorum.sidecar.backup import client_source, scheduler
 from kvorum.sidecar.backup.client_source import ClientBackupSource
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.scheduler import BackupSchedule, BackupScheduler, TimelineEnd
+from kvorum.sidecar.backup.scheduler import BackupSchedule, BackupScheduler, LastArchivedRevision
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.grpc_client import COMPACT, LEASE_GRANT
@@ -125,10 +125,11 @@ async def test_source_catches_up_on_large_backlog(
     limits: dict[str, Any],
     delay_seconds: float,
 ) -> None:
-    """The backlog exceeds the memory limit, or takes longer than one timeout to arrive.
+    """The backlog of changes is either too large for the memory limit or too slow to arrive within
+    the timeout.
 
-    etcd sends 1,000 revisions per response. Delaying each response makes the total exceed the
-    timeout, however fast etcd is.
+    etcd sends 1,000 revisions per response. The test delays each response, so that the total time
+    exceeds the timeout no matter how fast etcd is.
     """
     read = client_source.WatchStream.read
 
@@ -147,7 +148,7 @@ async def test_source_catches_up_on_large_backlog(
         count = 15_000
         for _ in range(count // 500):
             await asyncio.gather(*(client.put(b"k", bytes(50)) for _ in range(500)))
-        await source.start_collecting(TimelineEnd(batch.last, batch.revision_crc))
+        await source.start_collecting(LastArchivedRevision(batch.last, batch.revision_crc))
         batches = [await source.take_changes()]
         while batches[-1].has_more:
             batches.append(await source.take_changes())
@@ -185,6 +186,6 @@ async def test_retried_batch_includes_its_leases(
             with pytest.raises(BackupError, match="no response"):
                 await source.take_changes()
         for _ in range(2):  # a batch can also be lost before it reaches the disk
-            await source.start_collecting(TimelineEnd(before.last, before.revision_crc))
+            await source.start_collecting(LastArchivedRevision(before.last, before.revision_crc))
             assert [lease.id for lease in (await source.take_changes()).leases] == [lease_id]
     await client.close()

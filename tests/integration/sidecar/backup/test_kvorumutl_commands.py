@@ -13,7 +13,7 @@ from kvorum.bolt.reader import BoltFile
 from kvorum.pb import mvccpb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.compression_encryption import open_compressed_writer
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject
+from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from tests.integration.cli.utl_runners import KvorumutlRunner
 from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
 
@@ -100,12 +100,12 @@ def test_invalid_arguments_fail_without_creating_files(
 
 
 def test_full_backup_with_invalid_database_is_rejected(utl: KvorumutlRunner) -> None:
-    """The digest in the object's name matches, because the content was invalid when it was
-    saved."""
+    """The database was already invalid when it was backed up, so the digest in the object's name is
+    correct and does not reveal the problem."""
     with open_compressed_writer(utl.directory / "full") as file:
         file.write(b"no database" * 1000)
     backup = BackupObject(
-        HISTORY.cluster, HISTORY.timeline, BackupKind.FULL, HISTORY.last_revision, time.time()
+        HISTORY.cluster, HISTORY.timeline, BackupObjectKind.FULL, HISTORY.last_revision, time.time()
     )
     asyncio.run(Archive(get_archive_url(utl)).upload_and_verify(backup, utl.directory / "full"))
     for command in ("export", "restore"):

@@ -16,15 +16,15 @@ from kvorum.sidecar.backup.compression_encryption import (
     open_compressed_writer,
 )
 from kvorum.sidecar.backup.errors import CorruptBackupError
-from kvorum.sidecar.backup.increment_codec import MAX_MEMORY_BYTES, IncrementReader
+from kvorum.sidecar.backup.increment_codec import MAX_MEMORY_BYTES, IncrementalBackupReader
 from kvorum.sidecar.backup.object_names import (
-    BackupKind,
     BackupObject,
+    BackupObjectKind,
     generate_timeline_name,
     parse_object_name,
 )
 
-INCREMENTAL_BACKUP = BackupObject(1, generate_timeline_name(5), BackupKind.CHANGES, 9, 5, 1)
+INCREMENTAL_BACKUP = BackupObject(1, generate_timeline_name(5), BackupObjectKind.CHANGES, 9, 5, 1)
 INCREMENT_HEADER = pb.Increment(cluster_id=1, after=1, last=9).SerializeToString()
 
 
@@ -83,7 +83,7 @@ def test_increment_over_memory_limit_is_rejected(
     monkeypatch.setattr(
         "kvorum.sidecar.backup.increment_codec.iter_decompressed_chunks", read_and_count
     )
-    changes = IncrementReader(
+    changes = IncrementalBackupReader(
         write_compressed_parts(tmp_path / "changes", content()), INCREMENTAL_BACKUP
     )
     with pytest.raises(CorruptBackupError, match="would take more than 128 MiB of memory"):
@@ -113,7 +113,7 @@ def test_increment_over_memory_limit_is_rejected(
 )
 def test_malformed_increment_is_rejected(tmp_path: Path, content: bytes) -> None:
     with pytest.raises(CorruptBackupError):
-        IncrementReader(
+        IncrementalBackupReader(
             write_compressed_parts(tmp_path / "changes", iter([content])), INCREMENTAL_BACKUP
         ).read_metadata()
 

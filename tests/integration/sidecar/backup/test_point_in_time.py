@@ -14,7 +14,7 @@ from kvorum.sidecar.backup import listing
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.object_names import (
-    BackupKind,
+    BackupObjectKind,
     format_compact_timestamp,
     format_time,
     generate_timeline_name,
@@ -45,7 +45,8 @@ def test_time_resolves_to_revision_of_that_second(storage: ArchiveFixture) -> No
     assert storage.restore_keys(format_time(START_TIME + 44)) == (44, history.states[44])
     with pytest.raises(NoMatchingBackupError, match="before the first backup"):
         storage.restore_keys(format_time(START_TIME))
-    # An idle cluster may go without a new backup for a while, but not for a whole day.
+    # A time shortly after the newest backup is accepted, because the cluster may have been idle. A
+    # time a whole day later is rejected.
     assert storage.restore_keys(format_time(START_TIME + 600))[0] == history.last_revision
     with pytest.raises(NoMatchingBackupError, match="the newest backup is from"):
         storage.restore_keys(format_time(START_TIME + 86400))
@@ -63,7 +64,7 @@ def test_restore_falls_back_to_older_full_backup_if_newest_is_corrupt(
 ) -> None:
     history = SyntheticHistory(3)
     storage.save_history(history)
-    newest = storage.list_files(BackupKind.FULL)[-1]
+    newest = storage.list_files(BackupObjectKind.FULL)[-1]
     data = bytearray(newest.read_bytes())
     data[len(data) // 2] ^= 1
     newest.write_bytes(data)
@@ -89,7 +90,7 @@ def test_lost_increment_leaves_gap_until_next_full_backup(
     corrupt(
         next(
             path
-            for path in storage.list_files(BackupKind.CHANGES)
+            for path in storage.list_files(BackupObjectKind.CHANGES)
             if "/" + "15".zfill(20) in str(path)
         )
     )
@@ -100,10 +101,10 @@ def test_lost_increment_leaves_gap_until_next_full_backup(
 
 
 def test_time_inside_gap_raises_error(storage: ArchiveFixture) -> None:
-    """Otherwise the restore would silently return an older state."""
+    """Restoring to a time that no backup covers must fail, not silently return an older state."""
     history = SyntheticHistory(4)
     storage.save_history(history, full_revisions=(5,), step=5)
-    lost = storage.list_files(BackupKind.CHANGES)[2]
+    lost = storage.list_files(BackupObjectKind.CHANGES)[2]
     times = [format_time(START_TIME + revision) for revision in (14, 18, 22)]
     assert [storage.restore_keys(time)[0] for time in times] == [14, 18, 22]
     lost.unlink()
@@ -122,12 +123,12 @@ def test_swapped_objects_are_detected(storage: ArchiveFixture) -> None:
     """Both objects are intact, but each has the other's name."""
     history = SyntheticHistory(12)
     storage.save_history(history, full_revisions=(5, 30, 45))
-    _, first, second = storage.list_files(BackupKind.FULL)
+    _, first, second = storage.list_files(BackupObjectKind.FULL)
     content = first.read_bytes()
     first.write_bytes(second.read_bytes())
     second.write_bytes(content)
     assert storage.restore_keys() == (history.last_revision, history.states[-1])
-    storage.list_files(BackupKind.FULL)[0].unlink()
+    storage.list_files(BackupObjectKind.FULL)[0].unlink()
     with pytest.raises(NoMatchingBackupError, match=f"Damaged or missing: .*{first.name}"):
         storage.restore_keys(30)
 
@@ -135,7 +136,7 @@ def test_swapped_objects_are_detected(storage: ArchiveFixture) -> None:
 def test_time_is_ambiguous_after_clock_is_set_back(storage: ArchiveFixture) -> None:
     history = SyntheticHistory(13)
     storage.save_history(history, full_revisions=(5,), step=5)
-    for path in storage.list_files(BackupKind.CHANGES)[-4:]:
+    for path in storage.list_files(BackupObjectKind.CHANGES)[-4:]:
         last = int(path.name.split("-")[1])
         old_stamp, new_stamp = (
             format_compact_timestamp(START_TIME + last - offset) for offset in (0, 30)
@@ -147,7 +148,8 @@ def test_time_is_ambiguous_after_clock_is_set_back(storage: ArchiveFixture) -> N
 
 
 def test_leases_that_end_as_full_backup_starts_are_restored(storage: ArchiveFixture) -> None:
-    """A full backup has the keys as of one revision, but the leases from slightly later."""
+    """A full backup contains the keys as of one revision, but its leases are read slightly later. A
+    lease that ends in between is therefore missing from it."""
     history = SyntheticHistory(14)
     leases = history.leases
     revision = next(rev for rev in range(10, 50) if leases[rev].keys() - leases[rev + 2].keys())
@@ -160,7 +162,7 @@ def test_unrelated_files_are_ignored(storage: ArchiveFixture) -> None:
     history = SyntheticHistory(5)
     storage.save_history(history)
     (storage.directory / "README").write_text("nothing to restore")
-    (storage.list_files(BackupKind.FULL)[0].parent / "full.db.zst").write_text("nor here")
+    (storage.list_files(BackupObjectKind.FULL)[0].parent / "full.db.zst").write_text("nor here")
     assert storage.restore_keys()[0] == history.last_revision
 
 
@@ -186,7 +188,8 @@ def test_archive_with_two_clusters_requires_cluster_id(storage: ArchiveFixture) 
 def test_decoy_directories_cannot_hide_cluster(
     storage: ArchiveFixture, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An attacker adds a forged cluster and many empty ones, which sort before the real one."""
+    """An attacker adds a forged cluster and many empty clusters to the archive, with IDs that sort
+    before the real cluster's ID."""
     monkeypatch.setattr(listing, "MAX_CLUSTERS", limit)
     storage.save_history(SyntheticHistory(7))
     storage.save_history(SyntheticHistory(8, cluster=1))
@@ -215,10 +218,10 @@ def test_encrypted_backups_require_private_key(tmp_path: Path) -> None:
     storage = ArchiveFixture(tmp_path, recipient=recipient, identity=str(tmp_path / "key"))
     history = SyntheticHistory(11, revisions=200)
     storage.save_history(history, full_revisions=(150,), step=20)
-    objects = [path for kind in BackupKind for path in storage.list_files(kind)]
+    objects = [path for kind in BackupObjectKind for path in storage.list_files(kind)]
     assert all(path.read_bytes().startswith(b"age-encryption.org") for path in objects)
     assert storage.restore_keys() == (history.last_revision, history.states[-1])
-    (storage.work_dir / storage.list_files(BackupKind.FULL)[0].name).unlink()
+    (storage.work_dir / storage.list_files(BackupObjectKind.FULL)[0].name).unlink()
     with pytest.raises(BackupError, match="pass the file with the private key"):
         ArchiveFixture(tmp_path).restore_keys()
     with pytest.raises(BackupError, match="not a valid age public key"):

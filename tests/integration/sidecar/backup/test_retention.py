@@ -8,7 +8,11 @@ import pytest
 
 from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.listing import BackupListing
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+)
 from kvorum.sidecar.backup.retention import find_expired_backups, parse_retention_policy
 from kvorum.sidecar.backup.timelines import (
     detect_cluster_id_conflict,
@@ -21,18 +25,23 @@ NOW = int(datetime(2026, 12, 20, 10, tzinfo=UTC).timestamp())
 
 
 def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
-    """Return daily full backups, and increments every six hours, at one revision per second."""
+    """Return one full backup per day and one incremental backup every six hours.
+
+    The simulated cluster writes one revision per second.
+    """
     start_time = NOW - days * DAY_SECONDS
     timeline = generate_timeline_name(start_time)
     backups = []
     for time in range(start_time, NOW - ended_days_ago * DAY_SECONDS, DAY_SECONDS // 4):
         if (time - start_time) % DAY_SECONDS == 0:
-            backups.append(BackupObject(1, timeline, BackupKind.FULL, time, time).with_new_name())
+            backups.append(
+                BackupObject(1, timeline, BackupObjectKind.FULL, time, time).with_new_name()
+            )
         backups.append(
             BackupObject(
                 1,
                 timeline,
-                BackupKind.CHANGES,
+                BackupObjectKind.CHANGES,
                 time,
                 time,
                 max(start_time, time - DAY_SECONDS // 4),
@@ -50,7 +59,7 @@ def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObje
 
 def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
     retained = apply_retention(make_backups(400), "2d,30daily,12monthly")
-    full_backups = [backup for backup in retained if backup.kind is BackupKind.FULL]
+    full_backups = [backup for backup in retained if backup.kind is BackupObjectKind.FULL]
     assert len(full_backups) == 30 + 11  # this month's backup is also one of the 30 dailies
     [timeline] = group_into_timelines(retained)
     for revision in range(NOW - 2 * DAY_SECONDS, timeline.last_revision, 3600):
@@ -67,7 +76,7 @@ def test_summary_lists_only_recent_days_as_continuous() -> None:
 
 def test_newest_backups_are_kept_regardless_of_age() -> None:
     retained = apply_retention(make_backups(400, ended_days_ago=100), "2d")
-    assert [backup.kind for backup in retained].count(BackupKind.FULL) == 1
+    assert [backup.kind for backup in retained].count(BackupObjectKind.FULL) == 1
     [timeline] = group_into_timelines(retained)
     assert find_restore_chain(timeline, timeline.last_revision).last_revision == max(
         backup.last for backup in retained
@@ -92,10 +101,11 @@ def test_empty_policy_disables_retention_and_invalid_policy_is_rejected() -> Non
 
 
 def test_future_dated_backups_are_neither_counted_nor_deleted() -> None:
-    """Otherwise a few future-dated objects could displace all real backups."""
+    """If backups dated in the future counted toward the retention limits, a few of them could cause
+    all real backups to be deleted."""
     backups, timeline = make_backups(400), generate_timeline_name(NOW)
     future_backups = [
-        BackupObject(1, name, BackupKind.FULL, day, NOW + day * DAY_SECONDS).with_new_name()
+        BackupObject(1, name, BackupObjectKind.FULL, day, NOW + day * DAY_SECONDS).with_new_name()
         for day in range(1, 500)
         for name in (timeline, backups[0].timeline)
     ]

@@ -31,12 +31,16 @@ from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBa
 from kvorum.sidecar.backup.increment_codec import ChangeBatch
 from kvorum.sidecar.backup.listing import list_backups
 from kvorum.sidecar.backup.member_source import MemberBackupSource
-from kvorum.sidecar.backup.object_names import BackupKind, BackupObject, generate_timeline_name
+from kvorum.sidecar.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+)
 from kvorum.sidecar.backup.scheduler import (
     BackupSchedule,
     BackupScheduler,
     HistoryGapError,
-    TimelineEnd,
+    LastArchivedRevision,
 )
 from kvorum.sidecar.backup.service import BackupConfig, MemberBackupService
 from kvorum.sidecar.backup.signing import SigningKey
@@ -104,9 +108,9 @@ async def test_any_revision_since_first_full_backup_can_be_restored(tmp_path: Pa
         insight = await get_sidecar_insight(member)
         source = MemberBackupSource(insight.context, insight.authors)
         with pytest.raises(HistoryGapError, match="in the cluster differs"):
-            await source.start_collecting(TimelineEnd(writer.last_revision, 5))
+            await source.start_collecting(LastArchivedRevision(writer.last_revision, 5))
         with pytest.raises(HistoryGapError, match="was restored from a backup"):
-            await source.start_collecting(TimelineEnd(writer.last_revision + 1, 5))
+            await source.start_collecting(LastArchivedRevision(writer.last_revision + 1, 5))
     revisions = [revision for revision in writer.states if revision >= first]
     await assert_revisions_restorable(
         storage, writer, *random.sample(revisions, 12), writer.last_revision
@@ -180,7 +184,8 @@ async def test_newest_backup_is_verified(tmp_path: Path, monkeypatch: pytest.Mon
         # Verification is repeated if the compaction happens after the backup but before the check.
         await wait_for_report(member, lambda report: report.HasField("tested") or report.damage)
         assert not (await get_backup_report(member)).damage
-    # Grouping two days of increments would block the event loop for 50 ms.
+    # This work must run in another thread: grouping two days' worth of incremental backups would
+    # block the event loop for 50 ms.
     assert threading.main_thread() not in threads
 
 
@@ -192,7 +197,7 @@ async def test_corrupt_backup_is_reported_and_replaced(tmp_path: Path) -> None:
         await writer.write(client, 9)
         await wait_for_backup(member)
         insight = await get_sidecar_insight(member)
-        [full] = storage.list_files(BackupKind.FULL)
+        [full] = storage.list_files(BackupObjectKind.FULL)
         full.write_bytes(b"")
         insight.backups.trigger(insightpb.BackupsRequest.TEST)
         # Check the events, because the report shows corruption only until the next verification.
@@ -203,8 +208,8 @@ async def test_corrupt_backup_is_reported_and_replaced(tmp_path: Path) -> None:
             member, lambda report: report.HasField("tested") and not report.damage
         )
         # The two backups need different timestamps to show which one is newer.
-        times = {path.name.split("-")[1] for path in storage.list_files(BackupKind.FULL)}
-        assert len(times) == len(storage.list_files(BackupKind.FULL)) == 2
+        times = {path.name.split("-")[1] for path in storage.list_files(BackupObjectKind.FULL)}
+        assert len(times) == len(storage.list_files(BackupObjectKind.FULL)) == 2
         [summary] = (await insight.backups.list_archive()).timelines
         new, old = summary.fulls
         assert (summary.begun, new.damaged, old.damaged, old.tested) == (new.time, False, True, 0)
@@ -258,7 +263,8 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
 async def test_member_continues_backups_until_another_takes_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other member might be unable to reach the archive."""
+    """The member keeps taking backups until the other member has actually started to take them,
+    because the other member might be unable to reach the archive."""
     monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
     other = insightpb.BackupReport(member=1, rank=service.RANK_FOLLOWER)
     polls = []
@@ -297,9 +303,9 @@ async def test_member_that_takes_over_replaces_corrupt_backup(
             (await get_sidecar_insight(member)).peers, "query_all_peers", fake_query_peers
         )
         await wait_for_report(member, lambda report: report.damage and not report.taking)
-        assert len(storage.list_files(BackupKind.FULL)) == 1
+        assert len(storage.list_files(BackupObjectKind.FULL)) == 1
         other.taking, other.rank = False, service.RANK_INELIGIBLE
-        await poll_until(lambda: len(storage.list_files(BackupKind.FULL)) == 2)
+        await poll_until(lambda: len(storage.list_files(BackupObjectKind.FULL)) == 2)
 
 
 @async_test
@@ -321,7 +327,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
     task = asyncio.create_task(scheduler.run())
     batches.put_nowait(ChangeBatch(1, 5, 0, [], has_more=True))
     await poll_until(
-        lambda: storage.list_files(BackupKind.CHANGES) and not scheduler.state.pending_bytes
+        lambda: storage.list_files(BackupObjectKind.CHANGES) and not scheduler.state.pending_bytes
     )
     assert not scheduler.state.complete_until
     batches.put_nowait(ChangeBatch(5, 9, 0, []))
@@ -331,7 +337,8 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
 
 
 def test_increment_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a power failure could leave an empty file, which the archive would reject."""
+    """Without the sync, a power failure could leave an empty file, which the archive would
+    reject."""
     order: list[str] = []
     fsync, replace = os.fsync, os.replace
 
@@ -350,7 +357,9 @@ def test_increment_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.M
     scheduler = BackupScheduler(
         source, archive, BackupSchedule(), directory=tmp_path, unix_time=time.time
     )
-    backup = BackupObject(1, generate_timeline_name(5), BackupKind.CHANGES, 7, 5, 6).with_new_name()
+    backup = BackupObject(
+        1, generate_timeline_name(5), BackupObjectKind.CHANGES, 7, 5, 6
+    ).with_new_name()
     scheduler._write_increment_file(backup, ChangeBatch(6, 7, 0, []))
     assert order == ["fsync changes", "rename changes", f"fsync {tmp_path.name}"]
 
@@ -394,8 +403,8 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
         )
         member.server.reporter.on_applied(batch)
         assert [lease.id for lease in (await source.take_changes()).leases] == [7]
-        # A batch saves the auth state at the time it is taken, so auth changes must trigger a
-        # flush.
+        # A batch records only the auth state that is current when the batch is collected, so every
+        # auth change must trigger a flush.
         await client.call(ROLE_ADD, name="reader")
         await get_sidecar_insight(member)
         assert source.flush_needed.is_set()
@@ -445,7 +454,8 @@ def test_invalid_backup_settings_prevent_startup(
 async def test_configured_signing_key_replaces_member_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each member also endorses the other members' keys, so any one key verifies all backups."""
+    """Each member endorses the other members' signing keys, so the key of any one member is enough
+    to verify all backups."""
     monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
     config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
     async with run_member_with_config(config) as (member, client):

@@ -19,8 +19,8 @@ from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.object_names import (
-    BackupKind,
     BackupObject,
+    BackupObjectKind,
     format_compact_timestamp,
     generate_timeline_name,
 )
@@ -208,7 +208,8 @@ def test_unsigned_backups_require_unsigned_flag(storage: SignedArchiveFixture) -
 def test_signed_increments_on_unsigned_full_backup_require_flag(
     tmp_path: Path, capfd: OutputCapture
 ) -> None:
-    """The members started to sign backups, but were lost before their next full backup."""
+    """Signing was enabled after the last full backup, and the cluster was lost before it could take
+    another one."""
     storage = SignedArchiveFixture(tmp_path, capfd)
     storage.save_history(REAL_HISTORY)
     storage.endorse_key(storage.key.public_key, storage.key)
@@ -234,7 +235,7 @@ def test_deleted_newest_backups_cause_warning(storage: SignedArchiveFixture) -> 
     marker = BackupObject(
         REAL_HISTORY.cluster,
         REAL_HISTORY.timeline,
-        BackupKind.TEST,
+        BackupObjectKind.TEST,
         REAL_HISTORY.last_revision,
         START_TIME + REAL_HISTORY.last_revision,
     )
@@ -257,7 +258,8 @@ def test_signed_by_accepts_only_given_keys(storage: SignedArchiveFixture) -> Non
 
 
 def test_endorsed_keys_are_trusted(storage: SignedArchiveFixture) -> None:
-    """After another member takes over backups, the first member's key still verifies them."""
+    """Backups can still be verified with the first member's key after another member has taken
+    over."""
     other_key = storage.load_untrusted_key()
     storage.save_history(FORGED_HISTORY, other_key)
     newest, _ = storage.run_export("--signed-by", other_key.public_key)
@@ -280,7 +282,8 @@ def test_entirely_unsigned_archive_is_exported_with_warning(
 def test_future_dated_increments_are_used_only_to_reach_later_ones(
     storage: SignedArchiveFixture,
 ) -> None:
-    """Increments written while the clock was ahead are needed to restore later revisions."""
+    """Incremental backups that were written while the clock was ahead must still be used, because
+    later revisions cannot be restored without them."""
     history = SyntheticHistory(24, revisions=90)
     history.timeline = REAL_HISTORY.timeline
     archive = storage.open_archive(storage.key)
@@ -307,7 +310,10 @@ def test_future_dated_increments_are_used_only_to_reach_later_ones(
 def test_only_signed_backups_displace_signed_backups(
     tmp_path: Path, rules: str, days_ahead: int, count: int
 ) -> None:
-    """In addition, a member whose clock is ahead must not treat all backups as expired."""
+    """Unsigned or untrusted backups must not cause the retention policy to delete trusted ones.
+
+    In addition, a member whose clock is ahead must not treat all backups as expired.
+    """
     now, archive = 0.0, Archive(f"file://{tmp_path}/archive", create=True)
     archive.signer = SigningKey.load_or_create(tmp_path / "signing.key")
     timeline = generate_timeline_name(START_TIME)
@@ -316,7 +322,7 @@ def test_only_signed_backups_displace_signed_backups(
         archive.signer, names = signer, set()
         for day in days:
             time = int(now - day * DAY_SECONDS - (0 if signer else 60))
-            backup = BackupObject(1, timeline, BackupKind.FULL, 10_000 - day, time)
+            backup = BackupObject(1, timeline, BackupObjectKind.FULL, 10_000 - day, time)
             names.add((await archive.upload_and_verify(backup, tmp_path / "source")).name)
         return names
 
@@ -349,7 +355,7 @@ def test_summary_limits_number_of_forged_timelines() -> None:
     listing = BackupListing()
     listing.unsigned = [
         BackupObject(
-            1, generate_timeline_name(START_TIME), BackupKind.FULL, 5, START_TIME + day
+            1, generate_timeline_name(START_TIME), BackupObjectKind.FULL, 5, START_TIME + day
         ).with_new_name()
         for day in range(3000)
     ]

@@ -1,4 +1,4 @@
-"""Doctor's findings for members whose data is corrupt or has diverged."""
+"""Tests for what `doctor` reports about members whose data is corrupt or has diverged."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum import Client
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.traffic_history import TrafficSource, TrafficUsage
+from kvorum.sidecar.insight.traffic_history import TrafficCostTotals, TrafficGroupKey
 from kvorum.testing import Cluster, Member
 from kvorum.testing.members import Factory
 from tests.harness.embedded_member import async_test, run_embedded_member
@@ -109,9 +109,9 @@ async def test_request_flood_is_diagnosed(tmp_path: Path) -> None:
         insight = await get_sidecar_insight(member)
         now = int(insight.context.unix_time())
         for start in range(now - now % 60 - 3600, now - 120, 60):
-            usage = TrafficUsage()
+            usage = TrafficCostTotals()
             usage.calls = 60.0
-            sender = TrafficSource("", "127.0.0.1", "Range", b"/app/a")
+            sender = TrafficGroupKey("", "127.0.0.1", "Range", b"/app/a")
             insight.traffic.history.add(start, 60, {sender: usage}, ())
         findings: list[pb.Finding] = []
         while not findings:

@@ -1,4 +1,5 @@
-"""Test each diagnostic rule with cluster states that must and must not trigger it."""
+"""Test each diagnostic rule with cluster states that must trigger it, and with others that must
+not."""
 
 from __future__ import annotations
 
@@ -154,7 +155,7 @@ def test_slow_disks_on_all_members_are_one_finding() -> None:
         "All disks are slow. Log sync p99 is 200 ms; less than 20 ms is normal."
     )
     assert not finding.command
-    # Only a warning, because the median sync time, which typical writes see, is still low.
+    # This is only a warning: the median sync time is still low, so most writes are unaffected.
     assert finding.severity == pb.WARNING
 
 

@@ -14,7 +14,7 @@ from kvorum.member.membership import ClusterMember
 from kvorum.pb import etcdserverpb as etcdpb
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight import event_log
-from kvorum.sidecar.insight.handlers.events import EventsHandler, deduplicate_events
+from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler, deduplicate_events
 from kvorum.sidecar.insight.peer_client import PeerResult
 from kvorum.testing import Cluster, Member
 from tests.harness.auth_enabled_member import auth_rpc
@@ -113,7 +113,7 @@ async def test_user_changes_alarms_and_compactions_are_logged(tmp_path: Path) ->
 async def test_unstarted_member_is_identified_by_id(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (member, _):
         peer_result = PeerResult(ClusterMember(MemberID(0xAB), ()), error="connection refused")
-        handler = EventsHandler(await get_sidecar_insight(member))
+        handler = ClusterEventsHandler(await get_sidecar_insight(member))
         response = handler.merge_peer_results(
             pb.EventsRequest(), pb.EventsResponse(), [peer_result]
         )
@@ -146,8 +146,10 @@ def test_event_seen_by_several_members_is_reported_once(kvorum_cluster: Cluster)
     old_leader.restart()
 
     def fetch_from_all_members() -> pb.EventsResponse | None:
-        """Return None if a member did not respond. A new sidecar can take over a second to
-        respond."""
+        """Return the events of all members, or None if any member did not respond.
+
+        A sidecar that has just started can take more than a second to respond.
+        """
         response = fetch_events(other)
         return None if response.silent else response
 

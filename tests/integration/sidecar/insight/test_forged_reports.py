@@ -1,4 +1,5 @@
-"""An attacker listening on a member's port must not control the command that the operator runs."""
+"""An attacker who listens on a member's port must not be able to influence the commands that are
+suggested to the operator."""
 
 from __future__ import annotations
 

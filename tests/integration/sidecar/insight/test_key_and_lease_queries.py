@@ -82,8 +82,8 @@ async def test_writers_merges_records_from_all_members() -> None:
             assert [writer.HasField("time") for writer in writers] == [True, True, True, False]
             local = (await call_insight(client, "Writers", revisions=revisions, local=True)).writers
             assert sum(writer.HasField("address") for writer in local) == 1
-        # A restarted member applies missed entries late, so only its peers know when they were
-        # written.
+        # A restarted member applies the entries that it missed well after they were written, so
+        # only its peers know the original write times.
         restarted = cluster.members[2]
         await clients[2].close()
         await restarted.stop()
@@ -194,7 +194,8 @@ async def test_every_member_lists_locks_and_leases() -> None:
             assert lock.holder.lease == 0xB
             assert lock.holder.writer.address == "127.0.0.1"
             assert [waiter.lease for waiter in lock.waiting] == [0xA, 0xC]
-            # A request for only the next leases to expire does not scan keys, so it finds no locks.
+            # When a request asks only for the leases that will expire next, the keys are not
+            # scanned, so no locks are reported.
             expiring = await call_insight(member_client, "Held", ending=True, limit=1)
             assert [item.id for item in expiring.leases] == [0xB]
             assert not expiring.locks

@@ -1,4 +1,7 @@
-"""Compare per-prefix totals in bounded memory with a naive model that keeps every key."""
+"""Tests for the per-prefix totals, which use a bounded amount of memory.
+
+The totals are compared with those of a naive model that keeps every key.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,8 @@ def test_merged_keys_still_count_toward_their_prefix() -> None:
     for prefix in (b"/app/sessions/", b"/registry/events/", b"/noise/", b"jobs:"):
         expected = sum(size for key, size in naive.items() if key.startswith(prefix))
         actual = sum(amount.size for name, amount in totals.items() if name.startswith(prefix))
-        # A prefix loses bytes to its parent only if it was merged while its total was still tiny.
+        # The total can be slightly too low: while a prefix was still tiny, it may have been merged
+        # into its parent, which keeps those bytes.
         assert expected * 0.98 <= actual <= expected, f"{prefix!r}, seed {seed}"
 
 

@@ -20,7 +20,10 @@ NO_LEASE = LeaseID(0)
 
 
 def list_level(index: LayeredIndex, prefix: bytes = b"", after: bytes = b"") -> dict[bytes, int]:
-    """Map each name in one level to the number of keys below it, or to 0 if it is itself a key."""
+    """List one level of the key tree.
+
+    The result maps each child prefix to the number of keys under it, and each plain key to 0.
+    """
     names = iter_prefix_children(index, prefix, detect_key_separator(index, prefix), after)
     return {n.name: 0 if n.revision else n.key_count for n in names if n is not None}
 
@@ -90,7 +93,7 @@ def test_pages_add_up_to_full_listing(tmp_path: Path) -> None:
                 assert list(rest) == list(all_names)[position + 1 :], (prefix, name)
 
 
-class CountingIndex:
+class AccessCountingKeyIndex:
     """Wraps an index and counts attribute accesses."""
 
     def __init__(self, index: LayeredIndex) -> None:
@@ -104,9 +107,9 @@ class CountingIndex:
 
 def test_listing_cost_is_independent_of_subtree_size(tmp_path: Path) -> None:
     with open_store_fixture(tmp_path) as state:
-        small = CountingIndex(put_keys(state, b"/b/1", *(b"/a/%d" % n for n in range(10))))
+        small = AccessCountingKeyIndex(put_keys(state, b"/b/1", *(b"/a/%d" % n for n in range(10))))
         assert list_level(small) == {b"/a/": 10, b"/b/": 1}  # type: ignore[arg-type]
-        large = CountingIndex(put_keys(state, *(b"/a/%d" % n for n in range(5000))))
+        large = AccessCountingKeyIndex(put_keys(state, *(b"/a/%d" % n for n in range(5000))))
         assert list_level(large) == {b"/a/": 5000, b"/b/": 1}  # type: ignore[arg-type]
         assert small.accesses == large.accesses
 

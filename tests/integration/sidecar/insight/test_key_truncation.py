@@ -42,7 +42,8 @@ HOSTILE_KEYS = {
     "digits": b"7" * 10_000,
 }
 MAX_LEVELS = MAX_KEY_PARTS + MAX_PREFIX_BYTES.bit_length() + 1
-"""A key can start with text segments and end in binary data, which is halved at each level."""
+"""The maximum depth of a key in the prefix tree. Each text segment adds one level. Binary data at
+the end of the key adds one level for each time that its length can be halved."""
 
 
 def _iter_prefixes(name: Prefix) -> Iterator[Prefix]:

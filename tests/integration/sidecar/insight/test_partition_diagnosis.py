@@ -1,4 +1,5 @@
-"""Diagnosis of write availability and of the member at fault during network partitions."""
+"""Tests for diagnosing network partitions: whether writes still work, and which member is at
+fault."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ def test_entries_applied_during_catch_up_have_author_but_no_time() -> None:
     new = harness.apply_writes(APP_CALL, at=5000.1)
     assert harness.authors.get(old) == RevisionAuthorInfo(None, "app", "10.0.0.1")
     assert harness.authors.get(new).time == 5000100
-    # The two old writes have no time.
+    # No timestamp is recorded for the two old writes.
     assert harness.authors.find_revision_at_time(4_000_000) is None
     assert harness.authors.find_revision_at_time(5_000_050) == old
 

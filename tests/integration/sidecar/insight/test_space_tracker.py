@@ -1,4 +1,5 @@
-"""Compare the space usage tracked during concurrent writes with an exact count of all records."""
+"""Track space usage during concurrent writes, and compare the result with an exact count of all
+records."""
 
 from __future__ import annotations
 
@@ -21,9 +22,9 @@ from tests.harness.random_seeds import get_session_seed
 
 
 class SpaceTrackerHarness:
-    """A store that reports its writes to a tracker.
+    """A store that reports its writes to a space tracker.
 
-    Each read of the tracker's clock advances it by half a time slice.
+    The tracker uses a fake clock, which advances by half a time slice whenever it is read.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -77,12 +77,14 @@ async def test_growth_comes_from_member_with_longest_history(tmp_path: Path) -> 
 
 @async_test
 async def test_burst_does_not_affect_growth_without_quota(tmp_path: Path) -> None:
-    """A burst matters only if it could soon exhaust the quota."""
+    """A burst of writes affects the reported growth rate only if it could soon exhaust the
+    quota."""
     async with run_embedded_member(tmp_path, quota_backend_bytes=-1) as (member, client):
         tracker = (await get_sidecar_insight(member)).sizes
         now = tracker.unix_time()
         used = tracker.sample_db_size(now).used
-        # Use sizes so large that the few pages the member writes after startup do not matter.
+        # Use very large sizes. The member writes a few pages after startup, and these must not
+        # affect the result.
         tracker.minute_samples.extend(
             [
                 DbSizeSample(now - SECONDS_PER_DAY, used - 24_000_000, 1),

@@ -1,4 +1,4 @@
-"""How doctor selects and explains the exit reports of stopped members."""
+"""Tests for how `doctor` selects and explains the exit reports of stopped members."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.member.ipc.exit_report import (
     EXIT_REPORT_FILE,
     FILE_SIZE_BYTES,
-    ExitReport,
-    MemberIdentity,
+    LastKnownMemberIdentity,
+    MemberExitReport,
     encode_exit_report_file,
 )
 from kvorum.pb import insightpb as pb
@@ -70,10 +70,10 @@ def test_local_exit_report_applies_until_wal_is_written_again(tmp_path: Path) ->
     wal = tmp_path / "member" / "0.wal"
     wal.parent.mkdir()
     wal.touch()
-    identity = MemberIdentity(3, 1, "n3", [], [], str(wal.parent))
+    identity = LastKnownMemberIdentity(3, 1, "n3", [], [], str(wal.parent))
     longest = "\N{FIRE}" * 10_000
     content = encode_exit_report_file(
-        identity, ExitReport(3, NOW_MS, "DISK_FULL", longest, longest)
+        identity, MemberExitReport(3, NOW_MS, "DISK_FULL", longest, longest)
     )
     assert len(content) == FILE_SIZE_BYTES
     (tmp_path / EXIT_REPORT_FILE).write_bytes(content)
@@ -105,7 +105,7 @@ def test_doctor_detects_that_local_member_is_not_running(tmp_path: Path) -> None
     path = Path(member_dir.data_dir, EXIT_REPORT_FILE)
     path.parent.mkdir(parents=True)
     path.write_bytes(
-        encode_exit_report_file(MemberIdentity(3, 1, "n3", [], [], str(path.parent)), None)
+        encode_exit_report_file(LastKnownMemberIdentity(3, 1, "n3", [], [], str(path.parent)), None)
     )
     Path(member_dir.address_file).write_text("192.0.2.77 default route\n")
     unresponsive = make_unresponsive_report(

@@ -11,9 +11,9 @@ from kvorum.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
     MAX_SENDERS,
     SlowRequest,
+    TrafficCostTotals,
+    TrafficGroupKey,
     TrafficHistory,
-    TrafficSource,
-    TrafficUsage,
     UsageBySender,
     estimate_latency_quantile,
     get_latency_bucket,
@@ -21,8 +21,8 @@ from kvorum.sidecar.insight.traffic_history import (
 from tests.harness.random_seeds import get_session_seed, make_rng
 
 
-def make_usage(calls: float, seconds: float = 0.001) -> TrafficUsage:
-    usage = TrafficUsage()
+def make_usage(calls: float, seconds: float = 0.001) -> TrafficCostTotals:
+    usage = TrafficCostTotals()
     usage.calls = usage.bytes = calls
     usage.times = {get_latency_bucket(seconds): calls}
     return usage
@@ -31,7 +31,7 @@ def make_usage(calls: float, seconds: float = 0.001) -> TrafficUsage:
 def test_minute_totals_equal_sum_of_intervals() -> None:
     history = TrafficHistory()
     for number in range(300):
-        sender = TrafficSource("app", "10.0.0.1", "Put", b"/app/%d" % (number % 3))
+        sender = TrafficGroupKey("app", "10.0.0.1", "Put", b"/app/%d" % (number % 3))
         history.add(
             1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, {sender: make_usage(number)}, ()
         )
@@ -50,13 +50,13 @@ def test_heavy_sender_is_tracked_among_many_light_senders() -> None:
     seed = get_session_seed()
     rng = random.Random(seed)
     history = TrafficHistory()
-    heavy = TrafficSource("app", "10.0.0.1", "Range", b"/app/leader")
+    heavy = TrafficGroupKey("app", "10.0.0.1", "Range", b"/app/leader")
     for number in range(24):
         usages: UsageBySender = {heavy: make_usage(1000)}
         for _ in range(3 * MAX_SENDERS):
             address = f"10.{rng.randrange(256)}.{rng.randrange(256)}.9"
-            usages[TrafficSource("", address, "Put", b"/x/%d" % rng.randrange(10**9))] = make_usage(
-                1
+            usages[TrafficGroupKey("", address, "Put", b"/x/%d" % rng.randrange(10**9))] = (
+                make_usage(1)
             )
         total = sum(usage.calls for usage in usages.values())
         history.add(1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, usages, ())
@@ -70,7 +70,7 @@ def test_heavy_sender_is_tracked_among_many_light_senders() -> None:
 
 def test_slowest_calls_are_kept() -> None:
     history = TrafficHistory()
-    sender = TrafficSource("", "", "Put", b"k")
+    sender = TrafficGroupKey("", "", "Put", b"k")
     slow = [SlowRequest(float(n), 0.0, sender, False, (), "ok") for n in range(50)]
     for number in range(13):
         history.add(1200 + number * INTERVAL_SECONDS, INTERVAL_SECONDS, {}, slow[number::13])

@@ -83,8 +83,8 @@ async def fetch_traffic(client: MemberClient, **fields: Any) -> insightpb.Traffi
 
 @async_test
 async def test_request_without_end_time_is_not_modified(tmp_path: Path) -> None:
-    """Doctor and the dashboard reuse their request, so the handler must not fill in its end
-    time."""
+    """The handler must not set the end time on the request object, because `doctor` and the
+    dashboard reuse that object for later calls."""
     async with run_embedded_member(tmp_path) as (member, _):
         request = insightpb.TrafficRequest()
         await (await get_sidecar_insight(member)).query("Traffic", request)
@@ -148,7 +148,8 @@ async def test_intentionally_blocking_calls_do_not_count_as_slow(tmp_path: Path)
             asyncio.ensure_future(client.call(CAMPAIGN, name=b"/leader", lease=2)),
         ]
         for _ in range(2):
-            # The watch is created, then sees the lock waiter.
+            # The first response confirms that the watch was created. The second is the event for
+            # the key of the waiting Lock call.
             await read_stream_message(watch, pb.WatchResponse)
         for _ in range(5):
             await client.put(b"/app/a")

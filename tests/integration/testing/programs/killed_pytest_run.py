@@ -1,4 +1,7 @@
-"""Sample user test that kills pytest with SIGKILL while a member is paused and cannot notice."""
+"""Sample user test that kills pytest with SIGKILL.
+
+One member is paused at the time, so it cannot notice that pytest has exited.
+"""
 
 from __future__ import annotations
 

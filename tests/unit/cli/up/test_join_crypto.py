@@ -1,4 +1,5 @@
-"""Only a machine with the token can request to join, and only it can decrypt the response."""
+"""Only a machine that has the token can send a join request, and only the sender can decrypt the
+response."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from kvorum.common import log
-from kvorum.common.log_sinks import StreamSink
+from kvorum.common.log_sinks import StdioLogSink
 from tests.harness.compiled_modules import ROOT, list_compiled_modules
 from tests.harness.server_binaries import EtcdBinaries
 
@@ -47,29 +47,29 @@ def sink() -> MemorySink:
 
 
 @pytest.fixture
-def captured_log(sink: MemorySink) -> log.LogCore:
-    shared = log.LogCore()
+def captured_log(sink: MemorySink) -> log.SharedLoggerState:
+    shared = log.SharedLoggerState()
     shared.sinks = [sink]
     return shared
 
 
 @pytest.fixture
-def logger(captured_log: log.LogCore) -> log.Logger:
+def logger(captured_log: log.SharedLoggerState) -> log.Logger:
     return log.Logger(captured_log)
 
 
 @pytest.fixture
-def default_log() -> Iterator[log.LogCore]:
+def default_log() -> Iterator[log.SharedLoggerState]:
     """Yield the process-wide log, and restore its settings afterwards."""
     shared = log.get_log_core()
     before = (shared.level, shared.format)
     yield shared
     shared.level, shared.format = before
-    shared.replace_sinks([StreamSink(2)])
+    shared.replace_sinks([StdioLogSink(2)])
 
 
 def test_caller_falls_back_to_module_path_in_compiled_code(
-    captured_log: log.LogCore, sink: MemorySink
+    captured_log: log.SharedLoggerState, sink: MemorySink
 ) -> None:
     log.Logger(captured_log, module_path="apply/state_machine.py").bind(a=1).warn("alarm raised")
     log.Logger(captured_log, module_path="log/test_log.py").warn("here")
@@ -178,7 +178,11 @@ def test_fields_cannot_override_builtin_keys(logger: log.Logger, sink: MemorySin
     ],
 )
 def test_lines_below_log_level_are_filtered(
-    logger: log.Logger, captured_log: log.LogCore, sink: MemorySink, level: str, expected: list[str]
+    logger: log.Logger,
+    captured_log: log.SharedLoggerState,
+    sink: MemorySink,
+    level: str,
+    expected: list[str],
 ) -> None:
     captured_log.level = log.LEVELS[level]
     for write in (logger.debug, logger.info, logger.warn, logger.error):
@@ -187,7 +191,7 @@ def test_lines_below_log_level_are_filtered(
     assert logger.is_enabled(log.DEBUG) == (level == "debug")
 
 
-def test_level_changes_at_run_time(default_log: log.LogCore) -> None:
+def test_level_changes_at_run_time(default_log: log.SharedLoggerState) -> None:
     sink = MemorySink()
     default_log.replace_sinks([sink])
     logger = log.get_logger()
@@ -200,7 +204,7 @@ def test_level_changes_at_run_time(default_log: log.LogCore) -> None:
 
 
 def test_console_format_is_tab_separated(
-    logger: log.Logger, captured_log: log.LogCore, sink: MemorySink
+    logger: log.Logger, captured_log: log.SharedLoggerState, sink: MemorySink
 ) -> None:
     captured_log.format = "console"
     logger.warn("look", a=1)
@@ -233,11 +237,11 @@ def test_fatal_writes_and_exits_with_1(logger: log.Logger, sink: MemorySink) -> 
 
 
 def test_failing_sink_does_not_affect_other_sinks(
-    captured_log: log.LogCore, sink: MemorySink
+    captured_log: log.SharedLoggerState, sink: MemorySink
 ) -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)  # SIGPIPE is ignored in Python: the write fails with EPIPE
-    captured_log.sinks = [StreamSink(write_fd), sink]
+    captured_log.sinks = [StdioLogSink(write_fd), sink]
     logger = log.Logger(captured_log)
     logger.info("one")
     logger.error("two")
@@ -246,9 +250,9 @@ def test_failing_sink_does_not_affect_other_sinks(
     assert captured_log.dropped == 2
 
 
-def test_sink_drops_lines_when_disk_is_full(captured_log: log.LogCore) -> None:
+def test_sink_drops_lines_when_disk_is_full(captured_log: log.SharedLoggerState) -> None:
     fd = os.open("/dev/full", os.O_WRONLY)
-    captured_log.sinks = [StreamSink(fd)]
+    captured_log.sinks = [StdioLogSink(fd)]
     log.Logger(captured_log).info("one")
     os.close(fd)
     assert captured_log.dropped == 1
@@ -256,7 +260,7 @@ def test_sink_drops_lines_when_disk_is_full(captured_log: log.LogCore) -> None:
 
 class TestConfigure:
     def test_outputs_select_stdout_or_stderr(
-        self, default_log: log.LogCore, capfd: pytest.CaptureFixture[str]
+        self, default_log: log.SharedLoggerState, capfd: pytest.CaptureFixture[str]
     ) -> None:
         log.configure_logging(outputs=["stdout"])
         log.get_logger().info("out")
@@ -266,7 +270,7 @@ class TestConfigure:
         assert json.loads(captured.out)["msg"] == "out"
         assert captured.err.endswith("\terr\n")
 
-    def test_duplicate_outputs_share_one_sink(self, default_log: log.LogCore) -> None:
+    def test_duplicate_outputs_share_one_sink(self, default_log: log.SharedLoggerState) -> None:
         log.configure_logging(outputs=["stderr", "stderr"])
         assert len(default_log.sinks) == 1
 
@@ -282,7 +286,7 @@ class TestConfigure:
         ],
     )
     def test_invalid_settings_are_rejected(
-        self, default_log: log.LogCore, settings: dict[str, Any], error: str
+        self, default_log: log.SharedLoggerState, settings: dict[str, Any], error: str
     ) -> None:
         before = list(default_log.sinks)
         with pytest.raises(ValueError, match=error):
@@ -302,7 +306,11 @@ class TestConfigure:
     ],
 )
 def test_long_client_supplied_values_are_truncated(
-    captured_log: log.LogCore, logger: log.Logger, sink: MemorySink, log_format: str, value: object
+    captured_log: log.SharedLoggerState,
+    logger: log.Logger,
+    sink: MemorySink,
+    log_format: str,
+    value: object,
 ) -> None:
     captured_log.format = log_format
     logger.warn("invalid authentication was requested", user=value)

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.log_sinks import (
-    JournalSink,
+    JournaldLogSink,
     LogRotationConfig,
     RotatingFileSink,
-    StreamSink,
+    StdioLogSink,
     encode_journal_entry,
 )
 
@@ -120,7 +120,7 @@ def test_journal_sink_sends_priority_and_multiline_message(tmp_path: Path) -> No
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
         journal.bind(path)
         journal.settimeout(5)
-        sink = JournalSink(path)
+        sink = JournaldLogSink(path)
         sink.write(b"two\nlines\n", "warn")
         received = journal.recv(4096)
         sink.close()
@@ -131,7 +131,7 @@ def test_journal_sink_sends_priority_and_multiline_message(tmp_path: Path) -> No
 
 def test_journal_sink_uses_fallback_without_journal(tmp_path: Path) -> None:
     read_fd, write_fd = os.pipe()
-    sink = JournalSink(str(tmp_path / "none"), fallback_fd=write_fd)
+    sink = JournaldLogSink(str(tmp_path / "none"), fallback_fd=write_fd)
     sink.write(b"line\n", "info")
     assert os.read(read_fd, 100) == b"line\n"
     sink.close()
@@ -151,7 +151,7 @@ def test_stream_sink_waits_for_slow_reader() -> None:
 
     reader = threading.Thread(target=drain_pipe)
     reader.start()
-    sink = StreamSink(write_fd)
+    sink = StdioLogSink(write_fd)
     sink.write(long_line, "info")
     reader.join(10)
     assert bytes(received) == long_line
@@ -164,7 +164,7 @@ def test_stream_sink_drops_line_when_reader_stalls(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("kvorum.common.log_sinks.STALL_TIMEOUT_SECONDS", 0.01)
     read_fd, write_fd = os.pipe()
     os.set_blocking(write_fd, False)
-    sink = StreamSink(write_fd)
+    sink = StdioLogSink(write_fd)
     sink.write(b"z" * 300_000, "info")
     assert sink.dropped == 1
     os.close(read_fd)

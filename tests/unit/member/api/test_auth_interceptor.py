@@ -1,4 +1,4 @@
-"""Tests for the limit on calls that wait until the member is up to date."""
+"""Tests for the limit on how many calls can be waiting for the member to catch up."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from unittest.mock import Mock
 
 from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL
-from kvorum.member.api.method_table import AccessLevel, StreamingKind
+from kvorum.member.api.method_table import MethodAccessLevel, StreamingKind
 from kvorum.member.api.rpc.auth_interceptor import MAX_WAITING_CALLS, AuthInterceptor
 from tests.harness.embedded_member import async_test
 
@@ -23,7 +23,7 @@ async def test_burst_is_limited_and_canceled_calls_free_their_slots() -> None:
     server, call = Mock(), Mock()
     server.tasks.spawn_request_handler = spawn
     server.authn.authenticator.identify_caller.return_value = UNAUTHENTICATED_PRINCIPAL
-    method = Mock(access=AccessLevel.ROLES, kind=StreamingKind.UNARY)
+    method = Mock(access=MethodAccessLevel.ROLES, kind=StreamingKind.UNARY)
     handler = AuthInterceptor(server).wrap_handler(method, Mock())
     for _ in range(2):
         tasks.clear()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.auth.inverted_range_perms import EtcdIntervalTree
+from kvorum.member.auth.inverted_range_perms import PermissionIntervalTree
 
 ETCD_VECTORS = [
     (
@@ -36,13 +36,17 @@ ETCD_VECTORS = [
         "hf- ie- jd- ki+ la- ml+ nl+ ob- pn+ qe- rb- sk+ tg- ur+ vt+ wk- xc-",
     ),
 ]
-"""Pairs of (permissions, cases). Permissions are in insertion order, each written as start and end
-(0 means no end). Each case is a key, a range end, and + for allowed or - for denied."""
+"""Pairs of (permissions, cases).
+
+Permissions are listed in insertion order. Each has two characters: the start and the end of its
+range, where 0 means open-ended. Each case has three characters: the key, the range end, and +
+(allowed) or - (denied).
+"""
 
 
 @pytest.mark.parametrize(("permissions", "cases"), ETCD_VECTORS)
 def test_results_match_etcd_interval_tree(permissions: str, cases: str) -> None:
-    tree = EtcdIntervalTree(
+    tree = PermissionIntervalTree(
         (text[:1].encode(), None if text[1] == "0" else text[1:].encode())
         for text in permissions.split()
     )
@@ -52,8 +56,8 @@ def test_results_match_etcd_interval_tree(permissions: str, cases: str) -> None:
 
 
 def test_permission_with_empty_key_affects_tree_shape() -> None:
-    assert not EtcdIntervalTree([(b"", None)]).allows_inverted_range(b"b", b"a")
-    assert EtcdIntervalTree([(b"", None), (b"a", None), (b"b", b"c")]).allows_inverted_range(
+    assert not PermissionIntervalTree([(b"", None)]).allows_inverted_range(b"b", b"a")
+    assert PermissionIntervalTree([(b"", None), (b"a", None), (b"b", b"c")]).allows_inverted_range(
         b"b", b"a"
     )
-    assert not EtcdIntervalTree([]).allows_inverted_range(b"b", b"a")
+    assert not PermissionIntervalTree([]).allows_inverted_range(b"b", b"a")

@@ -1,4 +1,4 @@
-"""Tests for which keys a request accesses and which users are allowed to send it."""
+"""Test which keys each request accesses, and which users are allowed to send it."""
 
 from __future__ import annotations
 
@@ -91,8 +91,8 @@ def test_key_access_covers_all_kv_request_kinds() -> None:
 
 
 class PermissionHarness:
-    """A permission checker with two users and two leases. Ann can read [a, m) and write [b, m) and
-    x."""
+    """A permission checker with two users and two leases. The user "ann" can read the range [a, m),
+    and can write to the range [b, m) and to the key "x"."""
 
     def __init__(self) -> None:
         self.auth: AuthStore = make_enabled_store()
@@ -195,7 +195,7 @@ def test_lease_permission_is_cached_until_keys_or_roles_change(
     assert harness.is_allowed("put", attach)
     assert harness.is_allowed("put", attach)
     assert lookups == [OWN_LEASE]
-    # Root attaches a key that ann may not write.
+    # Root attaches a key to the lease, and ann has no permission to write to that key.
     assert harness.is_allowed("put", pb.PutRequest(key=b"z", lease=OWN_LEASE), "root")
     harness.lessor.attach(OWN_LEASE, b"z")
     assert not harness.is_allowed("put", attach)

@@ -41,7 +41,8 @@ def make_password_request(
 
 @pytest.fixture
 def store() -> AuthStore:
-    """Return a store with auth enabled, where ann can read [a, c) and bob has no role."""
+    """Return a store with auth enabled and two ordinary users: "ann" can read the range [a, c), and
+    "bob" has no role."""
     store = make_enabled_store()
     add_role(store, "reader", (READ, b"a", b"c"))
     add_user(store, "ann", "reader")

@@ -28,7 +28,7 @@ from tests.harness.backend_helpers import COMMIT_FAILPOINTS, read_meta_bucket, r
 
 
 class CommitGate:
-    """Blocks each write of the commit thread until the test releases it."""
+    """Blocks the commit thread at each write until the test lets it continue."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.entered = threading.Semaphore(0)
@@ -85,7 +85,8 @@ def check_reads(backend: Backend, expected: dict[bytes, bytes]) -> None:
 def test_commit_waits_for_all_earlier_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A commit requested while another is in progress completes only with the next commit."""
+    """If a commit is requested while one is already in progress, the caller has to wait for the
+    next commit to finish."""
 
     async def scenario(backend: Backend) -> None:
         gate = CommitGate(monkeypatch)
@@ -416,8 +417,8 @@ with open_readonly_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
 
 @pytest.mark.parametrize("exit_mode", ["clean", "killed"])
 def test_other_process_can_read_concurrently(tmp_path: Path, exit_mode: str) -> None:
-    """The reader sees a consistent snapshot. Its pages are released whether it exits or is
-    killed."""
+    """The reading process sees a consistent snapshot. The snapshot's pages are released when that
+    process ends, even if it is killed."""
 
     async def scenario(backend: Backend) -> None:
         for i in range(3):

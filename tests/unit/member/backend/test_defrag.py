@@ -154,7 +154,8 @@ def test_defrag_aborts_cleanly_when_backlog_exceeds_limit(
 def test_defrag_catches_up_with_continuous_writes_in_rounds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Catch-up repeats while the backlog is too large to write with commits paused."""
+    """Writes made during defragmentation are copied to the new file in rounds. Another round is
+    needed if the remaining backlog is too large to copy while commits are paused."""
 
     async def scenario(backend: Backend) -> None:
         await fragment_database(backend)
@@ -217,7 +218,8 @@ def test_defrag_hits_all_its_failpoints(tmp_path: Path) -> None:
 def test_close_right_after_rename_commits_to_new_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The event loop must not write to the old file, even before it is notified of the rename."""
+    """Once the new file has replaced the old one, writes must go to the new file, even if the event
+    loop has not been notified of the rename yet."""
 
     async def scenario(backend: Backend) -> None:
         await fragment_database(backend)

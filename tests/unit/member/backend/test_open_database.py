@@ -72,7 +72,8 @@ def test_file_in_use_by_other_process_is_rejected(tmp_path: Path) -> None:
 def test_file_replaced_before_locking_is_reopened(
     db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Simulate the previous owner replacing the file with a defragmented copy."""
+    """Simulate a race: after the file is opened but before it is locked, the process that held the
+    lock replaces it with a defragmented copy."""
     replacement = db_path.with_name("other")
     replacement.write_bytes(db_path.read_bytes())
     inode = replacement.stat().st_ino

@@ -9,7 +9,11 @@ import pytest
 
 from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, ViewClosedError
 from kvorum.member.backend.database import Database
-from kvorum.member.backend.raw_file_copy import RawFileCopy, is_lmdb_file, read_value_from_file
+from kvorum.member.backend.raw_file_copy import (
+    LmdbFileSnapshotReader,
+    is_lmdb_file,
+    read_value_from_file,
+)
 from kvorum.member.backend.row_checksums import make_corrupt_row_error, verify_and_strip_checksums
 from tests.harness.backend_helpers import run_with_backend
 
@@ -24,7 +28,7 @@ async def populate_backend(backend: Backend) -> None:
     await backend.commit()
 
 
-def read_remaining(image: RawFileCopy) -> bytes:
+def read_remaining(image: LmdbFileSnapshotReader) -> bytes:
     chunks = []
     while chunk := image.read(100_000):
         chunks.append(chunk)

@@ -1,4 +1,4 @@
-"""Tests that `SortedRevisions` can be read repeatedly in order, from memory or from a spill
+"""Tests that `ExternalRevisionSorter` can be read repeatedly in order, from memory or from a spill
 file."""
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.types import RevKey
-from kvorum.member.backend import SortedRevisionReader, SortedRevisions, sorted_revisions
+from kvorum.member.backend import ExternalRevisionSorter, SortedRevisionReader, sorted_revisions
 
 
 def make_rev_key(main: int, sub: int) -> RevKey:
@@ -18,7 +18,7 @@ def make_rev_key(main: int, sub: int) -> RevKey:
     return RevKey(main.to_bytes(8, "big") + b"_" + sub.to_bytes(8, "big") + suffix)
 
 
-def read_in_random_batches(revs: SortedRevisions, rng: random.Random) -> Iterator[RevKey]:
+def read_in_random_batches(revs: ExternalRevisionSorter, rng: random.Random) -> Iterator[RevKey]:
     reader, main = SortedRevisionReader(revs), 0
     while main < 1 << 10:
         main += rng.randint(1, 200)
@@ -41,7 +41,7 @@ def test_revisions_are_read_in_sorted_order(
     rng = random.Random(1)
     expected = sorted({make_rev_key(rng.randrange(1000), rng.randrange(3)) for _ in range(900)})
     inputs = rng.sample(expected, len(expected)) if shuffled else expected
-    revs = SortedRevisions(tmp_path)
+    revs = ExternalRevisionSorter(tmp_path)
     for offset in range(0, len(inputs), 50):
         revs.add(inputs[offset : offset + 50])
     pause_count = 0
@@ -60,7 +60,7 @@ def test_revisions_are_read_in_sorted_order(
 
 
 def test_empty_input_yields_no_revisions() -> None:
-    revs = SortedRevisions()
+    revs = ExternalRevisionSorter()
     revs.add([])
     revs.sort(iter)
     assert SortedRevisionReader(revs).take_below(b"\xff") == []

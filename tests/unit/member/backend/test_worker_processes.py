@@ -62,8 +62,8 @@ def test_output_reaches_eof_when_worker_exits() -> None:
 
 
 def test_timeout_excludes_time_spent_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The timeout counts polls, because the clock keeps running while both processes are
-    suspended."""
+    """The timeout is measured in polls instead of elapsed time, because elapsed time would include
+    periods in which both the parent and the worker were suspended."""
     polls: list[Any] = []
 
     def fake_progress(pid: int) -> object:

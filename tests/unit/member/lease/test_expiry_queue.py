@@ -7,12 +7,12 @@ import random
 import pytest
 
 from kvorum.common.types import LeaseID
-from kvorum.member.lease.expiry_queue import STALE_ENTRY_ALLOWANCE, DeadlineQueue
+from kvorum.member.lease.expiry_queue import STALE_ENTRY_ALLOWANCE, LeaseDeadlineQueue
 
 A, B, C = LeaseID(1), LeaseID(2), LeaseID(3)
 
 
-def pop_all_due(queue: DeadlineQueue, now: float) -> list[LeaseID]:
+def pop_all_due(queue: LeaseDeadlineQueue, now: float) -> list[LeaseID]:
     ids = []
     while (id := queue.pop_due(now)) is not None:
         ids.append(id)
@@ -21,7 +21,7 @@ def pop_all_due(queue: DeadlineQueue, now: float) -> list[LeaseID]:
 
 @pytest.mark.parametrize("operation", ["postpone", "discard"])
 def test_stale_heap_entries_are_bounded(operation: str) -> None:
-    queue = DeadlineQueue()
+    queue = LeaseDeadlineQueue()
     for n in range(5000):
         queue.set(LeaseID(n % 10 if operation == "postpone" else n), 1e9 + n)
         if operation == "discard" and n >= 10:
@@ -33,7 +33,7 @@ def test_stale_heap_entries_are_bounded(operation: str) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_queue_matches_dict_model(seed: int) -> None:
     rng = random.Random(seed)
-    queue, deadlines = DeadlineQueue(), dict[LeaseID, float]()
+    queue, deadlines = LeaseDeadlineQueue(), dict[LeaseID, float]()
     now = 0.0
     for _ in range(3000):
         id, roll = LeaseID(rng.randrange(40)), rng.random()

@@ -189,8 +189,8 @@ def test_promotion_spreads_out_simultaneous_expiries(lessor: Lessor) -> None:
 
 
 def test_spread_expiries_match_hand_computed_values(bucket: FakeLeaseBucket) -> None:
-    """A revoke rate of 8 allows 6 expiries per second. Later leases are delayed in proportion to
-    their position."""
+    """With ``revoke_rate=8``, six leases are allowed to expire per second. The remaining leases are
+    extended in proportion to their position in the expiry order."""
     lessor = bucket.make_lessor(limits=LessorLimits(revoke_rate=8))
     grant_leases(lessor, *[10] * 8, 11, 12, 40)
     lessor.promote(0.0, 0.0)
@@ -217,7 +217,8 @@ def checkpoint_lessor(bucket: FakeLeaseBucket) -> Lessor:
 
 def test_long_leases_are_checkpointed_every_interval(checkpoint_lessor: Lessor) -> None:
     apply_lease_grant(checkpoint_lessor, A, 1000, 0.0)
-    apply_lease_grant(checkpoint_lessor, B, 300, 0.0)  # not longer than the interval
+    # This TTL does not exceed the checkpoint interval.
+    apply_lease_grant(checkpoint_lessor, B, 300, 0.0)
     assert checkpoint_lessor.take_due_checkpoints(299.0) == []
     assert checkpoint_lessor.take_due_checkpoints(300.5) == [(A, 700)]
     assert checkpoint_lessor.take_due_checkpoints(900.0) == [], (

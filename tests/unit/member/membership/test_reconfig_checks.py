@@ -1,4 +1,4 @@
-"""Tests for which membership changes --strict-reconfig-check allows."""
+"""Test which membership changes are allowed with ``--strict-reconfig-check``."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def small_batches(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(derived_index_file, "WRITE_CHUNK_ROWS", request.param)
 
 
-class RecordHistory:
+class ExpectedHashModel:
     """Stores every record ever written, so that the expected hash of any revision can be
     computed."""
 
@@ -62,7 +62,7 @@ class ConcurrentWorkload:
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.rng = rng
-        self.history = RecordHistory()
+        self.history = ExpectedHashModel()
         backend = Backend(path / "kvorum.mdb", loop=asyncio.get_running_loop(), batch_interval=0)
         self.store = Store(backend)
         self.store.put(b"stays", b"", NO_LEASE)
@@ -84,8 +84,7 @@ class ConcurrentWorkload:
         self.history.collect_changes(store)
 
     async def run_writer(self) -> None:
-        """Interleave writes with the other tasks until they have completed at least 40
-        operations."""
+        """Keep writing until the other tasks have completed at least 40 operations."""
         for _ in range(40):
             for _ in range(5):
                 self.write_random_batch()
@@ -196,7 +195,7 @@ async def test_hash_reflects_compaction_started_during_its_commit(
 ) -> None:
     """The next compaction starts while the hash request is waiting for a commit."""
     store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
-    history = RecordHistory()
+    history = ExpectedHashModel()
     for value in (b"old", b"new", b"newer"):
         for i in range(7):
             store.put(b"%d" % i, value, NO_LEASE)

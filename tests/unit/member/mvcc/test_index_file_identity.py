@@ -1,5 +1,5 @@
-"""Tests that an index file is trusted only with its own database, however similar another one
-is."""
+"""Tests that an index file is used only with the database that it was built from, and never with a
+similar one."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def test_index_of_database_with_same_last_record_is_rejected(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("restarted", ["both", "the copy"])
 def test_index_of_diverged_database_is_rejected(tmp_path: Path, restarted: str) -> None:
-    """Both directories start with the same ID. The copy may be taken while the member is
-    running."""
+    """One data directory is a copy of the other, so both start with the same ID. The test covers
+    copying from both a stopped and a running member."""
     first, copy = tmp_path / "first", tmp_path / "copy"
     store = open_store(first)
     put_keys(store, b"shared")
@@ -123,7 +123,8 @@ async def check_each_crash_point(data_dir: Path) -> None:
     await store.index_manager.flush()
     states.append(copy_crash_state(data_dir, "the index was written"))
     store.backend.close()
-    # A leader sends its index before its database, and keeps writing in between.
+    # A leader sends its index first and its database second. It keeps accepting writes in between,
+    # so the database can be newer than the index.
     sent = copy_crash_state(states[-1], "received from a leader")
     copy_index(states[-2], sent)
     states.append(sent)

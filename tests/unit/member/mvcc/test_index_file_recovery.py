@@ -22,7 +22,7 @@ from kvorum.member.backend import (
     Backend,
     BackendError,
     CorruptIndexFileError,
-    IndexSubprocess,
+    IndexWriterSubprocess,
     database,
     derived_index_file,
 )
@@ -169,8 +169,8 @@ def probe_keys(store: Store) -> list[object]:
 
 @pytest.mark.slow
 def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
-    """A flipped bit is either harmless or detected. If detected, the next startup rebuilds the
-    file."""
+    """A flipped bit is either harmless or detected. If it is detected, the index file is rebuilt at
+    the next startup."""
     store = open_store(data_dir)
     flush_index(store)
     store.backend.close()
@@ -197,12 +197,13 @@ def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
 
 
 def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
-    """Checksums of equal-length rows are verified in blocks."""
+    """Rows of equal length are a special case, because their checksums are verified a block of rows
+    at a time."""
     rows = [
         (b"%05d" % number, b"value %05d" % number)
         for number in range(3 * derived_index_file.CHECKSUM_BLOCK_ROWS)
     ]
-    file = derived_index_file.DerivedIndexFile(tmp_path / "rows.mdb", None, lambda error: None)
+    file = derived_index_file.KeyIndexFile(tmp_path / "rows.mdb", None, lambda error: None)
     file.create(["some"])
     file.write(lambda tables: tables["some"].put(rows))
 
@@ -211,7 +212,8 @@ def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
         return list(zip(*columns, strict=True))
 
     assert read_rows() == rows
-    with file.path.open("r+b") as raw_file:  # detecting corruption unlinks the file
+    # Keep the file open, because it is unlinked as soon as corruption is detected.
+    with file.path.open("r+b") as raw_file:
         original = raw_file.read()
         offsets = [original.index(b"value %05d" % number) for number in (0, 150, 299)]
         for offset in offsets:
@@ -256,7 +258,8 @@ def test_startup_recovers_from_unrelated_database_as_index_file(data_dir: Path) 
 def test_startup_recovers_from_stale_index_file(
     data_dir: Path, tmp_path: Path, compacted: bool
 ) -> None:
-    """After a later compaction, the stale index refers to records that no longer exist."""
+    """If the database has been compacted since the index file was written, the index refers to
+    records that no longer exist."""
     shutil.copy(data_dir / "index.mdb", tmp_path / "old")
     store, rng = open_store(data_dir), random.Random(3)
     apply_random_writes(store, rng, 200)
@@ -311,7 +314,8 @@ def test_interrupted_rebuild_resumes(data_dir: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> None:
-    """The index may be correct, so the corruption is attributed to the database."""
+    """The index refers to a record that the database lacks. The index could well be correct, so the
+    error blames the database."""
     store = open_store(data_dir)
     flush_index(store)
     store.backend.delete_revisions([store.index.range(*FULL_RANGE)[0]])
@@ -353,8 +357,8 @@ async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
         return call_or_crash
 
     for cls, names in (
-        (derived_index_file.ChecksummedTable, ("put", "delete")),
-        (derived_index_file.DerivedIndexFile, ("_run_transaction", "_extend_file", "refresh_view")),
+        (derived_index_file.ChecksummedIndexTable, ("put", "delete")),
+        (derived_index_file.KeyIndexFile, ("_run_transaction", "_extend_file", "refresh_view")),
         (database.Database, ("write", "_compute_sizes")),
     ):
         for name in names:
@@ -385,15 +389,16 @@ def compare_with_rebuilt_index(store: Store) -> None:
 def test_flush_survives_subprocess_failure(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
-    """If the subprocess exits or hangs between two batches, the member writes the remaining ones.
+    """If the subprocess exits or hangs between two batches, the member writes the remaining batches
+    itself.
 
-    No batch may be written twice, because its keys would be counted twice.
+    A batch must never be written twice, because its keys would then be counted twice.
     """
-    real_call, call_count = IndexSubprocess.send_request, 0
+    real_call, call_count = IndexWriterSubprocess.send_request, 0
     monkeypatch.setattr(worker_processes, "STALL_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(worker_processes, "POLL_INTERVAL_SECONDS", 0.1)
 
-    def faulty_call(self: IndexSubprocess, *request: Any) -> Any:
+    def faulty_call(self: IndexWriterSubprocess, *request: Any) -> Any:
         nonlocal call_count
         call_count += request[0] in {"start_write", "write"}
         if call_count == 3 and lost == "the request":
@@ -407,7 +412,7 @@ def test_flush_survives_subprocess_failure(
             raise BrokenPipeError(lost)
         return response
 
-    monkeypatch.setattr(IndexSubprocess, "send_request", faulty_call)
+    monkeypatch.setattr(IndexWriterSubprocess, "send_request", faulty_call)
     asyncio.run(_flush_in_subprocess(data_dir))
     assert call_count == (4 if lost == "nothing" else 3)
     store = open_store(data_dir)

@@ -1,4 +1,5 @@
-"""Tests for detecting stale database pages, in which every row still has a valid checksum."""
+"""Tests for detecting stale database pages. Row checksums cannot reveal them, because every row on
+such a page is still valid."""
 
 from __future__ import annotations
 

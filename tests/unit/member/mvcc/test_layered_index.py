@@ -1,6 +1,7 @@
 """Check the key index against a list of all writes, across flushes, restarts, and compactions.
 
-Page, fence, and chunk sizes are tiny, so that every boundary is exercised.
+The index's internal size limits are set very low, so that even a few keys exercise every boundary
+case.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, value)
 
 
-class ChangeHistory:
+class KeyIndexReferenceModel:
     """Stores every change, so that the expected result of any query can be computed."""
 
     def __init__(self) -> None:
@@ -86,7 +87,7 @@ class IndexModelChecker:
     def __init__(self, path: Path, seed: int) -> None:
         self.path = path / "kvorum.mdb"
         self.rng = random.Random(seed)
-        self.history = ChangeHistory()
+        self.history = KeyIndexReferenceModel()
         self.keys = self.rng.sample(KEYS, self.rng.choice([5, 30, len(KEYS)]))
         self.leases: dict[bytes, int] = {}
         self.open_store()

@@ -67,7 +67,8 @@ def test_revision_missing_from_backend_raises_error(store: Store) -> None:
 
 
 class TestRestore:
-    """Tests for restoring from compaction markers and records left by crashes or external tools."""
+    """Tests for restoring the store when a crash or an external tool has left unusual compaction
+    markers or records in the database."""
 
     def restore_store(self, backend: Backend) -> Store:
         store = Store(backend)
@@ -151,7 +152,7 @@ class TestRestore:
 
 
 class TestHashes:
-    """Tests for which hashes are saved and which hash requests are rejected."""
+    """Test which hashes are saved and which hash requests are rejected."""
 
     @async_test
     async def test_future_and_compacted_revisions_are_rejected(self, tmp_path: Path) -> None:
@@ -211,11 +212,12 @@ class TestHashes:
     async def test_hash_is_retried_when_view_is_invalidated(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Simulate the map growing during a hash computation, which invalidates the read view."""
+        """Simulate a resize of LMDB's memory map while a hash is being computed. The resize
+        invalidates the read view."""
         lost_views: list[ReadView] = []
         real_hash_records = hash.hash_records
 
-        def hash_with_lost_view(view: ReadView, spec: hash.HashSpec) -> KeyValueHash:
+        def hash_with_lost_view(view: ReadView, spec: hash.HashRevisionScope) -> KeyValueHash:
             if len(lost_views) < 3:
                 lost_views.append(view)
                 view.force_close()

@@ -1,7 +1,8 @@
 """Compare the store with a naive model, over random histories with compactions and restarts.
 
 The model keeps generations and records in simple containers. It compacts in a single step with
-etcd's algorithm: compute the keep set from the index, then scan every record up to the revision.
+etcd's algorithm: it uses the index to find the revisions to keep, then scans every record up to the
+compaction revision.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class ModelKeyValue:
 
 
 @dataclass
-class NaiveStore:
+class ReferenceStoreModel:
     rev: int = 1
     compact_rev: int = -1
     records: dict[Rev, ModelKeyValue] = field(default_factory=dict)
@@ -107,8 +108,8 @@ class NaiveStore:
         self.leased.pop(key, None)
 
     def find_compaction_point(self, key: bytes, at_rev: int) -> tuple[int, int]:
-        """Return the generation that a compaction examines and the position of the revision it
-        retains."""
+        """Locate the revision of `key` that a compaction at `at_rev` would retain. Return the
+        number of its generation and its position within that generation."""
         generations = self.index[key]
         generation = 0
         while generation < len(generations) - 1 and generations[generation][-1][0] < at_rev:
@@ -161,7 +162,7 @@ class StoreModelChecker:
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.path = path / "kvorum.mdb"
         self.rng = rng
-        self.naive = NaiveStore()
+        self.naive = ReferenceStoreModel()
         self.pending_compactions: list[tuple[Compaction, tuple[int, int, int]]] = []
         self.expected_hashes: list[tuple[int, int, int]] = []
         self.open_store()
@@ -175,8 +176,8 @@ class StoreModelChecker:
     # Operations
 
     def apply_random_txn(self) -> None:
-        """Run a transaction with up to three changes to different keys, each visible to the
-        next."""
+        """Run a transaction that makes up to three changes, each to different keys. Before each
+        change, check that reads see the earlier changes."""
         naive, rng = self.naive, self.rng
         txn = self.store.begin_write()
         changed: set[bytes] = set()

@@ -51,7 +51,8 @@ def read_revisions(client: FakeWatchClient) -> list[int]:
 
 
 def test_watch_created_between_write_and_notify_skips_that_write(harness: WatchHarness) -> None:
-    """The watch starts after the store's revision, which the create response reports."""
+    """The create response reports the store's current revision, and the watch starts at the next
+    revision."""
     client = harness.new_client()
     changes = harness.store.write((b"a", b"1")) + harness.store.write((b"a", b"2"))
     assert client.open_watch(b"a").header.revision == 3
@@ -129,7 +130,8 @@ def test_one_history_scan_serves_all_watchers() -> None:
     put_many(harness, 40)
     clients = [harness.new_client() for _ in range(20)]
     for i, client in enumerate(clients):
-        client.open_watch(b"a", start_revision=2 + i)  # staggered over the first half
+        # The start revisions are spread over the first half of the history.
+        client.open_watch(b"a", start_revision=2 + i)
     steps = harness.sync_until_idle()
     assert steps == cast(FakeWatchStore, harness.store).reads == 10
     for i, client in enumerate(clients):
@@ -357,8 +359,8 @@ def test_compaction_cancel_is_deferred_while_sink_is_full(harness: WatchHarness)
 
 
 def simulate_snapshot_install() -> tuple[WatchHarness, FakeWatchStore, FakeWatchClient]:
-    """Build a hub at revision 4 with watchers in various states, then advance only its store to
-    9."""
+    """Build a hub at revision 4 with watchers in various states, then advance the store to revision
+    9 without notifying the hub."""
     harness = WatchHarness(FakeWatchStore())
     put_many(harness, 3)
     client = harness.new_client()

@@ -55,7 +55,7 @@ def test_duplicate_notify_is_rejected(harness: WatchHarness) -> None:
 
 @pytest.mark.parametrize("unsynced", [False, True])
 def test_prev_kv_is_value_before_transaction(harness: WatchHarness, unsynced: bool) -> None:
-    """A key that is deleted and recreated in one transaction has no `prev_kv` on the put."""
+    """If one transaction deletes a key and then recreates it, the put event has no `prev_kv`."""
     client = harness.new_client()
     if not unsynced:
         client.open_watch(b"a", prev_kv=True)

@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.watch.hub import KeyChange, WatchLimits
-from kvorum.member.mvcc.watch.types import WatcherState
+from kvorum.member.mvcc.watch.types import WatcherSyncState
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 from tests.harness.random_seeds import parametrize_seeds
@@ -175,7 +175,8 @@ class WatchModelChecker:
         client, _ = self.rng.choice(self.clients)
         states = {watcher.state for watcher in client.stream.watchers.values()}
         expects_response = (
-            states - {WatcherState.COMPACTED} == {WatcherState.SYNCED} and client.sink.writable()
+            states - {WatcherSyncState.COMPACTED} == {WatcherSyncState.SYNCED}
+            and client.sink.writable()
         )
         sent = len(client.sink.sent)
         client.request_progress()

@@ -38,7 +38,7 @@ def encode_response_header(rev: int) -> bytes:
     return encode_delimited(1, message.SerializeToString())
 
 
-class HarnessStore(Protocol):
+class WatchHarnessStoreProtocol(Protocol):
     """The store interface that the harness needs: a history source, writes, and compaction."""
 
     source: WatchStore
@@ -136,10 +136,10 @@ class RealStoreAdapter:
 
 
 class FakeWatchSink:
-    """A watch sink that is full after `capacity` messages, until the client reads them.
+    """A watch sink that becomes full when it holds `capacity` unread messages.
 
-    Once it holds `break_after` messages, `send` simulates a broken connection by closing all
-    `connection_streams`.
+    Once the sink holds `break_after` messages, `send` simulates a broken connection by closing
+    every stream in `connection_streams`.
     """
 
     def __init__(self, capacity: int | None = None) -> None:
@@ -201,7 +201,7 @@ class FakeWatchClient:
 
 
 class WatchHarness:
-    def __init__(self, store: HarnessStore, limits: WatchLimits | None = None) -> None:
+    def __init__(self, store: WatchHarnessStoreProtocol, limits: WatchLimits | None = None) -> None:
         self.store = store
         self.wake_count = 0
         self.hub = WatchHub(store.source, encode_response_header, limits=limits, wake=self._on_wake)

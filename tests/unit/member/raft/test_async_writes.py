@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.types import Index, Term
-from kvorum.member.raft.rawnode import PendingWrite
+from kvorum.member.raft.rawnode import PendingStorageWrite
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
 from tests.unit.member.raft.rafttest.node_driver import (
@@ -25,17 +25,17 @@ class AsyncStorageDriver(RaftNodeDriver):
 
     def __init__(self, member_id: int, storage: MemoryStorage, **config: object) -> None:
         super().__init__(member_id, storage, **config)
-        self.pending_writes: list[PendingWrite] = []
+        self.pending_writes: list[PendingStorageWrite] = []
         self.pending_batches: list[list[Entry]] = []
 
-    def handle_write(self, write: PendingWrite) -> None:
+    def handle_write(self, write: PendingStorageWrite) -> None:
         self.pending_writes.append(write)
 
     def apply_entries(self, entries: list[Entry]) -> None:
         self.pending_batches.append(entries)
 
     def complete_write(self) -> list[Message]:
-        """Complete the oldest write, and return the messages that it releases."""
+        """Complete the oldest write, and return the messages that were waiting for it."""
         write = self.pending_writes.pop(0)
         persist_write(self.storage, write)
         released = self.node.on_persisted(write)
@@ -105,7 +105,8 @@ def test_candidate_counts_own_vote_once_durable():
 
 
 def test_leader_ignores_own_ack_from_older_term():
-    """Entries from term 1 are still being written when later terms overwrite them."""
+    """Entries from term 1 are overwritten by entries from later terms before their write
+    completes."""
     member = make_async_leader(1, 2, 3)
     member.propose(b"a", b"b").run_until_idle()
     member.receive(
@@ -200,10 +201,11 @@ def test_response_to_duplicate_append_waits_for_earlier_writes():
 
 
 def test_rewritten_entry_stays_unstable_until_last_write_completes():
-    """Index 2 is written with term 1, then with term 2, then with the original entry again.
+    """Index 2 is written three times: with an entry from term 1, with an entry from term 2, and
+    with the original entry again.
 
-    If the unstable entry were released after the first write, the second write would expose the
-    wrong entry in storage.
+    If the in-memory (unstable) entry were dropped after the first write, Raft would read the wrong
+    entry from storage after the second write.
     """
     follower = make_async_node(2, (1, 2, 3, 4, 5))
     original = [Entry(Term(1), Index(2), data=b"a")]

@@ -63,13 +63,14 @@ def test_joint_change_is_equivalent_to_simple_changes(setup, changes):
     try:
         joint.set_config(*cc.enter_joint(joint, LAST_INDEX, changes, auto_leave=False))
     except ConfChangeError:
-        # A joint change can only be rejected for removing all voters.
+        # The only valid reason to reject a joint change is that it removes all voters.
         assert not _compute_voters_after(joint.config.voters, changes)
         return
     assert joint.config.outgoing == direct.config.voters
     joint.set_config(*cc.leave_joint(joint))
     for change in changes:
-        # A joint change may remove the last voter and then add another, but simple changes may not.
+        # A joint change can remove the last voter and then add another. As a sequence of simple
+        # changes, this is rejected.
         try:
             direct.set_config(*cc.apply_simple_change(direct, LAST_INDEX, [change]))
         except ConfChangeError:

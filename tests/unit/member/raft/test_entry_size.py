@@ -1,4 +1,5 @@
-"""Compares entry sizes with protobuf's, and tests limiting batches by size."""
+"""Compares entry sizes with those computed by the protobuf library, and tests the size limit on
+batches."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ from kvorum.pb import raftpb
 
 
 def compute_protobuf_size(entry: Entry) -> int:
-    """Return the size as etcd 3.7 computes it, omitting a normal entry's type and empty data."""
+    """Return the entry's size as etcd 3.7 computes it. The type field is omitted for normal
+    entries, and the data field is omitted if it is empty."""
     pb = raftpb.Entry(Term=entry.term, Index=entry.index)
     if entry.type:
         pb.Type = entry.type

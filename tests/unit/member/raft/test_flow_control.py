@@ -60,7 +60,8 @@ def test_append_size_is_limited(limit, batches):
         reject_hint=BASE_INDEX,
         log_term=Term(1),
     )
-    # The leader sends one probe, and the remaining entries once the probe is acknowledged.
+    # The leader sends a single probe. It sends the remaining entries only after the probe has been
+    # acknowledged.
     assert take_append_indexes(leader) == batches[:1]
     leader.receive(MsgType.APP_RESP, 2, 2, index=Index(batches[0][-1]))
     assert [batch for batch in take_append_indexes(leader) if batch] == batches[1:]
@@ -198,7 +199,8 @@ def test_committed_entry_keeps_local_context():
 
 
 def make_leader_with_lagging_follower(**config) -> RaftNodeDriver:
-    """Return a leader that has just found that member 2 needs compacted entries."""
+    """Return a leader that has just learned that member 2 needs entries that are no longer in the
+    log."""
     leader = make_node(1, (1, 2, 3), 1, 1, 1, term=1, **config).win_election().receive_acks(3)
     leader.storage.create_snapshot(Index(5), data=b"state")
     leader.storage.compact(Index(5))

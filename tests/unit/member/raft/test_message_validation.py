@@ -1,4 +1,5 @@
-"""Tests that impossible messages are rejected. The simulator checks that real ones are accepted."""
+"""Tests that Raft rejects messages that no correct peer could have sent. The simulator checks that
+valid messages are accepted."""
 
 from __future__ import annotations
 
@@ -99,7 +100,7 @@ def test_ack_beyond_leader_log_is_rejected() -> None:
         # Stale term: the commit index is ignored.
         make_message(MsgType.HEARTBEAT, 1, commit=Index(99)),
         make_message(MsgType.APP, log_term=Term(2), index=Index(70), commit=Index(90)),
-        # Forwarded back to its sender.
+        # A proposal that was forwarded back to its original sender.
         make_message(MsgType.PROP, 0, from_=1, entries=[Entry(data=b"x")]),
         make_message(MsgType.SNAP, snapshot=make_snapshot(1, 2, learners=(3,))),
     ],

@@ -151,7 +151,7 @@ def to_pb_conf_change_v2(cc: ConfChangeV2, with_zeros: bool) -> Any:
     return pb
 
 
-# --- encoding writes zero fields like etcd 3.5; decoding works with or without them
+# --- zero-valued fields: the encoder writes them, as etcd 3.5 does; the decoder does not need them
 
 
 @given(entries)

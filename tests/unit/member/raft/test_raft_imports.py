@@ -11,7 +11,8 @@ import kvorum.member.raft
 
 RAFT_SOURCE_FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
 
-# ``random`` is needed only for the type and default value of the injected generator.
+# The caller supplies the random number generator. ``random`` is imported only for the type
+# annotation and the default value.
 ALLOWED_IMPORTS = {
     "__future__",
     "collections",

@@ -134,7 +134,8 @@ class TestMemoryStorage:
 
 class TestUnstableEntries:
     def make_unstable_log(self, *terms: int, snapshot: int = 0) -> RaftLog:
-        """Return a log whose unstable entries start at index 5, and are being written."""
+        """Return a log with unstable entries from index 5 onward. The write of these entries is in
+        progress."""
         log = make_raft_log(1, 1, 1) if snapshot else make_raft_log(1, 1, 1, 1)
         if snapshot:
             log.restore(make_snapshot(snapshot))

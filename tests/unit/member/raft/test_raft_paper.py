@@ -269,7 +269,8 @@ def test_5_3_leader_repairs_follower_logs_from_figure_7(follower):
 def test_5_3_leader_probes_at_most_once_per_term():
     leader = make_node(1, (1, 2), 3, 3, 3, 5, 5, 5, 5, 5, term=5).win_election()
     leader.take_sent()
-    # The follower's log has terms 1 1 1 1 2 2, and its rejection hint is its last entry.
+    # The follower's entries have the terms 1, 1, 1, 1, 2, 2. It rejects the append and sends the
+    # position of its last entry as the hint.
     leader.receive(
         MsgType.APP_RESP,
         2,

@@ -92,7 +92,8 @@ def test_reads_wait_for_first_commit_in_term():
 
 
 def test_sole_voter_read_waits_for_first_commit_in_term():
-    # All entries were committed and served before the crash; the commit index on disk is older.
+    # The member restarts after a crash. All of its entries were already committed and visible to
+    # clients, but the commit index on disk lags behind.
     member = make_node(1, (1,), 1, 1, 1, term=1, commit=2)
     member.node.campaign()
     member.handle_write(member.node.take_unstable())

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.common import errors
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore, SimpleTokenProvider
@@ -20,7 +20,7 @@ from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.auth_applier import AuthApplier
 from kvorum.member.server.apply.meta_bucket import read_consistent_index, write_consistent_index
-from kvorum.member.server.apply.responder import Responder
+from kvorum.member.server.apply.responder import AppliedRequestResponder
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import Proposer, send_error
@@ -107,10 +107,10 @@ class ApplierHarness:
         self.applier = Applier(
             self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer
         )
-        self.responder = Responder(
+        self.responder = AppliedRequestResponder(
             self.proposer,
             self.header,
-            latency=WriteLatencyRecorder(MemberMetrics().server, lambda: 0.0),
+            latency=WriteLatencyRecorder(MemberMetricGroups().server, lambda: 0.0),
             long_reads=ChunkedReadScheduler(self.state.store, self.header, loop=None),  # type: ignore[arg-type]
             reject_no_space=self._reject_with_nospace,
             report_error=self._fail_test,
@@ -208,7 +208,8 @@ def make_bootstrap_entry() -> Entry:
 
 
 def strip_local_proposals(entries: Iterable[Entry]) -> list[Entry]:
-    """Copy the entries without the proposals that the proposing member attaches to them."""
+    """Return the entries as other members would receive them, without the proposal objects that the
+    proposing member attaches."""
     return [Entry(e.term, e.index, e.type, e.data) for e in entries]
 
 

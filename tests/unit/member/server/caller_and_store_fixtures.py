@@ -44,7 +44,8 @@ class RecordingCaller:
 
     @property
     def message(self) -> bytes:
-        """The only response, which must be a success."""
+        """The response that the caller received. There must be exactly one, and it must be a
+        success."""
         ((code, message),) = self.responses
         assert code == 0, message
         assert isinstance(message, bytes)
@@ -52,7 +53,8 @@ class RecordingCaller:
 
     @property
     def error_message(self) -> str:
-        """The message of the only response, which must be an error."""
+        """The error message that the caller received. There must be exactly one response, and it
+        must be an error."""
         ((code, message),) = self.responses
         assert code != 0, message
         assert isinstance(message, str)

@@ -119,7 +119,8 @@ def is_ordered_after(left: object, right: object, request: pb.RangeRequest) -> b
 def apply_keys_only(kv: mvccpb.KeyValue, request: pb.RangeRequest) -> mvccpb.KeyValue:
     """Return a copy of ``kv`` without the fields that ``keys_only`` omits.
 
-    Keys-only reads are served from the index, which has no leases, unless they sort by value.
+    Unless a keys-only read sorts by value, it is served from the index. The index does not store
+    lease IDs, so the lease is then omitted too.
     """
     copy = mvccpb.KeyValue()
     copy.CopyFrom(kv)
@@ -175,20 +176,20 @@ def run_txn(model: KVModel, request: pb.TxnRequest, has_lease: HasLease) -> pb.T
     """Execute a transaction on the model, or raise `TxnRejectedError` and change nothing."""
     plan = plan_txn(model, request)
     validate_plan(model, plan, has_lease)
-    return _TxnExecutor(model).run(plan)
+    return _ModelTxnExecutor(model).run(plan)
 
 
 @dataclass
-class TxnPlan:
+class ModelTxnPlan:
     """The operations of the chosen branch. Nested transactions have their own plans."""
 
     succeeded: bool
-    steps: list[pb.RequestOp | TxnPlan]
+    steps: list[pb.RequestOp | ModelTxnPlan]
 
 
-def plan_txn(model: KVModel, request: pb.TxnRequest) -> TxnPlan:
+def plan_txn(model: KVModel, request: pb.TxnRequest) -> ModelTxnPlan:
     succeeded = all(evaluate_compare(model, compare) for compare in request.compare)
-    return TxnPlan(
+    return ModelTxnPlan(
         succeeded,
         [
             plan_txn(model, op.request_txn) if op.HasField("request_txn") else op
@@ -219,9 +220,9 @@ def compare_kv(kv: mvccpb.KeyValue, compare: pb.Compare) -> bool:
     )
 
 
-def validate_plan(model: KVModel, plan: TxnPlan, has_lease: HasLease) -> None:
+def validate_plan(model: KVModel, plan: ModelTxnPlan, has_lease: HasLease) -> None:
     for step in plan.steps:
-        if isinstance(step, TxnPlan):
+        if isinstance(step, ModelTxnPlan):
             validate_plan(model, step, has_lease)
         elif step.HasField("request_range"):
             revision = step.request_range.revision
@@ -239,16 +240,16 @@ def validate_plan(model: KVModel, plan: TxnPlan, has_lease: HasLease) -> None:
                 raise TxnRejectedError(errors.KeyNotFound)
 
 
-class _TxnExecutor:
+class _ModelTxnExecutor:
     def __init__(self, model: KVModel) -> None:
         self._model = model
         self._next_revision = model.rev + 1
 
-    def run(self, plan: TxnPlan) -> pb.TxnResponse:
+    def run(self, plan: ModelTxnPlan) -> pb.TxnResponse:
         response = pb.TxnResponse(succeeded=plan.succeeded)
         for step in plan.steps:
             op_response = response.responses.add()
-            if isinstance(step, TxnPlan):
+            if isinstance(step, ModelTxnPlan):
                 op_response.response_txn.CopyFrom(self.run(step))
                 op_response.response_txn.header.SetInParent()
             elif step.HasField("request_range"):

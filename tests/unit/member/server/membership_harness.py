@@ -53,7 +53,7 @@ def make_member(
     return ClusterMember(member_id, (make_peer_url(member_id),), name, is_learner=learner)
 
 
-class FakeResponse(NamedTuple):
+class FakeHttpResponse(NamedTuple):
     status: int
     body: bytes = b""
 
@@ -72,7 +72,7 @@ class FakeHttpClient:
 
     def __init__(self) -> None:
         self.requests: list[RecordedRequest] = []
-        self.handler: Callable[[RecordedRequest], FakeResponse | Exception] = lambda request: (
+        self.handler: Callable[[RecordedRequest], FakeHttpResponse | Exception] = lambda request: (
             ConnectionRefusedError()
         )
 
@@ -86,7 +86,7 @@ class FakeHttpClient:
         body: bytes = b"",
         timeout: float | None,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> FakeResponse:
+    ) -> FakeHttpResponse:
         assert timeout is None or timeout > 0
         await asyncio.sleep(0)
         request = RecordedRequest(method, url, path, dict(headers), body)
@@ -194,7 +194,8 @@ class MembershipHarness:
         """Mark the members as having been connected for ``seconds``."""
         self.connected_since.update(dict.fromkeys(members, self.loop.time() - seconds))
 
-    # Linearizable reads are confirmed either immediately or never.
+    # A linearizable read is confirmed immediately if `confirms_reads` is set. Otherwise it is never
+    # confirmed.
 
     def _request_read_index(self, context: bytes) -> None:
         if self.confirms_reads:

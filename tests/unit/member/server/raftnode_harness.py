@@ -42,7 +42,8 @@ LOCAL_ID = MemberID(5)
 
 
 class FakeLoop:
-    """An event loop that the test steps. Callbacks scheduled in one iteration run in the next."""
+    """An event loop that the test runs one iteration at a time. Callbacks scheduled in one
+    iteration run in the next."""
 
     def __init__(self) -> None:
         self._callbacks: list[Callable[[], None]] = []
@@ -163,10 +164,10 @@ class FakeApplier:
 
 
 class RaftNodeHarness:
-    """The only member of a cluster.
+    """A Raft node that is the only member of its cluster.
 
-    Its log starts with ``initial_entries`` committed entries, the first ``on_applied`` of which are
-    already applied.
+    ``initial_entries`` is the number of committed entries that its log starts with, and ``applied``
+    is how many of them have already been applied.
     """
 
     def __init__(
@@ -290,7 +291,8 @@ class RaftNodeHarness:
         )
 
     def get_written_keys(self, batch: int) -> list[str]:
-        """Return the keys in the written batch with the given index."""
+        """Return the keys in one of the batches written to the WAL. ``batch`` is its position in
+        write order."""
         _, entries = self.log.written[batch]
         return [entry.local.request.key.decode() for entry in entries]  # type: ignore[attr-defined]
 

@@ -105,7 +105,8 @@ def test_unsyncable_descriptor_is_rejected(tmp_path: Path) -> None:
 
 
 def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
-    """caio reports the result as unsigned. Signed results work too, in case that changes."""
+    """The caio library reports a negative result as an unsigned integer. Signed integers are
+    handled too, in case caio changes this."""
 
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         for result in (2**64 - 5, -5):
@@ -120,7 +121,7 @@ def test_negative_result_is_converted_to_oserror(tmp_path: Path) -> None:
     run_scenario(asyncio.run, tmp_path, scenario)
 
 
-class FullAioContext:
+class QueueFullAioContext:
     """An AIO context whose queue is full."""
 
     fileno = 0
@@ -131,7 +132,7 @@ class FullAioContext:
 
 def test_full_aio_queue_raises_blocking_io_error(tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
-        context, syncer._context = syncer._context, FullAioContext()
+        context, syncer._context = syncer._context, QueueFullAioContext()
         with pytest.raises(BlockingIOError):
             syncer.start(fd, lambda error: pytest.fail("unexpected callback"))
         syncer._context = context

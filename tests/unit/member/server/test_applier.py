@@ -437,7 +437,8 @@ def replay_as_local_proposal(harness: ApplierHarness, entry: Entry) -> None:
 def test_crash_between_commits_loses_nothing(
     harness_factory: Callable[..., ApplierHarness], seed: int
 ) -> None:
-    """The applied index is committed with the data, so replaying from it yields the same state."""
+    """The applied index is committed together with the data, so replaying the log from that index
+    yields the same state."""
     length = 240
     log = generate_random_log(seed, length)
     reference = harness_factory("a")
@@ -484,7 +485,8 @@ def test_attributes_of_removed_or_unknown_member_are_ignored(harness: ApplierHar
 def test_auth_enabled_flag_is_reloaded_from_leader_snapshot(
     harness: ApplierHarness, auth_enabled: bool
 ) -> None:
-    """Otherwise this member would apply requests that the others reject, or vice versa."""
+    """With a stale flag, this member would apply requests that the other members reject, or vice
+    versa."""
     harness.state.backend.put("auth", b"authEnabled", bytes([not auth_enabled]))
     harness.auth.restore()
     harness.applier.refresh_auth_state()

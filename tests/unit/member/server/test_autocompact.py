@@ -23,7 +23,7 @@ from kvorum.member.server.maintenance.autocompact import (
 MINUTE_SECONDS = 60.0
 
 
-class FakeServer:
+class FakeAutoCompactionServer:
     """A server that records compaction requests. Its revision grows by ``rate`` per second."""
 
     def __init__(self, rate: float = 1.0) -> None:
@@ -66,7 +66,7 @@ class FakeServer:
         return [(round(elapsed, 6), revision) for elapsed, revision in self.compactions]
 
 
-def make_compactor(server: FakeServer, mode: str, retention: float) -> AutoCompactor:
+def make_compactor(server: FakeAutoCompactionServer, mode: str, retention: float) -> AutoCompactor:
     policy = make_compaction_policy(mode, retention, server.time, server.rev)
     assert policy is not None
     member: Any = server
@@ -75,12 +75,13 @@ def make_compactor(server: FakeServer, mode: str, retention: float) -> AutoCompa
     )
 
 
-# Periodic mode. As in etcd, a revision recorded by one check is not used until the next check. From
-# the second compaction on, the retained history therefore spans one period plus one interval.
+# Periodic mode. As in etcd, the revision that one check records is not used until the next check.
+# Every compaction after the first therefore keeps history for the retention period plus one check
+# interval.
 
 
 def test_compaction_waits_for_first_period() -> None:
-    server = FakeServer()
+    server = FakeAutoCompactionServer()
     compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     assert compactor.interval == MINUTE_SECONDS
     assert server.advance_time(compactor, 9 * MINUTE_SECONDS) == []
@@ -89,7 +90,7 @@ def test_compaction_waits_for_first_period() -> None:
 
 def test_long_retention_compacts_hourly() -> None:
     """After the first day, a compaction runs every hour and retains one day of history."""
-    server = FakeServer(rate=1 / MINUTE_SECONDS)
+    server = FakeAutoCompactionServer(rate=1 / MINUTE_SECONDS)
     compactor = make_compactor(server, "periodic", 24 * HOUR_SECONDS)
     assert compactor.interval == HOUR_SECONDS / 10
     assert server.advance_time(compactor, 24 * HOUR_SECONDS - 6 * MINUTE_SECONDS) == []
@@ -102,7 +103,7 @@ def test_long_retention_compacts_hourly() -> None:
     "period", [0.5, 1.0, 7.0, 77.7, 599.0, HOUR_SECONDS, 5.5 * HOUR_SECONDS, 24 * HOUR_SECONDS]
 )
 def test_retained_history_spans_one_period(period: float) -> None:
-    server = FakeServer(rate=1000.0 / period)
+    server = FakeAutoCompactionServer(rate=1000.0 / period)
     compactor = make_compactor(server, "periodic", period)
     (_, first), *compactions = server.advance_time(compactor, 3 * period)
     assert first == 1
@@ -113,13 +114,13 @@ def test_retained_history_spans_one_period(period: float) -> None:
 
 
 def test_idle_store_is_compacted_only_once() -> None:
-    server = FakeServer(rate=0.0)
+    server = FakeAutoCompactionServer(rate=0.0)
     compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     assert server.advance_time(compactor, HOUR_SECONDS) == [(600.0, 1)]
 
 
 def test_failed_compaction_is_retried_at_next_check() -> None:
-    server = FakeServer()
+    server = FakeAutoCompactionServer()
     compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     server.error_message = errors.Timeout.message
     assert server.advance_time(compactor, 12 * MINUTE_SECONDS) == [
@@ -132,7 +133,7 @@ def test_failed_compaction_is_retried_at_next_check() -> None:
 
 
 def test_follower_records_revisions_but_compacts_only_as_leader() -> None:
-    server = FakeServer()
+    server = FakeAutoCompactionServer()
     compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     server.leader = False
     assert server.advance_time(compactor, 25 * MINUTE_SECONDS) == []
@@ -141,7 +142,7 @@ def test_follower_records_revisions_but_compacts_only_as_leader() -> None:
 
 
 def test_slightly_early_timer_does_not_delay_compaction() -> None:
-    server = FakeServer()
+    server = FakeAutoCompactionServer()
     compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     compactor.interval -= 0.001
     assert len(server.advance_time(compactor, 10 * MINUTE_SECONDS)) == 1
@@ -158,7 +159,7 @@ def test_number_of_recorded_revisions_is_bounded() -> None:
 
 
 def test_revision_mode_retains_fixed_number_of_revisions() -> None:
-    server = FakeServer(rate=1 / MINUTE_SECONDS)
+    server = FakeAutoCompactionServer(rate=1 / MINUTE_SECONDS)
     compactor = make_compactor(server, "revision", 10)
     assert compactor.interval == REVISION_INTERVAL_SECONDS
     assert server.advance_time(compactor, 5 * MINUTE_SECONDS) == []

@@ -57,7 +57,7 @@ class FakeCall:
 
 
 class ChunkedReadHarness:
-    """A store with two revisions of every key, which is read three keys at a time."""
+    """A store that holds two revisions of every key. Reads process three keys per chunk."""
 
     def __init__(self, directory: Path) -> None:
         self.loop = asyncio.get_running_loop()

@@ -30,7 +30,7 @@ from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
     THIRD_ID,
-    FakeResponse,
+    FakeHttpResponse,
     MembershipHarness,
     RecordedRequest,
     make_member,
@@ -39,8 +39,9 @@ from tests.unit.member.server.membership_harness import (
 )
 
 
-class VersionHarness(MembershipHarness):
-    """A leader whose peers serve ``/version`` from ``version_responses``, keyed by URL."""
+class ClusterVersionHarness(MembershipHarness):
+    """A leader with fake peers. ``version_responses`` maps each peer's URL to its ``/version``
+    response."""
 
     def __init__(self, *peers: MemberID) -> None:
         super().__init__([make_member(LOCAL_ID), *(make_member(peer) for peer in peers)])
@@ -64,12 +65,12 @@ class VersionHarness(MembershipHarness):
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         self.tasks.append(self.loop.create_task(coroutine))
 
-    def _handle_version_request(self, request: RecordedRequest) -> FakeResponse | Exception:
+    def _handle_version_request(self, request: RecordedRequest) -> FakeHttpResponse | Exception:
         assert (request.method, request.path) == ("GET", "/version")
         body = self.version_responses.get(request.url)
         if body is None:
             return ConnectionRefusedError()
-        return FakeResponse(200, body.encode())
+        return FakeHttpResponse(200, body.encode())
 
     def set_peer_version(self, member: MemberID, release: str) -> None:
         document = {"etcdserver": release, "etcdcluster": "3.5.0"}
@@ -95,7 +96,7 @@ class VersionHarness(MembershipHarness):
 
 @run_in_new_loop
 async def test_single_member_proposes_version_immediately() -> None:
-    harness = VersionHarness()
+    harness = ClusterVersionHarness()
     harness.version.update_if_needed()
     assert harness.tasks == []
     assert [e.local.request.ver for e in harness.proposer.take_batch()] == ["3.7.0"]  # type: ignore[attr-defined]
@@ -105,7 +106,7 @@ async def test_single_member_proposes_version_immediately() -> None:
 
 @run_in_new_loop
 async def test_cluster_version_is_lowest_member_version() -> None:
-    harness = VersionHarness(SECOND_ID, THIRD_ID)
+    harness = ClusterVersionHarness(SECOND_ID, THIRD_ID)
     harness.set_peer_version(SECOND_ID, "3.5.1")
     harness.set_peer_version(THIRD_ID, "3.7.1")
     assert await harness.run_version_check() == ["3.5.0"]
@@ -116,13 +117,14 @@ async def test_cluster_version_is_lowest_member_version() -> None:
     harness.complete_proposal()
     request_count = len(harness.http.requests)
     assert await harness.run_version_check() == []
-    assert len(harness.http.requests) == request_count  # no polling at the highest version
+    # Peers are no longer polled once the cluster has reached the highest version.
+    assert len(harness.http.requests) == request_count
 
 
 @pytest.mark.parametrize("document", ["", "[]", "{}", '{"etcdserver":"x"}', "null"])
 @run_in_new_loop
 async def test_malformed_version_response_blocks_upgrade(document: str) -> None:
-    harness = VersionHarness(SECOND_ID)
+    harness = ClusterVersionHarness(SECOND_ID)
     harness.cluster.set_version("3.5.0")
     harness.version_responses[make_peer_url(SECOND_ID)] = document
     assert await harness.run_version_check() == []
@@ -130,7 +132,7 @@ async def test_malformed_version_response_blocks_upgrade(document: str) -> None:
 
 @run_in_new_loop
 async def test_version_check_still_runs_after_cancellation() -> None:
-    harness = VersionHarness(SECOND_ID)
+    harness = ClusterVersionHarness(SECOND_ID)
     harness.set_peer_version(SECOND_ID, "3.7.1")
     harness.version.update_if_needed()
     await asyncio.sleep(0)
@@ -142,7 +144,7 @@ async def test_version_check_still_runs_after_cancellation() -> None:
 
 @run_in_new_loop
 async def test_downgrade_lowers_cluster_version() -> None:
-    harness = VersionHarness(SECOND_ID)
+    harness = ClusterVersionHarness(SECOND_ID)
     harness.set_peer_version(SECOND_ID, "3.7.1")
     harness.cluster.set_version("3.7.0")
     harness.cluster.set_downgrade(True, "3.6.0")
@@ -159,7 +161,7 @@ async def test_downgrade_lowers_cluster_version() -> None:
 
 @run_in_new_loop
 async def test_invalid_downgrade_target_is_ignored() -> None:
-    harness = VersionHarness(SECOND_ID)
+    harness = ClusterVersionHarness(SECOND_ID)
     harness.set_peer_version(SECOND_ID, "3.7.1")
     harness.cluster.set_version("3.7.0")
     harness.cluster.set_downgrade(True, "3.5.0")
@@ -188,7 +190,7 @@ async def test_invalid_downgrade_target_is_ignored() -> None:
 async def test_downgrade_target_is_validated(
     target: str, version: str, active_target: str, error: type[EtcdError] | None
 ) -> None:
-    harness = VersionHarness()
+    harness = ClusterVersionHarness()
     if version:
         harness.cluster.set_version(version)
     if active_target:
@@ -205,7 +207,7 @@ async def test_downgrade_target_is_validated(
 
 @run_in_new_loop
 async def test_downgrade_is_enabled_and_canceled() -> None:
-    harness = VersionHarness()
+    harness = ClusterVersionHarness()
     harness.cluster.set_version("3.7.0")
     task = asyncio.ensure_future(harness.downgrades.enable("3.6"))
     (proposal,) = await harness.wait_for_proposals()
@@ -226,7 +228,7 @@ async def test_downgrade_is_enabled_and_canceled() -> None:
 
 @run_in_new_loop
 async def test_downgrade_requests_time_out_without_leader() -> None:
-    harness = VersionHarness()
+    harness = ClusterVersionHarness()
     harness.cluster.set_version("3.7.0")
     harness.reads.close(errors.Timeout)
     for operation in (harness.downgrades.validate("3.6"), harness.downgrades.enable("3.6")):
@@ -236,7 +238,7 @@ async def test_downgrade_requests_time_out_without_leader() -> None:
 
 @run_in_new_loop
 async def test_leader_ends_downgrade_when_all_members_reach_target() -> None:
-    harness = VersionHarness(SECOND_ID)
+    harness = ClusterVersionHarness(SECOND_ID)
     harness.cluster.set_version("3.6.0")
     await harness.downgrades.finish_if_complete()  # no downgrade is in progress
     assert harness.http.requests == []
@@ -327,7 +329,8 @@ def make_request_entry(kind: str, message: Any) -> Entry:
 
 
 def test_downgrade_fails_if_wal_has_newer_entries() -> None:
-    """etcd's own tests inject the same kind of entry."""
+    """The newer entry is a `DowngradeVersionTestRequest`, which etcd's own tests also use for this
+    purpose."""
     version_entry = make_request_entry(
         "downgrade_version_test", pb.DowngradeVersionTestRequest(ver="3.7.0")
     )

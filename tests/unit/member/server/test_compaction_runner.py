@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, CommitError
 from kvorum.member.mvcc.store import Store
@@ -27,7 +27,7 @@ class CompactionHarness:
         self.failures: list[BaseException] = []
         self.failed = asyncio.Event()
         self.notified: list[str] = []
-        self.metrics = MemberMetrics().mvcc
+        self.metrics = MemberMetricGroups().mvcc
         self.tasks = TaskManager(self.loop)
         self.runner = CompactionRunner(
             self.store,

@@ -193,5 +193,6 @@ def test_changes_already_in_member_list_are_replayed_to_raft() -> None:
 
     add, remove = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
     assert (replay_change(add, VOTER_MEMBER.id), replay_change(remove, 9)) == (VOTER_MEMBER.id, 9)
-    # Rejected or reverted later.
+    # The member list does not reflect these changes, so they must have been rejected or later
+    # reverted. Raft receives them with node ID 0, which makes them no-ops.
     assert (replay_change(remove, VOTER_MEMBER.id), replay_change(add, 9)) == (0, 0)

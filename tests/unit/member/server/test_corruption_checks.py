@@ -1,4 +1,5 @@
-"""Tests for which members the initial, periodic and compaction hash checks report as corrupt."""
+"""Tests that the hash checks report the right members as corrupt. There are three checks: the
+initial check, the periodic check and the compaction hash check."""
 
 from __future__ import annotations
 
@@ -26,11 +27,12 @@ def make_kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHa
 
 
 @dataclass
-class FakeCluster:
+class FakeCorruptionCheckDependencies:
     """A fake leader, with canned peer responses for each revision."""
 
     local_hashes: list[tuple[KeyValueHash, int]] = field(default_factory=list)
-    """The leader's (hash, current revision) for successive calls. The last item repeats."""
+    """The leader's own (hash, current revision) pairs. Each call to `hash_kv` returns the next
+    pair, and the last pair is repeated indefinitely."""
     responses: dict[int, dict[MemberID, HashResponse]] = field(default_factory=dict)
     hashes: list[KeyValueHash] = field(default_factory=list)
     is_leader: bool = True
@@ -69,7 +71,7 @@ class FakeCluster:
         self.alarmed.append(member)
 
 
-def make_checker(cluster: FakeCluster, **intervals: float) -> CorruptionChecker:
+def make_checker(cluster: FakeCorruptionCheckDependencies, **intervals: float) -> CorruptionChecker:
     return CorruptionChecker(cluster, **({"interval": 0.0, "compact_interval": 0.0} | intervals))
 
 
@@ -79,7 +81,7 @@ def make_checker(cluster: FakeCluster, **intervals: float) -> CorruptionChecker:
 def run_initial_check(
     responses: dict[MemberID, HashResponse], local_hash: KeyValueHash | None = None
 ) -> None:
-    cluster = FakeCluster(
+    cluster = FakeCorruptionCheckDependencies(
         local_hashes=[(local_hash or make_kv_hash(1), 10)], responses={10: responses}
     )
     asyncio.run(make_checker(cluster).initial_check())
@@ -151,7 +153,7 @@ def test_periodic_check_flags_inconsistent_follower(
 ) -> None:
     """During the check, the leader moves from revision 10 (compacted at 5) to 12 (compacted at
     6)."""
-    cluster = FakeCluster(
+    cluster = FakeCorruptionCheckDependencies(
         local_hashes=[(make_kv_hash(1, 5), 10), (make_kv_hash(9, 6, 12), 12)],
         responses={10: responses},
     )
@@ -165,7 +167,7 @@ def test_periodic_check_flags_inconsistent_follower(
 def test_leader_is_flagged_if_hash_changes_at_same_revision(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    cluster = FakeCluster(
+    cluster = FakeCorruptionCheckDependencies(
         local_hashes=[(make_kv_hash(1), 10), (make_kv_hash(2), 10)],
         responses={10: {B: (1, -1, 10), C: (1, -1, 10)}},
     )
@@ -176,7 +178,7 @@ def test_leader_is_flagged_if_hash_changes_at_same_revision(
 
 @pytest.mark.parametrize("second", [make_kv_hash(2, -1, 11), make_kv_hash(2, 3, 10)])
 def test_leader_is_not_flagged_if_hash_changes_with_revision(second: KeyValueHash) -> None:
-    cluster = FakeCluster(
+    cluster = FakeCorruptionCheckDependencies(
         local_hashes=[(make_kv_hash(1), 10), (second, 11)], responses={10: {B: (1, -1, 10)}}
     )
     asyncio.run(make_checker(cluster).periodic_check())
@@ -207,7 +209,9 @@ def test_compact_hash_check_flags_members_outside_majority(
     responses: dict[MemberID, HashResponse], alarmed: list[MemberID]
 ) -> None:
     """The check needs a majority of all members, not just of those that respond."""
-    cluster = FakeCluster(responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)])
+    cluster = FakeCorruptionCheckDependencies(
+        responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)]
+    )
     checker = make_checker(cluster)
     asyncio.run(checker.compact_hash_check())
     if None in responses.values() and alarmed:
@@ -220,7 +224,7 @@ def test_compact_hash_check_flags_members_outside_majority(
 def test_newest_hash_available_on_all_members_is_compared() -> None:
     """The check falls back to older hashes until a comparison is conclusive."""
     matching: dict[MemberID, HashResponse] = {B: (1, 5, 99), C: (1, 5, 99)}
-    cluster = FakeCluster(
+    cluster = FakeCorruptionCheckDependencies(
         hashes=[make_kv_hash(1, 5, rev) for rev in (20, 30, 40, 50)],
         responses={
             50: matching | {B: None},
@@ -243,7 +247,9 @@ def test_newest_hash_available_on_all_members_is_compared() -> None:
 
 def test_compact_hash_check_logs_its_result(capfd: pytest.CaptureFixture[str]) -> None:
     def collect_log_messages(responses: dict[MemberID, HashResponse]) -> list[str]:
-        cluster = FakeCluster(responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)])
+        cluster = FakeCorruptionCheckDependencies(
+            responses={50: responses}, hashes=[make_kv_hash(1, 5, 50)]
+        )
         asyncio.run(make_checker(cluster).compact_hash_check())
         first, *between, last = read_log_messages(capfd)
         assert (first, last) == (
@@ -273,7 +279,9 @@ def test_compact_hash_check_logs_its_result(capfd: pytest.CaptureFixture[str]) -
 # Scheduling
 
 
-def run_check_loops(cluster: FakeCluster, *, ticks: int, **intervals: float) -> None:
+def run_check_loops(
+    cluster: FakeCorruptionCheckDependencies, *, ticks: int, **intervals: float
+) -> None:
     """Run the check loops for ``ticks`` intervals without really sleeping."""
 
     async def main() -> None:
@@ -310,6 +318,8 @@ def run_check_loops(cluster: FakeCluster, *, ticks: int, **intervals: float) -> 
 def test_checks_run_at_configured_intervals(
     intervals: dict[str, float], periodic: int, compact: int
 ) -> None:
-    cluster = FakeCluster(local_hashes=[(make_kv_hash(1), 10)], hashes=[make_kv_hash(1, 5, 50)])
+    cluster = FakeCorruptionCheckDependencies(
+        local_hashes=[(make_kv_hash(1), 10)], hashes=[make_kv_hash(1, 5, 50)]
+    )
     run_check_loops(cluster, ticks=3, **intervals)
     assert cluster.requested_revisions == [10] * periodic + [50] * compact

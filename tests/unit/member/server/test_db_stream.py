@@ -71,7 +71,8 @@ async def read_remaining(database: DatabaseStream) -> bytes:
 @async_test
 @pytest.mark.usefixtures("export_mode")
 async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -> None:
-    """Uncommitted writes are included. The index, term and metadata match the streamed file."""
+    """Earlier writes are included even if the backend had not committed them yet. The stream's
+    index, term and metadata match the contents of the streamed file."""
     async with open_populated_backend(tmp_path) as backend:
         backend.put("members", b"abc", b"{}")
         async with open_database_stream(backend) as database:
@@ -93,7 +94,8 @@ async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -
 async def test_image_stream_is_valid_lmdb_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A database large enough for a subprocess export is copied in larger chunks."""
+    """This covers both chunk sizes. Larger chunks are used if the database is big enough to be
+    exported by a subprocess."""
     monkeypatch.setattr(db_chunk_sources, "IMAGE_CHUNK_BYTES", 100_000)
     monkeypatch.setattr(db_chunk_sources, "MAX_SPARSE_RATIO", 1000)
     async with open_populated_backend(tmp_path) as backend:
@@ -210,7 +212,7 @@ async def test_view_lost_during_size_calculation_is_replaced(
 # Export in a subprocess
 
 
-class SubprocessRecorder:
+class ExportSubprocessRecorder:
     """Records the export subprocesses. If ``script`` is set, it runs in place of the exporter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, script: str = "") -> None:
@@ -233,7 +235,7 @@ async def test_killed_subprocess_causes_error_not_eof(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The read view of the killed subprocess is released too."""
-    recorder = SubprocessRecorder(monkeypatch)
+    recorder = ExportSubprocessRecorder(monkeypatch)
     async with open_populated_backend(tmp_path) as backend:
         async with open_database_stream(backend) as database:
             chunks = aiter(database.chunks)
@@ -249,7 +251,7 @@ async def test_killed_subprocess_causes_error_not_eof(
 async def test_export_falls_back_to_thread_if_subprocess_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
-    recorder = SubprocessRecorder(monkeypatch, script)
+    recorder = ExportSubprocessRecorder(monkeypatch, script)
     async with (
         open_populated_backend(tmp_path) as backend,
         open_database_stream(backend) as database,
@@ -262,7 +264,8 @@ async def test_export_falls_back_to_thread_if_subprocess_fails(
 async def test_cancellation_does_not_leak_subprocess(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The delays cover cancellation both before and after the subprocess starts."""
+    """The task is canceled after various delays, so that some cancellations happen before the
+    subprocess starts and some after."""
 
     async def keep_stream_open(backend: Backend) -> None:
         async with open_database_stream(backend):
@@ -270,7 +273,7 @@ async def test_cancellation_does_not_leak_subprocess(
 
     async with open_populated_backend(tmp_path) as backend:
         await backend.commit()
-        recorder = SubprocessRecorder(monkeypatch)
+        recorder = ExportSubprocessRecorder(monkeypatch)
         for delay in (0.0, 0.001, 0.02, 0.05, 0.1, 0.3, 0.5):
             task = asyncio.create_task(keep_stream_open(backend))
             await asyncio.sleep(delay)

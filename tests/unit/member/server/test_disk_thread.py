@@ -10,7 +10,7 @@ from kvorum.member.server.disk.disk_thread import DiskThread
 from tests.harness.async_runner import async_test
 
 
-class ResultCollector:
+class DiskJobResultCollector:
     """A callback that collects results in order and signals when all of them have arrived."""
 
     def __init__(self, expected_count: int) -> None:
@@ -34,7 +34,7 @@ class ResultCollector:
 @async_test
 async def test_jobs_run_in_order_on_one_thread_with_callbacks_on_loop() -> None:
     disk = DiskThread("test-disk", asyncio.get_running_loop())
-    results = ResultCollector(50)
+    results = DiskJobResultCollector(50)
     threads = set()
 
     def record_thread(number: int) -> int:
@@ -54,7 +54,7 @@ async def test_job_exception_becomes_result_and_next_job_runs(
     error: BaseException,
 ) -> None:
     disk = DiskThread("test-disk", asyncio.get_running_loop())
-    results = ResultCollector(2)
+    results = DiskJobResultCollector(2)
 
     def raise_error() -> None:
         raise error

@@ -22,7 +22,7 @@ from kvorum.member.raft.types import (
     SnapshotMetadata,
 )
 from kvorum.member.server.consensus import inbox as inbox_module
-from kvorum.member.server.consensus.inbox import Inbox
+from kvorum.member.server.consensus.inbox import RaftMessageInbox
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.member.server.errors import ApplyError
@@ -46,7 +46,7 @@ class InboxHarness:
         self.node = RawNode(Config(id=LOCAL_ID, storage=storage))
         self.storage = storage
         self.connected = True
-        self.inbox = Inbox(
+        self.inbox = RaftMessageInbox(
             self.node,
             self.proposer,
             wake=self._wake,
@@ -236,7 +236,8 @@ def test_forwarded_proposals_wait_limited_time_for_next_leader() -> None:
 
 
 def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
-    """The log would not drop them either, and clients wait longer than an election timeout."""
+    """The proposals would not expire if they were already in the log, so they must not expire in
+    the inbox either. Their clients may still be waiting long after an election timeout."""
     harness = InboxHarness(LOCAL_ID).become_leader()
     before = len(harness.get_log_entries())
     harness.inbox.receive(make_proposal(b"x"))

@@ -29,7 +29,8 @@ async def test_leader_with_recent_tick_skips_quorum_check() -> None:
 
 @run_in_new_loop
 async def test_pause_forces_quorum_check() -> None:
-    """The pause is detected even if the first event after it is a tick."""
+    """A pause of the process is detected even if a tick is the first thing that runs when the
+    process resumes."""
     harness = MembershipHarness()
     harness.leadership._last_tick -= 0.4
     harness.leadership.on_tick()

@@ -23,7 +23,7 @@ from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
     THIRD_ID,
-    FakeResponse,
+    FakeHttpResponse,
     MembershipHarness,
     RecordedRequest,
     make_member,
@@ -64,8 +64,8 @@ def make_follower() -> LeaseForwardHarness:
     return harness
 
 
-def make_keepalive_response(ttl: int, lease: int = LEASE_ID) -> FakeResponse:
-    return FakeResponse(200, pb.LeaseKeepAliveResponse(ID=lease, TTL=ttl).SerializeToString())
+def make_keepalive_response(ttl: int, lease: int = LEASE_ID) -> FakeHttpResponse:
+    return FakeHttpResponse(200, pb.LeaseKeepAliveResponse(ID=lease, TTL=ttl).SerializeToString())
 
 
 @run_in_new_loop
@@ -83,10 +83,10 @@ async def test_follower_forwards_renewal_to_leader() -> None:
 @pytest.mark.parametrize(
     "response",
     [
-        FakeResponse(400, b"not a primary lessor\n"),
-        FakeResponse(408, b"waiting"),
-        FakeResponse(500, b""),
-        FakeResponse(200, b"\xff"),
+        FakeHttpResponse(400, b"not a primary lessor\n"),
+        FakeHttpResponse(408, b"waiting"),
+        FakeHttpResponse(500, b""),
+        FakeHttpResponse(200, b"\xff"),
         make_keepalive_response(30, lease=8),
         ConnectionResetError(),
         TimeoutError(),
@@ -94,7 +94,7 @@ async def test_follower_forwards_renewal_to_leader() -> None:
 )
 @run_in_new_loop
 async def test_renewal_is_retried_after_inconclusive_response(
-    response: FakeResponse | Exception, monkeypatch: pytest.MonkeyPatch
+    response: FakeHttpResponse | Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_forward, "RETRY_INTERVAL_SECONDS", 0.0)
     harness = make_follower()
@@ -125,7 +125,7 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
 
     async def hang_on_old_leader(
         method: str, url: str, path: str, **fields: object
-    ) -> FakeResponse:
+    ) -> FakeHttpResponse:
         if url == make_peer_url(SECOND_ID):
             await never
         return make_keepalive_response(30)
@@ -158,7 +158,8 @@ async def test_forwarded_renewals_are_limited_and_fair_per_client(
     harness.http.handler = lambda request: make_keepalive_response(3)
     harness.set_leader(SECOND_ID)
     assert await asyncio.gather(*renewals) == [3] * 4
-    assert completion_order == [0, 3, 1, 2]  # a single request comes before a backlog
+    # The single request from client "b" overtakes the queued requests from client "a".
+    assert completion_order == [0, 3, 1, 2]
 
 
 @run_in_new_loop
@@ -264,7 +265,7 @@ async def test_follower_gets_time_to_live_from_leader() -> None:
     ttl_response.header.SetInParent()
     ttl_response.ID, ttl_response.TTL, ttl_response.grantedTTL = LEASE_ID, 12, 30
     ttl_response.keys.append(b"k")
-    harness.http.handler = lambda request: FakeResponse(200, response.SerializeToString())
+    harness.http.handler = lambda request: FakeHttpResponse(200, response.SerializeToString())
     result = await harness.leases.time_to_live(LEASE_ID, keys=True)
     assert not result.HasField("header")
     assert (result.TTL, result.grantedTTL, list(result.keys)) == (12, 30, [b"k"])

@@ -194,7 +194,9 @@ def test_clients_share_time_budget_fairly() -> None:
         "b1",
         "a3",
     ]
-    assert harness.wake_count == 2 + 7  # two batches, and seven iterations with reads left over
+    # One wake-up for each of the two batches, and one for each of the seven loop iterations that
+    # ended with reads still waiting.
+    assert harness.wake_count == 2 + 7
 
 
 def test_close_fails_reads_deferred_by_time_budget() -> None:

@@ -20,7 +20,7 @@ from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
     THIRD_ID,
-    FakeResponse,
+    FakeHttpResponse,
     MembershipHarness,
     RecordedRequest,
     make_member,
@@ -63,7 +63,8 @@ async def test_rejection_at_apply_time_is_raised() -> None:
 async def get_rejection(
     harness: MembershipHarness, operation: Awaitable[Any]
 ) -> type[EtcdError] | None:
-    """Return the error class that rejects a change, or None if the change is proposed."""
+    """Run a membership operation. Return the class of the error that it fails with, or None if it
+    proposes a change."""
     task = asyncio.ensure_future(operation)
     proposed = asyncio.ensure_future(harness.wait_for_conf_change())
     await asyncio.wait([task, proposed], return_when=asyncio.FIRST_COMPLETED)
@@ -178,7 +179,7 @@ def make_follower(*, timeout: float = 5.0) -> MembershipHarness:
 async def test_follower_forwards_promotion_to_leader() -> None:
     harness = make_follower()
     members = [make_member(SECOND_ID), make_member(THIRD_ID)]
-    harness.http.handler = lambda request: FakeResponse(200, members_to_json(members))
+    harness.http.handler = lambda request: FakeHttpResponse(200, members_to_json(members))
     assert await harness.members.promote(THIRD_ID, token="secret") == members
     expected = RecordedRequest(
         "POST",
@@ -194,17 +195,17 @@ async def test_follower_forwards_promotion_to_leader() -> None:
 @pytest.mark.parametrize(
     ("response", "error"),
     [
-        (FakeResponse(404, b"membership: ID not found\n"), errors.MemberNotFound),
-        (FakeResponse(412, errors.LearnerNotReady.message.encode()), errors.LearnerNotReady),
+        (FakeHttpResponse(404, b"membership: ID not found\n"), errors.MemberNotFound),
+        (FakeHttpResponse(412, errors.LearnerNotReady.message.encode()), errors.LearnerNotReady),
         (
-            FakeResponse(412, b"membership: can only promote a learner member"),
+            FakeHttpResponse(412, b"membership: can only promote a learner member"),
             errors.MemberNotLearner,
         ),
     ],
 )
 @run_in_new_loop
 async def test_promotion_rejected_by_leader_is_not_retried(
-    response: FakeResponse, error: type[EtcdError]
+    response: FakeHttpResponse, error: type[EtcdError]
 ) -> None:
     harness = make_follower()
     harness.http.handler = lambda request: response
@@ -216,19 +217,19 @@ async def test_promotion_rejected_by_leader_is_not_retried(
 @pytest.mark.parametrize(
     "response",
     [
-        FakeResponse(500, b"{}"),
-        FakeResponse(412, b"other"),
-        FakeResponse(200, b"x"),
-        FakeResponse(200, b"{}"),
+        FakeHttpResponse(500, b"{}"),
+        FakeHttpResponse(412, b"other"),
+        FakeHttpResponse(200, b"x"),
+        FakeHttpResponse(200, b"{}"),
         OSError(),
     ],
 )
 @run_in_new_loop
 async def test_promotion_is_retried_after_inconclusive_response(
-    response: FakeResponse | OSError,
+    response: FakeHttpResponse | OSError,
 ) -> None:
     harness = make_follower()
-    responses: list[FakeResponse | Exception] = [response, FakeResponse(200, b"[]")]
+    responses: list[FakeHttpResponse | Exception] = [response, FakeHttpResponse(200, b"[]")]
     harness.http.handler = lambda request: responses.pop(0)
     assert await harness.members.promote(THIRD_ID) == []
 

@@ -74,8 +74,9 @@ def test_isolated_forged_messages_change_nothing() -> None:
 
 
 def test_repeated_heartbeats_reveal_log_loss() -> None:
-    """Each heartbeat shows that the member once had more entries. The appends in between do not
-    show this, and must not prevent the detection."""
+    """Each heartbeat has a commit index beyond the end of the member's log, which shows that the
+    member has lost entries. The appends between the heartbeats carry no such evidence, but must not
+    keep the loss from being detected."""
     harness = make_follower()
     with pytest.raises(LogLossError, match="acknowledgement of entry 9"):
         deliver_repeatedly(harness, make_heartbeat(commit=9), make_append(b"x", index=30))
@@ -152,7 +153,7 @@ OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
 
 
 def encode_nested_txn(put: bytes, depth: int = 45) -> bytes:
-    """Encode a request with a put in a transaction nested to the given depth."""
+    """Encode a transaction request in which the put is nested ``depth`` levels deep."""
     txn = encode_delimited(2, encode_delimited(2, put))
     for _ in range(depth):
         txn = encode_delimited(2, encode_delimited(4, txn))

@@ -10,7 +10,7 @@ from kvorum.member.raft.types import Entry, Message, MsgType
 from kvorum.member.server.consensus.outbox import (
     COMMIT_UPDATE_DELAY_SECONDS,
     NO_DELAY_WINDOW_SECONDS,
-    Outbox,
+    RaftMessageOutbox,
     drop_redundant_messages,
 )
 
@@ -151,7 +151,7 @@ class OutboxHarness:
     def __init__(self) -> None:
         self.sent: list[Message] = []
         self.loop = FakeTimerLoop()
-        self.outbox = Outbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
+        self.outbox = RaftMessageOutbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
 
     def send(self, *messages: Message) -> list[Message]:
         """Pass messages to the outbox and return those that it sends immediately."""
@@ -190,7 +190,7 @@ def test_commit_update_is_deferred_only_briefly(harness: OutboxHarness) -> None:
     harness.send(make_commit_update(PEER_A, 5))
     assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == []
     harness.send(last := make_commit_update(PEER_A, 6), other := make_commit_update(PEER_B, 6))
-    # Keeps the original deadline.
+    # The newer update for peer A inherits the deadline of the update that it replaced.
     assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [last]
     assert harness.advance_time(COMMIT_UPDATE_DELAY_SECONDS / 2) == [other]
 
@@ -211,7 +211,8 @@ def test_peer_with_waiting_client_gets_commit_update_immediately(harness: Outbox
 
 
 def test_probes_heartbeats_and_acks_are_not_deferred(harness: OutboxHarness) -> None:
-    """An empty append can also be a probe for the log position of a lagging member."""
+    """An empty append is not always a commit update. The leader also sends one as a probe, to find
+    out where a lagging member's log ends."""
     probe = make_append(PEER_A, 3, commit=Index(9))
     assert harness.send(probe, make_heartbeat(PEER_A), make_append_response(PEER_B, 4)) == [
         probe,
@@ -230,7 +231,8 @@ def test_resent_entries_do_not_overtake_deferred_commit_update(harness: OutboxHa
 
 
 def test_ack_is_repeated_only_after_heartbeat(harness: OutboxHarness) -> None:
-    """The first acknowledgment may have been lost. The leader then probes after each heartbeat."""
+    """If the first acknowledgment is lost, the leader sends a probe after each heartbeat. The
+    response to that probe must not be dropped as a duplicate."""
     assert harness.send(make_append_response(PEER_A, 5)) == [make_append_response(PEER_A, 5)]
     assert harness.send(make_append_response(PEER_A, 5)) == []
     harness.send(Message(MsgType.HEARTBEAT_RESP, PEER_A, term=Term(3)))

@@ -35,7 +35,7 @@ def make_cluster(*members: ClusterMember) -> RaftCluster:
     return cluster
 
 
-class FakeStore:
+class FakeHashKVStore:
     def __init__(self, result: KeyValueHash | Exception) -> None:
         self.requested_revisions: list[int] = []
         self.result = result
@@ -67,7 +67,7 @@ def call_handler(handler: HashKVHandler, request: HttpRequest) -> tuple[int, Any
 
 
 def test_response_matches_etcd_byte_for_byte() -> None:
-    store = FakeStore(SAMPLE_HASH)
+    store = FakeHashKVStore(SAMPLE_HASH)
     response = asyncio.run(
         HashKVHandler(make_cluster(), store).handle(make_request(b'{"revision":9000}'))
     )
@@ -98,7 +98,7 @@ def test_response_matches_etcd_byte_for_byte() -> None:
     ],
 )
 def test_malformed_request_is_rejected(body: bytes) -> None:
-    store = FakeStore(SAMPLE_HASH)
+    store = FakeHashKVStore(SAMPLE_HASH)
     handler = HashKVHandler(make_cluster(), store)
     assert call_handler(handler, make_request(body)) == (400, b"error unmarshalling request\n")
     assert store.requested_revisions == []
@@ -106,7 +106,7 @@ def test_malformed_request_is_rejected(body: bytes) -> None:
 
 @async_test
 async def test_concurrent_hash_requests_are_limited() -> None:
-    store = FakeStore(SAMPLE_HASH)
+    store = FakeHashKVStore(SAMPLE_HASH)
     store.gate = asyncio.Event()
     handler = HashKVHandler(make_cluster(), store)
     waiting = [
@@ -123,12 +123,12 @@ async def test_concurrent_hash_requests_are_limited() -> None:
 # Client
 
 
-class FakeResponse(NamedTuple):
+class FakeHttpResponse(NamedTuple):
     status: int
     body: bytes
 
 
-ResponsesByUrl = dict[str, "FakeResponse | Exception"]
+ResponsesByUrl = dict[str, "FakeHttpResponse | Exception"]
 
 
 class FakeHttpClient:
@@ -146,7 +146,7 @@ class FakeHttpClient:
         body: bytes = b"",
         timeout: float,  # noqa: ASYNC109
         max_body: int = 1 << 20,
-    ) -> FakeResponse:
+    ) -> FakeHttpResponse:
         assert max_body >= 1000
         self.requests.append((method, url, path, body, dict(headers), timeout))
         response = self._responses[url]
@@ -163,8 +163,8 @@ def fetch_peer_hashes(
     return asyncio.run(peers.fetch_all(revision)), http
 
 
-def make_hash_response(**fields: int) -> FakeResponse:
-    return FakeResponse(200, json.dumps({"header": {"revision": 9006}, **fields}).encode())
+def make_hash_response(**fields: int) -> FakeHttpResponse:
+    return FakeHttpResponse(200, json.dumps({"header": {"revision": 9006}, **fields}).encode())
 
 
 @pytest.mark.parametrize(("revision", "body"), [(0, b"{}"), (123, b'{"revision":123}')])
@@ -202,24 +202,27 @@ def test_all_peers_are_queried() -> None:
 @pytest.mark.parametrize(
     ("response", "error_type"),
     [
-        (FakeResponse(400, b"mvcc: required revision has been compacted\n"), errors.Compacted),
-        (FakeResponse(400, b"mvcc: required revision is a future revision\n"), errors.FutureRev),
-        (FakeResponse(412, b"cluster ID mismatch\n"), ClusterIDMismatchError),
-        (FakeResponse(412, b"something else\n"), ValueError),
-        (FakeResponse(500, b"mvcc: required revision has been compacted\n"), ValueError),
-        (FakeResponse(404, b"404 page not found\n"), ValueError),
-        (FakeResponse(200, b"no json"), ValueError),
-        (FakeResponse(200, b"[]"), ValueError),
-        (FakeResponse(200, b"{}"), ValueError),
-        (FakeResponse(200, b"[" * 60_000), ValueError),
-        (FakeResponse(200, b'{"header":{},"hash":"1"}'), ValueError),
-        (FakeResponse(200, b'{"header":{"revision":1.5}}'), ValueError),
+        (FakeHttpResponse(400, b"mvcc: required revision has been compacted\n"), errors.Compacted),
+        (
+            FakeHttpResponse(400, b"mvcc: required revision is a future revision\n"),
+            errors.FutureRev,
+        ),
+        (FakeHttpResponse(412, b"cluster ID mismatch\n"), ClusterIDMismatchError),
+        (FakeHttpResponse(412, b"something else\n"), ValueError),
+        (FakeHttpResponse(500, b"mvcc: required revision has been compacted\n"), ValueError),
+        (FakeHttpResponse(404, b"404 page not found\n"), ValueError),
+        (FakeHttpResponse(200, b"no json"), ValueError),
+        (FakeHttpResponse(200, b"[]"), ValueError),
+        (FakeHttpResponse(200, b"{}"), ValueError),
+        (FakeHttpResponse(200, b"[" * 60_000), ValueError),
+        (FakeHttpResponse(200, b'{"header":{},"hash":"1"}'), ValueError),
+        (FakeHttpResponse(200, b'{"header":{"revision":1.5}}'), ValueError),
         (OSError("refused"), OSError),
         (TimeoutError(), TimeoutError),
     ],
 )
 def test_failed_or_malformed_response_is_reported_as_error(
-    response: FakeResponse | Exception,
+    response: FakeHttpResponse | Exception,
     error_type: type[Exception],
     capfd: pytest.CaptureFixture[str],
 ) -> None:
@@ -239,16 +242,18 @@ def test_client_and_handler_are_compatible() -> None:
             super().__init__({})
             self._handler = handler
 
-        async def request(self, method: str, url: str, path: str, **kwargs: Any) -> FakeResponse:
+        async def request(
+            self, method: str, url: str, path: str, **kwargs: Any
+        ) -> FakeHttpResponse:
             headers = {name.lower(): value for name, value in kwargs["headers"].items()}
             request = HttpRequest(method, path, "", list(headers.items()), kwargs["body"], "1.1")
             response: HttpResponse = await self._handler.handle(request)
             assert isinstance(response.body, bytes)
-            return FakeResponse(response.status, response.body)
+            return FakeHttpResponse(response.status, response.body)
 
     async def round_trip_hash(result: KeyValueHash | Exception) -> PeerHashResult:
         cluster = make_cluster(ClusterMember(PEER_B, ("http://b",)))
-        http = LoopbackHttpClient(HashKVHandler(cluster, FakeStore(result)))
+        http = LoopbackHttpClient(HashKVHandler(cluster, FakeHashKVStore(result)))
         (peer_hash,) = await PeerHashClient(cluster, http, 7.0).fetch_all(9000)
         return peer_hash
 

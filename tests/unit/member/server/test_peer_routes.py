@@ -13,7 +13,7 @@ from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.membership import conf_changes
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
-from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerRoutes
+from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerHttpHandlers
 from kvorum.member.server.consensus import apply_wait
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb
@@ -21,7 +21,7 @@ from tests.harness.lessor_helpers import apply_lease_grant
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,
-    FakeResponse,
+    FakeHttpResponse,
     MembershipHarness,
     make_member,
     run_in_new_loop,
@@ -43,7 +43,7 @@ class PeerRoutesHarness(MembershipHarness):
             fast_keep_alive=True,
             clock=lambda: 0.0,
         )
-        self.routes = PeerRoutes(
+        self.routes = PeerHttpHandlers(
             cluster=self.cluster,
             store=None,  # type: ignore[arg-type]
             members=self.members,
@@ -169,7 +169,7 @@ async def test_promotion_is_forwarded_with_auth_token() -> None:
     harness = PeerRoutesHarness()
     harness.cluster.promote(SECOND_ID)
     harness.set_leader(SECOND_ID)
-    harness.http.handler = lambda request: FakeResponse(200, b"[]")
+    harness.http.handler = lambda request: FakeHttpResponse(200, b"[]")
     response = await harness.send_request("POST", "/members/promote/5", authorization="secret")
     assert get_status_and_body(response) == (200, b"[]\n")
     assert [request.headers for request in harness.http.requests] == [{"Authorization": "secret"}]
@@ -270,9 +270,11 @@ async def test_lease_forwarder_and_handlers_are_compatible() -> None:
     follower.cluster.promote(SECOND_ID)
     follower.set_leader(SECOND_ID)
 
-    async def forward_to_leader(method: str, url: str, path: str, **fields: Any) -> FakeResponse:
+    async def forward_to_leader(
+        method: str, url: str, path: str, **fields: Any
+    ) -> FakeHttpResponse:
         response = await leader.send_request(method, path, fields["body"])
-        return FakeResponse(response.status, response.body)  # type: ignore[arg-type]
+        return FakeHttpResponse(response.status, response.body)  # type: ignore[arg-type]
 
     follower.http.request = forward_to_leader  # type: ignore[assignment,method-assign]
     assert await follower.leases.renew(LeaseID(LEASE_ID)) == 30

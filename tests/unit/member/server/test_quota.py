@@ -14,7 +14,7 @@ from kvorum.pb import etcdserverpb as pb
 MIB = 1024 * 1024
 
 
-class FakeBackend:
+class FakeSizedBackend:
     def __init__(self, size: int = 0) -> None:
         self.file_size = size
         self.uncommitted_bytes = 0
@@ -28,20 +28,20 @@ def make_put_op(size: int) -> pb.RequestOp:
 
 
 def test_zero_quota_means_default_and_negative_means_unlimited() -> None:
-    assert BackendQuota(FakeBackend(), 0).limit == DEFAULT_QUOTA_BYTES == 2 << 30
-    unlimited = BackendQuota(FakeBackend(1 << 60), -1)
+    assert BackendQuota(FakeSizedBackend(), 0).limit == DEFAULT_QUOTA_BYTES == 2 << 30
+    unlimited = BackendQuota(FakeSizedBackend(1 << 60), -1)
     assert unlimited.has_headroom
     assert unlimited.allows(1 << 60)
 
 
 def test_zero_cost_request_is_always_allowed() -> None:
-    quota = BackendQuota(FakeBackend(5000), 1000)
+    quota = BackendQuota(FakeSizedBackend(5000), 1000)
     assert quota.allows(0)
     assert not quota.allows(1)
 
 
 def test_backend_size_is_cached_until_refresh() -> None:
-    backend = FakeBackend(0)
+    backend = FakeSizedBackend(0)
     quota = BackendQuota(backend, 100 * MIB)
     assert quota.has_headroom
     backend.file_size = 99 * MIB
@@ -56,7 +56,7 @@ def test_backend_size_is_cached_until_refresh() -> None:
 
 
 def test_uncommitted_bytes_count_toward_quota() -> None:
-    backend = FakeBackend(100)
+    backend = FakeSizedBackend(100)
     quota = BackendQuota(backend, 1000)
     backend.uncommitted_bytes = 500
     assert quota.allows(399)

@@ -248,7 +248,8 @@ def test_leader_snapshot_supersedes_local_snapshot_in_progress(tmp_path: Path) -
 
 
 def test_purge_keeps_databases_awaiting_installation(tmp_path: Path) -> None:
-    """On a slow disk, several databases can arrive before the first snapshot reaches the WAL."""
+    """On a slow disk, several databases can arrive from the leader before the snapshot record for
+    the first one is written to the WAL."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(5)
@@ -334,7 +335,7 @@ def test_purge_removes_only_obsolete_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize("step", ["save", "record", "another write"])
 @pytest.mark.interpreted_only
 def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
-    """Nothing is released until both the snapshot file and its WAL record are durable."""
+    """Older log data must be kept until both the snapshot file and its WAL record are durable."""
 
     def raise_disk_error(*_: object) -> None:
         raise SnapError(tmp_path, "disk full") if step == "save" else WALError(tmp_path, "io")

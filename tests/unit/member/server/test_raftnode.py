@@ -1,4 +1,4 @@
-"""Tests for `RaftNode`, with a fake disk whose writes the test completes.
+"""Tests for `RaftNode`. The disk is faked, so that each test decides when a write completes.
 
 These tests check ordering: entries are persisted before they are applied, and applied before the
 caller gets a response. Proposals that arrive during a write go into the next write.
@@ -70,8 +70,9 @@ def complete_next_write(harness: RaftNodeHarness) -> tuple[HardState | None, lis
 def test_vote_is_persisted_before_response_is_sent() -> None:
     """The vote is persisted even if the term is unchanged.
 
-    Here member 6 starts the term, but its log is too short to win the vote. Without a second write,
-    this member could vote twice in that term after a crash.
+    Here member 6 starts a new term, but is denied the vote because its log is too short. A vote
+    granted later in that term needs a write of its own. Without that write, this member could vote
+    again in the same term after a crash.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6), MemberID(7)))
@@ -225,7 +226,8 @@ def test_snapshot_below_applied_index_is_not_installed() -> None:
 
 
 def test_snapshot_discards_unapplied_entries() -> None:
-    """Otherwise a pending membership change would be applied on top of the snapshot's members."""
+    """Otherwise an older, unapplied membership change would be applied to the member list from the
+    snapshot."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.apply_paused = True
@@ -416,9 +418,10 @@ def test_read_after_startup_waits_for_first_entry_of_term() -> None:
 
 
 def test_pre_vote_is_repeated_on_next_tick() -> None:
-    """Peers may have counted one tick fewer since they last heard from the leader.
+    """A peer whose ticks lag slightly behind would ignore the first pre-vote request, because its
+    own election timeout has not elapsed yet.
 
-    The pre-vote is repeated only once per election timeout.
+    The request is repeated only once per election timeout.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1, pre_vote=True)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
@@ -438,7 +441,8 @@ def test_pre_vote_is_repeated_on_next_tick() -> None:
 def test_proposal_dropped_by_raft_is_retried(
     harness: RaftNodeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Raft may accept the proposal later, such as after a leader transfer. If not, it times out."""
+    """Raft may accept the proposal later, for example after a leader transfer. If Raft never
+    accepts it, the proposal times out."""
 
     def drop_proposal(self: RawNode, entries: Sequence[Entry]) -> None:
         raise ProposalDroppedError
@@ -490,7 +494,8 @@ def test_failed_write_acknowledges_nothing(harness: RaftNodeHarness) -> None:
 
 
 def test_failed_wal_accepts_no_more_entries(harness: RaftNodeHarness) -> None:
-    """The event loop uses the failed WAL before the disk thread has reported the failure."""
+    """The WAL has failed, and the event loop tries to append to it before the disk thread has
+    reported the failure."""
     harness.log.encode_error = WAL_WRITE_ERROR
     caller = harness.propose_put("a")
     harness.loop.run_until_idle()

@@ -50,7 +50,8 @@ def state(tmp_path: Path) -> Iterator[StoreFixture]:
 
 @pytest.fixture(params=["store", "transaction"])
 def modeled_store(state: StoreFixture, request: pytest.FixtureRequest) -> Iterator[StoreWithModel]:
-    """A store compacted at revision 40, read either directly or in an open write transaction."""
+    """A store that was compacted at revision 40. Depending on the parameter, tests read from it
+    either inside or outside a write transaction."""
     rng = random.Random(5)
     model, store = KVModel(), state.store
     for lease in filter(None, LEASE_IDS):
@@ -144,7 +145,8 @@ def test_only_needed_records_are_read(
     fields: dict[str, Any],
     expected_reads: int,
 ) -> None:
-    """The index alone identifies the last key and the most recently modified key."""
+    """The last key and the most recently modified key can both be found from the index, without
+    reading every record."""
     for number in range(100):
         state.store.put(b"%03d" % number, b"", LeaseID(0))
     loads: list[int] = []
@@ -163,7 +165,8 @@ def test_only_needed_records_are_read(
 def test_reading_first_page_does_not_count_keys(
     state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A range stream reads many pages at one revision, and each count would scan the index."""
+    """A range stream reads many pages at the same revision. Counting the keys for each page would
+    scan the index every time."""
     for number in range(9):
         state.store.put(b"%d" % number, b"", LeaseID(0))
     monkeypatch.setattr(state.store.index, "count_at", None)
@@ -191,7 +194,8 @@ def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
 
 
 def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None:
-    """Values descend as keys ascend, so that the effect of each step is visible."""
+    """The values sort in the opposite order to the keys, so that the effect of each step is
+    visible."""
     store = state.store
     for number in range(9):
         store.put(b"order%d" % number, b"%d" % (9 - number), LeaseID(0))
@@ -203,7 +207,8 @@ def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None
         response = pb.RangeResponse.FromString(execute_range(store, request)[0])
         return [kv.key for kv in response.kvs], response.more, response.count
 
-    # Without an order, the limit comes first: three pairs are read, and those are sorted.
+    # If no sort order is given, the limit is applied first. Only three key-value pairs (the limit
+    # plus one) are read and then sorted.
     assert run_query() == ([b"order2", b"order1"], True, 9)
     request.sort_order = pb.RangeRequest.ASCEND
     assert run_query() == ([b"order8", b"order7"], True, 9)

@@ -27,7 +27,8 @@ from kvorum.pb.wire_encoding import encode_delimited
 
 
 def test_put_encoding_matches_etcd() -> None:
-    """The expected bytes are ``put a=b`` from a real etcd log, up to the request ID."""
+    """The expected bytes come from the entry for ``put a=b`` in a real etcd log. Only the part
+    before the request ID is compared."""
     ids = RequestIdGenerator(MemberID(0xDD596C51BAE75259), 1_700_000_000_000)
     put = pb.PutRequest(key=b"a", value=b"b").SerializeToString()
     data = encode_request("put", put, ids.next_with_varint()[1])
@@ -64,7 +65,8 @@ def test_user_and_auth_revision_go_into_the_header() -> None:
 
 @pytest.mark.parametrize("kind", sorted(REQUEST_TAGS))
 def test_every_request_kind_round_trips(kind: str) -> None:
-    """An empty request is a zero-length field, which must not be confused with a missing field."""
+    """An empty request is encoded as a zero-length field, which must not be confused with a missing
+    field."""
     decoded = decode_request(encode_request(kind, b"", encode_varint(77)))
     assert decoded[:2] == (77, kind)
 
@@ -109,7 +111,8 @@ def to_protobuf(request: Any) -> Any:
 
 
 def test_non_canonical_bytes_are_not_parsed_as_simple_put() -> None:
-    """Combine right and wrong tags with lengths that are short, padded, or off by one."""
+    """Try combinations of correct and incorrect field tags with length prefixes that are short,
+    padded, or off by one."""
     lengths = [b"\0", b"\1", b"\2", b"\x80\0", b"\x81\0", b"\x80\1", b"\x81\1", b"\x80\x81\0"]
     contents = [b"", b"\1", b"\x12\1", b"v" * 128, b"v" * 129]
     fields = [b"".join(parts) for parts in product([b"\n", b"\x12", b"\x1a"], lengths, contents)]

@@ -1,5 +1,5 @@
-"""Tests that slow requests are logged in etcd's format, and only formatted up to the length
-limit."""
+"""Tests that slow requests are logged in etcd's format, and that data beyond the length limit is
+never formatted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Tests for edge cases in installing the leader's database that cluster tests cannot reach."""
+"""Tests for installing a database received from the leader. They cover edge cases that cluster
+tests cannot trigger."""
 
 from __future__ import annotations
 
@@ -44,13 +45,14 @@ def test_failed_directory_sync_is_retried_when_database_is_resent(
 def test_concurrently_received_database_does_not_replace_existing_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first file may already be open. If it were replaced, writes to it would be lost on the
-    next restart."""
+    """The database that arrived first may already be in use. If its file were replaced, any writes
+    to that database would be lost on the next restart."""
     monkeypatch.setattr(install, "_check_received_database", lambda *_: None)
     target = tmp_path / "7.snap.db"
 
     class ContendedLock:
-        """A lock that is acquired only after its previous holder has put its own file in place."""
+        """A fake lock that simulates losing a race. By the time it is acquired, another thread has
+        already created the target file."""
 
         def __enter__(self) -> None:
             target.write_bytes(b"first")

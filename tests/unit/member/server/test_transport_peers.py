@@ -79,7 +79,8 @@ def test_restore_syncs_transport_with_member_list() -> None:
 
 @pytest.mark.parametrize("urls", [(), ("nonsense",)])
 def test_invalid_peer_urls_are_ignored(urls: tuple[str, ...]) -> None:
-    """The URLs are already committed to the log, so the member must keep running despite them."""
+    """The invalid URLs have already been committed to the log, so it is too late to reject them.
+    The member must keep running."""
     harness = PeerUpdaterHarness(make_member(LOCAL_ID), ClusterMember(SECOND_ID, urls))
     harness.updater.add_peers(harness.cluster.remote_members())
     harness.updater.on_member_change(MemberChangeResult("add", SECOND_ID, urls))

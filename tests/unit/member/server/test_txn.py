@@ -1,4 +1,4 @@
-"""Tests for transactions: compares, validation before the first write, and responses."""
+"""Tests for transactions: comparisons, validation before the first write, and responses."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ LEASE_ID = LeaseID(9)
 
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[StoreFixture]:
-    """A store where ``v`` was put at revisions 2 and 3 (with a lease), and an empty ``w`` at 4."""
+    """A store with two keys. Key ``v`` was written at revision 2, and again with a lease at
+    revision 3. Key ``w`` was written with an empty value at revision 4."""
     with open_store_fixture(tmp_path) as state:
         state.lessor.grant(LEASE_ID, 100)
         state.store.put(b"v", b"one", LeaseID(0))
@@ -113,7 +114,7 @@ def test_any_linearizable_range_makes_txn_linearizable() -> None:
     assert not is_serializable(flatten_txn(make_txn(serializable, range_op(b"a"))))
 
 
-# Compares
+# Comparisons
 
 COMPARE_TARGETS = ["VERSION", "CREATE", "MOD", "VALUE", "LEASE"]
 FIELD_BY_TARGET = {"CREATE": "create_revision", "MOD": "mod_revision"}
@@ -136,7 +137,8 @@ def evaluate_compare(store: Store, compare: pb.Compare) -> bool:
 
 @pytest.mark.parametrize("end", [b"", b"z", b"\0"])
 def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes) -> None:
-    """A missing key has 0 in its numeric fields, but no value, so every value compare fails."""
+    """The numeric fields of a missing key compare as 0. Such a key has no value at all, so every
+    comparison of its value fails."""
     for target in ("VERSION", "CREATE", "MOD", "LEASE"):
         assert evaluate_compare(store, make_compare(target, "EQUAL", 0, b"x", end))
         assert evaluate_compare(store, make_compare(target, "LESS", 1, b"x", end))
@@ -144,7 +146,7 @@ def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes)
     for result in ("EQUAL", "NOT_EQUAL", "GREATER", "LESS"):
         for value in (b"", b"x"):
             assert not evaluate_compare(store, make_compare("VALUE", result, value, b"x", end))
-    # Empty is not missing.
+    # A key with an empty value is not treated as missing.
     assert evaluate_compare(store, make_compare("VALUE", "EQUAL", b"", b"w"))
 
 
@@ -334,7 +336,8 @@ def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.Txn
 
 
 def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
-    """Like etcd, Kvorum loads keys whose lease is unknown. A put may then keep that lease."""
+    """Like etcd, Kvorum loads a key at startup even if its lease no longer exists. A put with
+    ``ignore_lease`` then refers to that missing lease."""
     with open_store_fixture(tmp_path) as state:
         state.lessor.grant(LEASE_ID, 100)
         state.store.put(b"k", b"v", LEASE_ID)
@@ -374,7 +377,8 @@ def overwrite_and_finish_response(store: Store, result: bytes | DeferredResponse
 
 
 def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> None:
-    """Each range sees the writes before it, and none after it."""
+    """Each range operation sees the writes that precede it in the transaction, but no later
+    writes."""
     store = state.store
     for number in range(2 * KEYS_PER_STEP):
         store.put(b"k%04d" % number, b"old", LeaseID(0))
@@ -407,7 +411,7 @@ def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> Non
 
 
 def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreFixture) -> None:
-    """Each operation alone is small enough to be read at once."""
+    """No single operation reads enough data to be deferred, but together they exceed the limit."""
     store = state.store
     value = bytes(MAX_READ_BYTES // 4)
     for number in range(10):

@@ -59,7 +59,8 @@ def test_batches_queued_during_sync_are_merged(harness: WALWriterHarness) -> Non
     assert (harness.kernel.sync_count, len(harness.results)) == (2, 1)
     harness.kernel.complete_sync()
     assert harness.kernel.sync_count == 2
-    # A merged write reports its durations only once, with its last batch.
+    # When several batches are merged into one write, only the last batch reports how long the write
+    # took.
     assert [type(result) for result in harness.results] == [
         WriteSyncDurations,
         type(None),
@@ -116,7 +117,8 @@ def test_next_sync_starts_before_callback_runs(harness: WALWriterHarness) -> Non
 
 
 def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) -> None:
-    """A job may write a snapshot record, and concurrent syncs of one file could hide an error."""
+    """Jobs must not overlap with writes, because a job can add a snapshot record to the WAL. If two
+    syncs of the same file ran concurrently, one of them could miss an I/O error."""
     harness.write_entry()
     harness.write_entry()
     batch = harness.encode_batch()
@@ -161,7 +163,8 @@ def test_large_batch_uses_thread(harness: WALWriterHarness) -> None:
 def test_write_after_slow_write_uses_thread(
     harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Writes block when the page cache is full of dirty pages."""
+    """A write can block when the page cache is full of dirty pages. After one slow write, the next
+    is therefore moved off the event loop."""
     slow = True
     pwrite = os.pwrite
 

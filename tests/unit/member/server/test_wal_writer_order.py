@@ -1,6 +1,7 @@
 """Tests that the WAL writer runs each callback once and in order, whichever I/O path it uses.
 
-These tests also run against the compiled modules, where inferred types affect runtime behavior.
+These tests also run against the compiled modules, because the types that the compiler infers can
+change how the code behaves.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ TRANSIENT_AIO_ERROR = BlockingIOError(errno.EAGAIN, "no room")
 PERMANENT_AIO_ERROR = OSError(errno.EINVAL, "not this file")
 
 
-class RandomWriteScenario:
+class RandomWalWriteScenario:
     """A random sequence of writes, other jobs and completions. Some callbacks submit more work."""
 
     def __init__(self, directory: Path, seed: int) -> None:
@@ -67,7 +68,7 @@ class RandomWriteScenario:
 
 @parametrize_seeds(12)
 def test_callbacks_run_once_and_in_order(tmp_path: Path, seed: int) -> None:
-    scenario = RandomWriteScenario(tmp_path, seed)
+    scenario = RandomWalWriteScenario(tmp_path, seed)
     for _ in range(STEP_COUNT):
         scenario.take_random_step()
         assert scenario.completed == list(range(1, len(scenario.completed) + 1))
@@ -112,7 +113,8 @@ def test_callbacks_of_merged_writes_run_in_order(
 def test_unexpected_error_starting_sync_reaches_callback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The event loop would only log the error, leaving the member running with a gap in its WAL."""
+    """If the exception escaped to the event loop, it would merely be logged, and the member would
+    keep running with a gap in its WAL."""
     fake_fast_write_clock(monkeypatch)
     harness = WALWriterHarness(tmp_path)
     harness.write_entry()

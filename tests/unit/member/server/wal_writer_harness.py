@@ -41,7 +41,7 @@ class FakeLoop:
 
 
 class FakeDiskThread:
-    """A disk thread that runs each job, and its callback, only when the test calls for it."""
+    """A fake disk thread that runs a job and its callback only when the test tells it to."""
 
     def __init__(self) -> None:
         self.pending_jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -66,7 +66,8 @@ class FakeDiskThread:
 
 
 class FakeAioSyncer:
-    """Kernel AIO that accepts one sync at a time and leaves it to the test to complete."""
+    """A fake for kernel AIO that accepts one sync at a time. The test decides when each sync
+    completes."""
 
     def __init__(self) -> None:
         self.fd = -1

@@ -1,4 +1,5 @@
-"""An independent bolt file parser, written from the file format alone, that checks page usage."""
+"""An independent parser for bolt files, based only on the file format. It also checks that every
+page is accounted for."""
 
 from __future__ import annotations
 
@@ -11,7 +12,8 @@ BucketTree = dict[bytes, "bytes | BucketTree"]
 def parse_bolt_file(path: Path) -> dict[bytes, dict[bytes, bytes]]:
     """Return ``{bucket: {key: value}}``.
 
-    Fail if a page is used twice or, in a file with a freelist, is neither used nor free.
+    Fail if a page is used twice. If the file has a freelist, also fail if a page is neither in use
+    nor on that list.
     """
     content = path.read_bytes()
     size = struct.unpack_from("<I", content, 16 + 8)[0]

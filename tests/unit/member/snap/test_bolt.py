@@ -55,7 +55,8 @@ def test_buckets_round_trip(
 
 @pytest.fixture(scope="module")
 def large_content() -> BucketContents:
-    """Buckets with long keys, values larger than a page, and three branch levels on small pages."""
+    """Buckets with long keys and with values larger than a page. With a small page size, they need
+    three levels of branch pages."""
     rng = random.Random(1)
     revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(40) for i in range(20_000)}
     oversized = {bytes([i]) * 900: rng.randbytes(20_000) for i in range(1, 40)}
@@ -310,8 +311,8 @@ def test_single_corrupt_meta_page_is_tolerated(tmp_path: Path) -> None:
 
 @parametrize_seeds(300)
 def test_random_corruption_never_hangs_or_crashes_reader(tmp_path: Path, seed: int) -> None:
-    """A file with random bytes changed is either rejected or readable, possibly with wrong
-    values."""
+    """After random bytes are changed, the reader must either reject the file or finish reading it.
+    It is allowed to return wrong values."""
     bolt = CorruptibleBoltFile(tmp_path / "db")
     rng = random.Random(seed)
     for _ in range(rng.randrange(1, 6)):
@@ -319,7 +320,7 @@ def test_random_corruption_never_hangs_or_crashes_reader(tmp_path: Path, seed: i
         offset = page * PAGE_SIZE + rng.randrange(16 * rng.randrange(1, 12))
         bolt.data[offset] = rng.randrange(256)
         if rng.random() < 0.3:
-            for page in (0, 1):  # fix the checksums so that they hide the corruption
+            for page in (0, 1):  # recompute the checksums so that they still match
                 offset = page * PAGE_SIZE + 16
                 bolt.data[offset + 56 : offset + 64] = fnv1a(
                     bolt.data[offset : offset + 56]

@@ -48,7 +48,8 @@ def test_repeated_edits_accumulate(bolt_path: Path) -> None:
 def test_edit_is_atomic(
     bolt_path: Path, monkeypatch: pytest.MonkeyPatch, completed_steps: int
 ) -> None:
-    """The edit is interrupted before each step: write pages, sync, write the meta page, sync."""
+    """An edit has four steps: write the pages, sync, write the meta page, and sync again. Each test
+    case interrupts the edit before a different step."""
     before = read_buckets(bolt_path)
     remaining = completed_steps
 

@@ -22,7 +22,8 @@ from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 BucketContents = dict[Bucket, dict[bytes, bytes]]
 
-# Hypothesis also tries constants from the source code, and exports omit this internal key.
+# Exclude this internal key, because it is never exported. Hypothesis could otherwise generate it,
+# since it also tries constants that it finds in the source code.
 key_strategy = st.binary(min_size=1, max_size=30).filter(lambda key: key != INDEX_OWNER_KEY)
 content_strategy = st.dictionaries(
     st.sampled_from(Bucket), st.dictionaries(key_strategy, st.binary(max_size=2000), max_size=60)

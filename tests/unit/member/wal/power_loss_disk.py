@@ -16,7 +16,8 @@ SECTOR_BYTES = 512
 
 
 class SimulatedPowerLoss(BaseException):
-    """Derives from `BaseException` so that ``except Exception`` handlers do not clean up."""
+    """Raised when the power is cut. It derives from `BaseException` so that ``except Exception``
+    handlers get no chance to clean up, just as in a real power loss."""
 
 
 class UnsyncedWrite(NamedTuple):
@@ -27,10 +28,11 @@ class UnsyncedWrite(NamedTuple):
 
 
 class PowerLossDisk:
-    """Intercepts this thread's calls that modify the disk, and tracks what a power loss could undo.
+    """Intercepts the system calls with which the current thread modifies the disk, and tracks which
+    changes a power loss could undo.
 
-    Any sector written since a file's last sync may be lost. A rename may be undone until its
-    directory is synced.
+    Any sector written since a file's last sync can be lost. A rename can be lost too, unless its
+    directory has been synced since.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, steps: int) -> None:

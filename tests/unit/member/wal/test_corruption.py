@@ -120,8 +120,9 @@ def test_bit_flip_in_record_data_is_rejected(
 def test_bit_flip_in_length_never_silently_drops_entries(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """A corrupt length may extend into the trailing zeros. It must not be treated as a torn write,
-    because the records after it were already acknowledged."""
+    """A corrupt length field can make a record appear to extend into the zeros at the end of the
+    segment. This must not be mistaken for a torn write, because the records that follow have
+    already been acknowledged."""
     copy, rng = copy_and_rng
     copy.content[rng.choice(copy.record_ends[:-1]) + rng.randrange(8)] ^= 1 << rng.randrange(8)
     copy.save_last_segment()
@@ -130,14 +131,15 @@ def test_bit_flip_in_length_never_silently_drops_entries(
         entries = copy.open_and_read_entries()
     except CorruptLogError:
         assert copy.last_segment.read_bytes() == before
-    else:  # some bits are unused
+    else:  # some bits of the length field are unused
         assert entries == read_log(intact_wal).entries
 
 
 def test_corrupt_byte_never_yields_wrong_entries(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """This includes length fields. Only padding and bytes after the last record are ignored."""
+    """The corrupt byte can be anywhere, including in a length field. The reader ignores only
+    padding and the bytes after the last record."""
     copy, rng = copy_and_rng
     position = rng.randrange(copy.used_bytes)
     copy.content[position] ^= rng.randrange(1, 256)
@@ -153,7 +155,8 @@ def test_corrupt_byte_never_yields_wrong_entries(
 def test_trailing_garbage_is_ignored_or_rejected(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """Garbage yields either an oversized length or an invalid record. Neither may cause a hang."""
+    """Random bytes are parsed as either an oversized length or an invalid record. The reader must
+    not hang in either case."""
     copy, rng = copy_and_rng
     junk = rng.randbytes(rng.randrange(1, 200))
     copy.content[copy.used_bytes : copy.used_bytes + len(junk)] = junk

@@ -38,7 +38,8 @@ def assemble_segments(header: bytes, batches: list[WriteBatch]) -> list[bytes]:
 
 @st.composite
 def draw_save_calls(draw: st.DrawFn) -> list[SaveCall]:
-    """Generate Raft-like saves: indexes increase, or go back when a leader overwrites entries."""
+    """Generate a sequence of save calls like those that Raft makes. Entry indexes increase, except
+    when a new leader overwrites entries."""
     last = term = 0
     calls: list[SaveCall] = []
     for _ in range(draw(st.integers(0, 8))):

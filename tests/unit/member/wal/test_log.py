@@ -458,7 +458,8 @@ def test_short_write_is_a_failure(log: WAL, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class LimitedSpaceDisk:
-    """A disk that can allocate ``free_segments`` segments and is then full until `add_space`."""
+    """A disk with room for a limited number of segments (``free_segments``). Once they are
+    allocated, it stays full until `add_space` is called."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, free_segments: int) -> None:
         self._real_fallocate = os.posix_fallocate

@@ -1,4 +1,5 @@
-"""Tests that the WAL survives a power loss at every step of creation, appends and segment cuts."""
+"""Tests that the WAL survives a power loss at any point while it is being created, appended to, or
+switched to a new segment."""
 
 from __future__ import annotations
 
@@ -122,7 +123,8 @@ def test_wal_survives_power_loss_during_creation(
 def test_stale_records_from_interrupted_cut_do_not_reappear(
     tmp_path: Path, leftover: str, segments: int
 ) -> None:
-    """The next segment's temporary file has stale records that new writes would not overwrite."""
+    """An interrupted segment cut has left stale records in the temporary file for the next segment.
+    The new writes are too short to overwrite all of them."""
     directory = tmp_path / "wal"
     log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     batches = [log.encode(None, [Entry(1, i, EntryType.NORMAL, b"x" * 200)]) for i in range(1, 99)]
@@ -193,7 +195,8 @@ def test_new_wal_is_synced_before_rename(tmp_path: Path, monkeypatch: pytest.Mon
 def test_entries_read_at_startup_survive_power_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A killed process wrote the entry without syncing it. The next process may acknowledge it."""
+    """A process writes an entry and is killed before it can sync. After the restart, the member
+    might acknowledge that entry, so opening the WAL must make it durable."""
     root = tmp_path / "data"
     WAL.create(root / "wal", b"meta", segment_size=SEGMENT_BYTES).close()
     disk = PowerLossDisk(monkeypatch, steps=1000)
@@ -214,7 +217,8 @@ def test_entries_read_at_startup_survive_power_loss(
 def test_open_rewrites_and_syncs_last_segment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a failed fsync, Linux marks the unwritten pages clean, so they must be rewritten."""
+    """After a failed fsync, Linux marks pages as clean even though they never reached the disk.
+    Another fsync would skip them, so they have to be written again."""
     log = WAL.create(tmp_path / "wal", b"meta", segment_size=SEGMENT_BYTES)
     log.write(log.encode(None, [Entry(1, 1, EntryType.NORMAL, b"x" * 100)]))
     size = log._offset

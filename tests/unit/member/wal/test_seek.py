@@ -20,8 +20,8 @@ CONF_STATE = ConfState((1,), (), (), (), False)
 
 
 class GeneratedWAL(NamedTuple):
-    """An intact WAL, with the expected read result for each snapshot that is not followed by a
-    gap."""
+    """A valid WAL, and the expected result of reading it from each snapshot. A snapshot is omitted
+    if there is a gap in the log after it."""
 
     directory: Path
     results: list[tuple[SnapshotRecord, ReadResult]]

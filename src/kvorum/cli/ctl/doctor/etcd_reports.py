@@ -11,7 +11,12 @@ from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connection
 from kvorum.cli.ctl.connection import TlsFlags, parse_endpoint_url
 from kvorum.cli.ctl.insight_client import describe_unreachable
 from kvorum.cli.ctl.metrics_scraper import compute_histogram_quantile
-from kvorum.cli.ctl.top import ALARM_PATTERN, FSYNC_METRIC, MemberSample, MemberSampler
+from kvorum.cli.ctl.top import (
+    ALARM_PATTERN,
+    FSYNC_METRIC,
+    MemberMetricsSample,
+    MemberMetricsSampler,
+)
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.client.errors import Error
 from kvorum.client.rpc_methods import MEMBER_LIST, RANGE
@@ -29,14 +34,16 @@ def probe_cluster_state(invocation: Invocation) -> ClusterState:
     """Return reports on all members, based on two samples. Raises the client's errors if no server
     lists the members."""
 
-    async def sample_members(connections: ClusterConnections) -> tuple[MemberSampler, set[str]]:
+    async def sample_members(
+        connections: ClusterConnections,
+    ) -> tuple[MemberMetricsSampler, set[str]]:
         # This includes the login, which may take longer than the requests below.
         await connections.transport.run(
             connections.view.call(MEMBER_LIST, etcdpb.MemberListRequest())
         )
         if "command-timeout" not in invocation.explicit_flags:
             connections.view.timeout = SAMPLE_INTERVAL_SECONDS
-        sampler = MemberSampler(invocation, connections)
+        sampler = MemberMetricsSampler(invocation, connections)
         await asyncio.gather(sampler.sample_all(), asyncio.sleep(SAMPLE_INTERVAL_SECONDS))
         urls = list(sampler.latest)
         reads = asyncio.gather(
@@ -48,7 +55,9 @@ def probe_cluster_state(invocation: Invocation) -> ClusterState:
         }
 
     sampler, confirmed = run_with_connections(invocation, sample_members)
-    samples = [sample for sample in sampler.latest.values() if isinstance(sample, MemberSample)]
+    samples = [
+        sample for sample in sampler.latest.values() if isinstance(sample, MemberMetricsSample)
+    ]
     reports = [_build_member_report(member, sampler) for member in sampler.members]
     committed = max((report.committed for report in reports), default=0)
     for report in reports:
@@ -77,7 +86,7 @@ async def _can_read_linearizably(
     return True
 
 
-def _build_member_report(member: etcdpb.Member, sampler: MemberSampler) -> pb.MemberReport:
+def _build_member_report(member: etcdpb.Member, sampler: MemberMetricsSampler) -> pb.MemberReport:
     url = member.clientURLs[0] if member.clientURLs else ""
     report = pb.MemberReport(
         id=member.ID,
@@ -98,7 +107,7 @@ def _build_member_report(member: etcdpb.Member, sampler: MemberSampler) -> pb.Me
     return report
 
 
-def _fill_status_fields(report: pb.MemberReport, sample: MemberSample) -> None:
+def _fill_status_fields(report: pb.MemberReport, sample: MemberMetricsSample) -> None:
     status, metrics = sample.status, sample.metrics
     report.version = status.version
     if metrics.is_kvorum:
@@ -125,7 +134,7 @@ def _fill_status_fields(report: pb.MemberReport, sample: MemberSample) -> None:
 
 
 def _fill_rates_and_latencies(
-    report: pb.MemberReport, before: MemberSample, sample: MemberSample
+    report: pb.MemberReport, before: MemberMetricsSample, sample: MemberMetricsSample
 ) -> None:
     handled = "grpc_server_handled_total"
     calls = sample.metrics.sum_samples(handled) - before.metrics.sum_samples(handled)

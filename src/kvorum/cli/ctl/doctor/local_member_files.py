@@ -11,7 +11,7 @@ from typing import Final
 from kvorum.cli.up.change_address import has_lost_address, uses_default_route
 from kvorum.cli.up.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
 from kvorum.member.ipc.exit_report import (
-    MemberIdentity,
+    LastKnownMemberIdentity,
     has_run_since_exit,
     is_data_dir_unused,
     read_exit_report_file,
@@ -122,7 +122,7 @@ def _describe_lost_address(member_dir: MemberDir) -> str:
     return f"{lost} If it has a new one, start the member with `kvorum up --advertise NEW_ADDRESS`."
 
 
-def _matches_identity(member: pb.MemberReport, identity: MemberIdentity) -> bool:
+def _matches_identity(member: pb.MemberReport, identity: LastKnownMemberIdentity) -> bool:
     # If no member responds, the diagnosis has no IDs, and uses the endpoints as names.
     return member.id == identity.member or _split_host_port(member.name) in map(
         _split_host_port, identity.client_urls

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum.common.errors import ErrorReporter
 from kvorum.http2.server.http_messages import ResponseWriter
-from kvorum.http2.server.memory_budget import MemoryAccount
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
 from kvorum.member.api.fair_scheduler import FairScheduler
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024
@@ -29,7 +29,7 @@ class ResponseBodyWriter:
         self,
         scheduler: FairScheduler,
         client: object,
-        account: MemoryAccount,
+        account: ConnectionMemoryAccount,
         report: ErrorReporter,
         *,
         memory_factor: int = 1,

@@ -15,7 +15,7 @@ from kvorum.http2.core.frames import Http2StreamError
 from kvorum.http2.core.grpc_headers import TIME_UNITS, decode_binary_metadata
 from kvorum.http2.server import GrpcMethod, HttpRequest, HttpResponse
 from kvorum.http2.server.http_messages import HttpResult, text_response
-from kvorum.http2.server.inprocess_call import InProcessCall, MessageByteCounter
+from kvorum.http2.server.inprocess_call import InProcessCall, InProcessTrafficCounter
 from kvorum.http2.server.path_normalization import redirect_to_clean_path
 from kvorum.http2.server.request_headers import RequestHeaders, parse_request_headers
 from kvorum.member.api.fair_scheduler import FairScheduler
@@ -27,10 +27,10 @@ from kvorum.member.api.gateway.incremental_decode import (
 from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
 from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX
 from kvorum.member.api.gateway.request_stream import (
-    FirstMessageReader,
+    FirstJsonMessageReader,
     RequestStreamFeeder,
-    SingleRequestFeeder,
     WebSocketRequestFeeder,
+    WebSocketSingleRequestFeeder,
 )
 from kvorum.member.api.gateway.responses import (
     JsonLinesSink,
@@ -92,7 +92,7 @@ class JsonGateway:
         self._scheduler = FairScheduler(server.loop)
         self._cookie_policy = CookieOriginPolicy(SameOriginChecker(config), config.cors)
         self._methods = methods
-        self._traffic = MessageByteCounter(report)
+        self._traffic = InProcessTrafficCounter(report)
         self._header_cache: dict[tuple[tuple[bytes, bytes], ...], RequestHeaders] = {}
         self._routes = {path: rpc for rpc in METHODS.values() for path in rpc.gateway_paths}
 
@@ -239,7 +239,7 @@ class JsonGateway:
         event loop's time."""
         message = decoder.decode_next()
         if message is None and not decoder.ended:
-            reader = FirstMessageReader(decoder, self._loop)
+            reader = FirstJsonMessageReader(decoder, self._loop)
             # Clients on a Unix socket have no address, so each of their requests counts as a
             # separate client.
             self._scheduler.add(request.peer or reader, reader)
@@ -292,7 +292,7 @@ class JsonGateway:
     ) -> HttpResponse:
         sink = WebSocketSink(rpc.response, self._scheduler, request, self._traffic.report)
         feeder_type = (
-            SingleRequestFeeder
+            WebSocketSingleRequestFeeder
             if rpc.kind is StreamingKind.SERVER_STREAM
             else WebSocketRequestFeeder
         )

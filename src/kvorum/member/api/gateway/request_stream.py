@@ -22,7 +22,7 @@ _MAX_INLINE_MESSAGES: Final = 16
 have one."""
 
 
-class FirstMessageReader:
+class FirstJsonMessageReader:
     """Reads a long text in steps until its first message is complete. ``future`` receives the
     message, or the error if the message is invalid."""
 
@@ -185,7 +185,7 @@ class WebSocketRequestFeeder(RequestStreamFeeder):
         super()._end_stream()
 
 
-class SingleRequestFeeder(WebSocketRequestFeeder):
+class WebSocketSingleRequestFeeder(WebSocketRequestFeeder):
     """For methods that take one request and return a stream: the first message is the request, and
     all later ones are ignored."""
 

@@ -177,7 +177,7 @@ class JsonLinesSink:
         self._end_response()
 
     def abort(self) -> None:
-        """Close the client's connection (see `ResponseSink`)."""
+        """Close the client's connection (see `InProcessResponseSink`)."""
         self._output.abort()
         if not self.response.done():
             self.response.set_exception(RuntimeError("the response could not be created"))

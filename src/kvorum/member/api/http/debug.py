@@ -11,7 +11,7 @@ from typing import Any
 from kvorum.common.redact import redact_arguments
 from kvorum.http2.server.http_messages import HttpHandler, HttpResponse
 from kvorum.member.api.http.handler_utils import require_get_method
-from kvorum.member.api.http.metrics import get_soft_rlimit
+from kvorum.member.api.http.prometheus_exposition import get_soft_rlimit
 from kvorum.member.server.server import Server
 
 

@@ -6,16 +6,16 @@ from __future__ import annotations
 from os.path import basename
 
 from kvorum.common import buildinfo
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import Samples
 from kvorum.config.feature_gates import FEATURE_GATES
 from kvorum.member.alarm import get_alarm_name
-from kvorum.member.api.http.metrics import count_open_fds, get_soft_rlimit
+from kvorum.member.api.http.prometheus_exposition import count_open_fds, get_soft_rlimit
 from kvorum.member.server.server import Server
 from kvorum.version import ETCD_VERSION
 
 
-def bind_server_metrics(telemetry: MemberMetrics, server: Server) -> None:
+def bind_server_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     """Connect the metrics to the server's values. Calling this again has no effect."""
     _bind_consensus_metrics(telemetry, server)
     _bind_status_metrics(telemetry, server)
@@ -23,7 +23,7 @@ def bind_server_metrics(telemetry: MemberMetrics, server: Server) -> None:
     _bind_disk_metrics(telemetry, server)
 
 
-def _bind_consensus_metrics(telemetry: MemberMetrics, server: Server) -> None:
+def _bind_consensus_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     metrics, consensus = telemetry.server, server.consensus
     raft, reads, proposer = consensus.raft, consensus.reads, consensus.proposer
     metrics.has_leader.set_function(lambda: 1 if raft.leader else 0)
@@ -37,7 +37,7 @@ def _bind_consensus_metrics(telemetry: MemberMetrics, server: Server) -> None:
     telemetry.cluster.is_learner.set_function(lambda: 1 if server.state.cluster.is_learner() else 0)
 
 
-def _bind_status_metrics(telemetry: MemberMetrics, server: Server) -> None:
+def _bind_status_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     metrics, cluster = telemetry.server, server.state.cluster
     metrics.version.set_function(lambda: {(ETCD_VERSION,): 1})
     metrics.go_version.set_function(lambda: {(buildinfo.get_python_version(),): 1})
@@ -76,7 +76,7 @@ def _sample_alarms(server: Server, seen: Samples) -> Samples:
     return seen
 
 
-def _bind_store_metrics(telemetry: MemberMetrics, server: Server) -> None:
+def _bind_store_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     metrics, store, backend = telemetry.mvcc, server.state.store, server.state.backend
     metrics.keys.set_function(lambda: len(store.index))
     metrics.revision.set_function(lambda: store.rev)
@@ -91,7 +91,7 @@ def _bind_store_metrics(telemetry: MemberMetrics, server: Server) -> None:
     telemetry.disk.defragging.set_function(lambda: 1 if backend.is_defragmenting else 0)
 
 
-def _bind_disk_metrics(telemetry: MemberMetrics, server: Server) -> None:
+def _bind_disk_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     """Values that require reading from disk are read outside the event loop. So each scrape returns
     what the previous one requested."""
     metrics = telemetry.server

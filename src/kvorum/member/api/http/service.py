@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Collection
 from typing import Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.config import ServerConfig
 from kvorum.http2.server.http_messages import (
     DeferredHttpResponse,
@@ -26,7 +26,7 @@ from kvorum.http2.server.path_normalization import decode_path_for_routing, redi
 from kvorum.member.api.http.debug import build_debug_routes
 from kvorum.member.api.http.handler_utils import require_get_method
 from kvorum.member.api.http.health import HealthCheckHandler
-from kvorum.member.api.http.metrics import MetricsHandler
+from kvorum.member.api.http.prometheus_exposition import MetricsHandler
 from kvorum.member.api.http.server_gauges import bind_server_metrics
 from kvorum.member.api.method_table import rewrite_v3beta_path
 from kvorum.member.api.origin_checks import (
@@ -46,7 +46,7 @@ class HttpService:
     """Serves HTTP requests: `handle` for client listeners, and `handle_metrics` for metrics
     listeners. The latter check neither host nor origin, and serve fewer paths."""
 
-    def __init__(self, server: Server, telemetry: MemberMetrics) -> None:
+    def __init__(self, server: Server, telemetry: MemberMetricGroups) -> None:
         self._server = server
         self._access = HostOriginPolicy(server.config)
         bind_server_metrics(telemetry, server)

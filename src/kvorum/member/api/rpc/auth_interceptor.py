@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, Principal
 from kvorum.http2.server import ServerCall
-from kvorum.member.api.method_table import AccessLevel, MethodSpec, StreamingKind
+from kvorum.member.api.method_table import MethodAccessLevel, MethodSpec, StreamingKind
 from kvorum.member.auth import check_authenticated
 from kvorum.member.server.consensus.awaitable_requests import (
     RequestFailedError,
@@ -50,15 +50,15 @@ class AuthInterceptor:
 
     def wrap_handler(self, rpc: MethodSpec, handler: Handler) -> Handler:
         """Return the handler to use for a method while authentication is enabled."""
-        if rpc.access is AccessLevel.PUBLIC:
+        if rpc.access is MethodAccessLevel.PUBLIC:
             return handler
-        if rpc.access is AccessLevel.ROLES:
+        if rpc.access is MethodAccessLevel.ROLES:
             return self._wrap_with_authentication(
                 handler, is_proposed=rpc.kind is StreamingKind.UNARY
             )
         check = (
             check_authenticated
-            if rpc.access is AccessLevel.USER
+            if rpc.access is MethodAccessLevel.USER
             else self._server.state.auth.check_root
         )
         return self._wrap_with_authentication(

@@ -15,7 +15,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum.common.errors import Code
-from kvorum.common.metrics.definitions import GRPC_CODE_NAMES, GrpcMetrics, MemberMetrics
+from kvorum.common.metrics.definitions import GRPC_CODE_NAMES, GrpcMetrics, MemberMetricGroups
 from kvorum.common.metrics.types import Histogram, Samples
 from kvorum.config import ServerConfig
 from kvorum.http2.core.grpc_framing import PREFIX_SIZE
@@ -35,7 +35,7 @@ HOT_METHODS: Final = tuple(
 
 
 def register_call_metrics(
-    telemetry: MemberMetrics,
+    telemetry: MemberMetricGroups,
     methods: Mapping[str, GrpcMethod],
     sources: Sequence[ByteCountSource],
     operations: OperationCounters,

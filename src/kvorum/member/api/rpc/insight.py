@@ -23,7 +23,7 @@ owners have to log in again."""
 lg = get_logger()
 
 
-class RegularLoginRequiredError(
+class GuestLoginRefusedError(
     EtcdError,
     code=Code.FAILED_PRECONDITION,
     message="kvorum: the cluster has a leader, so log in with Authenticate instead",
@@ -68,7 +68,7 @@ class InsightService:
         """Return a token if the password is correct. A wrong password takes the same time."""
         server = self._server
         if server.consensus.raft.leader:
-            raise RegularLoginRequiredError
+            raise GuestLoginRefusedError
         if not server.state.auth.enabled:
             raise errors.AuthNotEnabled
         logins = server.authn.logins

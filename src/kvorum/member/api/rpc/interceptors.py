@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
 from kvorum.http2.server import GrpcMethod, ServerCall
-from kvorum.member.api.method_table import METHODS, LearnerSupport
+from kvorum.member.api.method_table import METHODS, MethodLearnerSupport
 from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor, Handler
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import send_error
@@ -99,9 +99,9 @@ class InterceptorChain:
             if leaderless:
                 handler = _wrap_with_no_leader_rejection(handler)
             learner_policy = METHODS[path].learners
-            if is_learner and learner_policy is LearnerSupport.SERIALIZABLE:
+            if is_learner and learner_policy is MethodLearnerSupport.SERIALIZABLE:
                 handler = _wrap_serializable_only(handler)
-            elif is_learner and learner_policy is LearnerSupport.NO:
+            elif is_learner and learner_policy is MethodLearnerSupport.NO:
                 handler = partial(_reject_call, errors.NotSupportedForLearner)
             method.handler = handler
 

@@ -152,7 +152,7 @@ class LockQueueManager:
         """Run a transaction with the caller's permissions. ``undo`` is called with the response if
         nothing waits for it any more."""
         steps = flatten_txn(request)
-        pending = _PendingResponse(self._get_principal(call), undo, peer=call.peer)
+        pending = _UndoablePendingResponse(self._get_principal(call), undo, peer=call.peer)
         if self._server.maintenance.no_space.admit_if_within_quota(pending, txn_quota_cost(steps)):
             self._server.consensus.proposer.propose("txn", steps, pending)
         try:
@@ -164,13 +164,13 @@ class LockQueueManager:
 
     async def read_range(self, call: ServerCall, request: pb.RangeRequest) -> pb.RangeResponse:
         """Read a range with a linearizable read and the caller's permissions."""
-        pending = _PendingResponse(call.principal, peer=call.peer)
+        pending = _UndoablePendingResponse(call.principal, peer=call.peer)
         # This shares the time budget for reads in each event loop iteration.
         self._server.consensus.reads.read(partial(self._authorize_and_read, call), request, pending)
         return pb.RangeResponse.FromString(await pending)
 
     def _authorize_and_read(
-        self, call: ServerCall, request: pb.RangeRequest, pending: _PendingResponse
+        self, call: ServerCall, request: pb.RangeRequest, pending: _UndoablePendingResponse
     ) -> None:
         if pending.done:
             return
@@ -198,7 +198,7 @@ class LockQueueManager:
         request = pb.LeaseGrantRequest(
             ID=(proposer.ids.next() & _POSITIVE_ID_MASK) or 1, TTL=DEFAULT_LEASE_TTL_SECONDS
         )
-        pending = _PendingResponse(self._get_principal(call))
+        pending = _UndoablePendingResponse(self._get_principal(call))
         proposer.propose("lease_grant", request, pending)
         await pending
         return request.ID
@@ -283,7 +283,7 @@ class KeyChangeWaiter:
         self._message_event.set()
 
 
-class _PendingResponse(AwaitableCaller):
+class _UndoablePendingResponse(AwaitableCaller):
     """The response to a request on behalf of a client, whose address is ``peer``. ``undo`` is
     called with it if nothing waits for it any more."""
 

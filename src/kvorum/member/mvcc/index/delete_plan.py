@@ -23,7 +23,7 @@ KeyRange = tuple[bytes, bytes | None]
 """The keys from the first one up to, but excluding, the second one. None means no upper bound."""
 
 
-class DeleteBatch:
+class RangeDeleteBatch:
     """The live keys among those given, with the data needed to delete them. The batch is valid
     until one of the keys is written. All lists except ``leased_keys`` and ``long_keys`` have one
     item per key."""
@@ -49,11 +49,11 @@ class RangeDeletePlan:
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.unread_ranges: list[KeyRange] = [(start, end)]
-        self.batches: list[DeleteBatch] = []
+        self.batches: list[RangeDeleteBatch] = []
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
 
-    def add_batch(self, batch: DeleteBatch, next_key: bytes | None) -> None:
+    def add_batch(self, batch: RangeDeleteBatch, next_key: bytes | None) -> None:
         """Add the batch for the keys of ``unread_ranges[-1]`` below ``next_key``, or for all of
         them if ``next_key`` is None."""
         start, end = self.unread_ranges.pop()

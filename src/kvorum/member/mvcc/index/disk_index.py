@@ -42,7 +42,7 @@ from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import (
     LMDB_MAX_KEY_BYTES,
-    IndexTransaction,
+    IndexFileTransaction,
     KeyValueColumns,
     Throttle,
     split_into_chunks,
@@ -105,14 +105,14 @@ _FORMAT_VERSION: Final = 2
 _fence_struct: Final = Struct(">QQ")
 _get_key: Final = itemgetter(0)
 
-FlushStep = Callable[[IndexTransaction], None]
+FlushStep = Callable[[IndexFileTransaction], None]
 """Writes one part of a memtable in one transaction."""
 FenceCount = tuple[bytes, int, int]
 """A key, and the number of live keys and of rows on the level below from there on. As a change,
 these numbers can be negative."""
 
 
-class IndexCheckpoint(NamedTuple):
+class IndexCoverageCheckpoint(NamedTuple):
     """What the index covers.
 
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
@@ -131,7 +131,7 @@ class IndexCheckpoint(NamedTuple):
 class DiskIndex:
     """The state of the index file after one write."""
 
-    def __init__(self, tables: IndexTransaction) -> None:
+    def __init__(self, tables: IndexFileTransaction) -> None:
         self._tables = tables
         self._live, self._dead, self._older = (
             tables[LIVE_TABLE],
@@ -228,7 +228,7 @@ class DiskIndex:
 
     # Startup
 
-    def read_checkpoints(self) -> list[IndexCheckpoint]:
+    def read_checkpoints(self) -> list[IndexCoverageCheckpoint]:
         """Return what the index covers and, if the last write to it did not finish, what it would
         cover after that.
 
@@ -256,14 +256,14 @@ class DiskIndex:
         return map(_decode_row, chain.from_iterable(self._tables[LONG_KEY_TABLE].iter_chunks()))
 
 
-def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCheckpoint:
+def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCoverageCheckpoint:
     _, main, max_record_size, crc = _checkpoint_struct.unpack_from(value)
-    return IndexCheckpoint(
+    return IndexCoverageCheckpoint(
         RevKey(value[_checkpoint_struct.size :]), crc, main, max_record_size, database_id
     )
 
 
-def _encode_checkpoint(checkpoint: IndexCheckpoint) -> bytes:
+def _encode_checkpoint(checkpoint: IndexCoverageCheckpoint) -> bytes:
     return (
         _checkpoint_struct.pack(
             _FORMAT_VERSION, checkpoint.main, checkpoint.max_record_size, checkpoint.crc
@@ -295,7 +295,7 @@ def _encode_lease_id(lease: int) -> bytes:
 
 
 def plan_flush_steps(
-    memtable: Memtable, checkpoint: IndexCheckpoint, pace: Throttle, flush_id: bytes = b""
+    memtable: Memtable, checkpoint: IndexCoverageCheckpoint, pace: Throttle, flush_id: bytes = b""
 ) -> list[FlushStep]:
     """Return the steps for writing a memtable to the file, each of which is a separate transaction.
 
@@ -324,25 +324,25 @@ def plan_flush_steps(
     ]
 
 
-def write_database_id(tables: IndexTransaction, database_id: bytes) -> None:
+def write_database_id(tables: IndexFileTransaction, database_id: bytes) -> None:
     """Record the ID of the database to which the index belongs."""
     if database_id != NO_DATABASE_ID:
         tables[META_TABLE].put([(_DATABASE_ID_KEY, database_id)])
 
 
-def count_flushed_parts(tables: IndexTransaction, flush_id: bytes) -> int:
+def count_flushed_parts(tables: IndexFileTransaction, flush_id: bytes) -> int:
     """Return how many parts of the flush with this ID are in the file."""
     progress = tables[META_TABLE].get(_FLUSH_PROGRESS_KEY) or b""
     return int.from_bytes(progress[len(flush_id) :], "big") if progress.startswith(flush_id) else 0
 
 
 def _flush_part(
-    tables: IndexTransaction,
+    tables: IndexFileTransaction,
     *,
     memtable: Memtable,
     keys: Sequence[bytes],
-    pending_checkpoint: IndexCheckpoint | None,
-    final_checkpoint: IndexCheckpoint | None,
+    pending_checkpoint: IndexCoverageCheckpoint | None,
+    final_checkpoint: IndexCoverageCheckpoint | None,
     progress: bytes,
 ) -> None:
     """Write the entries of some keys.
@@ -390,7 +390,9 @@ def _flush_part(
         tables[META_TABLE].delete([_PENDING_CHECKPOINT_KEY])
 
 
-def _write_lease_changes(tables: IndexTransaction, changes: Sequence[tuple[bytes, int]]) -> None:
+def _write_lease_changes(
+    tables: IndexFileTransaction, changes: Sequence[tuple[bytes, int]]
+) -> None:
     """Save the new leases of keys. 0 means no lease."""
     key_to_lease, lease_to_keys = tables[KEY_TO_LEASE_TABLE], tables[LEASE_TO_KEYS_TABLE]
     previous = [(key_to_lease.get(_encode_row_key(key)), key) for key, _ in changes]
@@ -403,7 +405,7 @@ def _write_lease_changes(tables: IndexTransaction, changes: Sequence[tuple[bytes
     lease_to_keys.put([encode_lmdb_item(lease + key, b"") for key, lease in attached])
 
 
-def _update_fence_counts(tables: IndexTransaction, changes: list[FenceCount]) -> None:
+def _update_fence_counts(tables: IndexFileTransaction, changes: list[FenceCount]) -> None:
     """Count the live keys that were added and removed. They must be in ascending order."""
     if not tables[FENCE_TABLES[0]].row_count():
         for name in FENCE_TABLES:
@@ -413,7 +415,7 @@ def _update_fence_counts(tables: IndexTransaction, changes: list[FenceCount]) ->
 
 
 def _update_fence_level(
-    tables: IndexTransaction, level: int, changes: list[FenceCount]
+    tables: IndexFileTransaction, level: int, changes: list[FenceCount]
 ) -> list[FenceCount]:
     """Count the changes between the fences of a level, and add or remove fences.
 
@@ -459,7 +461,7 @@ def _update_fence_level(
 
 
 def _split_fence_range(
-    tables: IndexTransaction, level: int, fence: bytes, end: bytes | None
+    tables: IndexFileTransaction, level: int, fence: bytes, end: bytes | None
 ) -> list[FenceCount]:
     """Split the range between a fence and the next one.
 
@@ -483,7 +485,7 @@ def _split_fence_range(
 
 
 def scan_superseded_revisions(
-    tables: IndexTransaction, start: bytes, main: int, max_rev: int
+    tables: IndexFileTransaction, start: bytes, main: int, max_rev: int
 ) -> tuple[list[RevKey], bytes | None]:
     """Return some of the revisions up to `max_rev` that a compaction at `main` need not keep.
 
@@ -515,7 +517,7 @@ PRUNED_TABLES: Final = (OLDER_TABLE, DEAD_TABLE, LONG_KEY_TABLE)
 
 
 def prune_compacted_rows(
-    tables: IndexTransaction, name: str, start: bytes, main: int
+    tables: IndexFileTransaction, name: str, start: bytes, main: int
 ) -> bytes | None:
     """Remove some rows that cannot be read any more after a compaction at `main` from one table.
 

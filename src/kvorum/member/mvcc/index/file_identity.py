@@ -27,7 +27,7 @@ NO_DATABASE_ID: Final = bytes(8)
 _identity_struct: Final = Struct(">8s8sQ")
 
 
-class DatabaseIdentity(NamedTuple):
+class DatabaseIndexPairing(NamedTuple):
     """What a database records about its index.
 
     ``id`` is its own ID. ``previous_id`` is the ID that the index had at the last start, when it
@@ -50,10 +50,10 @@ class DatabaseIdentity(NamedTuple):
         return _identity_struct.pack(*self)
 
 
-def decode_database_identity(record: bytes | None) -> DatabaseIdentity:
+def decode_database_identity(record: bytes | None) -> DatabaseIndexPairing:
     """Decode the record in a database. Later releases may add fields to it."""
     return (
-        DatabaseIdentity()
+        DatabaseIndexPairing()
         if record is None
-        else DatabaseIdentity(*_identity_struct.unpack_from(record))
+        else DatabaseIndexPairing(*_identity_struct.unpack_from(record))
     )

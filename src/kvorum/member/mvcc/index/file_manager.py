@@ -25,7 +25,12 @@ import google_crc32c
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import RevKey
-from kvorum.member.backend import Bucket, CorruptIndexFileError, SortedRevisions, ViewClosedError
+from kvorum.member.backend import (
+    Bucket,
+    CorruptIndexFileError,
+    ExternalRevisionSorter,
+    ViewClosedError,
+)
 from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.derived_index_file import generate_random_id
 from kvorum.member.backend.hash import iter_throttled
@@ -34,7 +39,7 @@ from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     PRUNED_TABLES,
     DiskIndex,
-    IndexCheckpoint,
+    IndexCoverageCheckpoint,
     count_flushed_parts,
     plan_flush_steps,
     prune_compacted_rows,
@@ -43,7 +48,7 @@ from kvorum.member.mvcc.index.disk_index import (
 )
 from kvorum.member.mvcc.index.file_identity import (
     NO_DATABASE_ID,
-    DatabaseIdentity,
+    DatabaseIndexPairing,
     decode_database_identity,
 )
 from kvorum.member.mvcc.index.flush_subprocess import SubprocessIndexWriter, run_compaction_step
@@ -145,7 +150,7 @@ class IndexFileManager:
             False,
         )
         previous_id = NO_DATABASE_ID if disk is None else disk.read_database_id()
-        identity = DatabaseIdentity(self._database_id, previous_id, self._file.count_commits())
+        identity = DatabaseIndexPairing(self._database_id, previous_id, self._file.count_commits())
         self._backend.put(Bucket.META, INDEX_OWNER_KEY, identity.encode())
 
     async def commit_database_id(self) -> None:
@@ -164,11 +169,11 @@ class IndexFileManager:
         write = partial(self._file.write, partial(write_database_id, database_id=database_id))
         await self._backend.run_shielded(self._run_in_file_thread(index, write))
         self._backend.put(
-            Bucket.META, INDEX_OWNER_KEY, DatabaseIdentity(database_id, database_id).encode()
+            Bucket.META, INDEX_OWNER_KEY, DatabaseIndexPairing(database_id, database_id).encode()
         )
         self._id_committed = True
 
-    def _open_matching_index(self, finished_rev: int, identity: DatabaseIdentity) -> bytes:
+    def _open_matching_index(self, finished_rev: int, identity: DatabaseIndexPairing) -> bytes:
         """Open the index if it belongs to the database.
 
         Return the last revision that it contains.
@@ -192,7 +197,7 @@ class IndexFileManager:
             self._discard_index()
         return b""
 
-    def _matches_database(self, checkpoint: IndexCheckpoint, finished_rev: int) -> bool:
+    def _matches_database(self, checkpoint: IndexCoverageCheckpoint, finished_rev: int) -> bool:
         """Whether the index was built from these records.
 
         If there was a compaction after the last revision in the index, records that it needs are
@@ -225,7 +230,7 @@ class IndexFileManager:
                     rev, record = chunk[-1]
                     # This also covers everything that compactions have deleted until now.
                     main = max(main_revision(rev), finished_rev)
-                    checkpoint = IndexCheckpoint(
+                    checkpoint = IndexCoverageCheckpoint(
                         RevKey(rev), _crc32c(record), main, store.max_record_size, self._database_id
                     )
                     self._flush_blocking(checkpoint)
@@ -248,7 +253,7 @@ class IndexFileManager:
         if self._store.index.unflushed_changes:
             self._flush_blocking(self._current_checkpoint())
 
-    def _flush_blocking(self, checkpoint: IndexCheckpoint) -> None:
+    def _flush_blocking(self, checkpoint: IndexCoverageCheckpoint) -> None:
         index = self._store.index
         memtable = index.freeze_memtable()
         self._write_memtable(memtable, checkpoint, paced=False)
@@ -276,18 +281,18 @@ class IndexFileManager:
             index.finish_flush(DiskIndex(self._file.refresh_view()))
             await self._free_memtable(memtable)
 
-    def _current_checkpoint(self) -> IndexCheckpoint:
+    def _current_checkpoint(self) -> IndexCoverageCheckpoint:
         """Return what the index currently covers."""
         store = self._store
         assert not store.in_write_txn, "a transaction is open"
         last = RevKey(self._backend.get_last_revision() or b"")
         record = self._backend.get_revision(last) or b""
-        return IndexCheckpoint(
+        return IndexCoverageCheckpoint(
             last, _crc32c(record), store.rev, store.max_record_size, self._database_id
         )
 
     def _write_memtable(
-        self, memtable: Memtable, checkpoint: IndexCheckpoint, *, paced: bool
+        self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint, *, paced: bool
     ) -> None:
         """Write a memtable to the file, creating the file if necessary."""
         if self._store.index.disk is None:
@@ -326,7 +331,7 @@ class IndexFileManager:
 
     # Compactions and hashes
 
-    async def find_superseded(self, main: int, max_rev: int) -> SortedRevisions:
+    async def find_superseded(self, main: int, max_rev: int) -> ExternalRevisionSorter:
         """Write the index, and find the revisions up to `max_rev` that a compaction at `main` need
         not keep.
 
@@ -335,7 +340,7 @@ class IndexFileManager:
         """
         await self.flush()
         await self.commit_database_id()
-        index, revisions = self._store.index, SortedRevisions(self._file.path.parent)
+        index, revisions = self._store.index, ExternalRevisionSorter(self._file.path.parent)
         start: bytes | None = None if index.disk is None else b""
         while start is not None:
             find = partial(self._find_superseded_batch, revisions, start, main, max_rev)
@@ -345,7 +350,7 @@ class IndexFileManager:
         return revisions
 
     def _find_superseded_batch(
-        self, revisions: SortedRevisions, start: bytes, main: int, max_rev: int
+        self, revisions: ExternalRevisionSorter, start: bytes, main: int, max_rev: int
     ) -> bytes | None:
         batch, next_start = self._run_compaction_step(
             scan_superseded_revisions.__name__, start, main, max_rev

@@ -1,4 +1,4 @@
-"""Writes the index to its file in a subprocess (`IndexSubprocess`).
+"""Writes the index to its file in a subprocess (`IndexWriterSubprocess`).
 
 The subprocess receives a memtable, and then writes it part by part on request. The steps of a
 compaction are also requested one at a time. Each of these is one transaction. If the member is
@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final
 
-from kvorum.member.backend import DerivedIndexFile, IndexSubprocess
+from kvorum.member.backend import IndexWriterSubprocess, KeyIndexFile
 from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     FlushStep,
-    IndexCheckpoint,
+    IndexCoverageCheckpoint,
     plan_flush_steps,
     prune_compacted_rows,
     scan_superseded_revisions,
@@ -35,10 +35,10 @@ Encoding them takes 2 ms, during which no other thread can run.
 
 class SubprocessIndexWriter:
     """Sends requests to the subprocess. The methods raise OSError, like
-    `IndexSubprocess.send_request`."""
+    `IndexWriterSubprocess.send_request`."""
 
-    def __init__(self, file: DerivedIndexFile) -> None:
-        self._subprocess = IndexSubprocess(file.path, __name__)
+    def __init__(self, file: KeyIndexFile) -> None:
+        self._subprocess = IndexWriterSubprocess(file.path, __name__)
         self._write_count = 0
         self.close = file.on_close = self._subprocess.close
         file.interrupt = self._subprocess.kill
@@ -48,7 +48,7 @@ class SubprocessIndexWriter:
         """Identifies the latest write in the file. See `disk_index.plan_flush_steps`."""
         return self._subprocess.token + self._write_count.to_bytes(8, "big")
 
-    def send_memtable(self, memtable: Memtable, checkpoint: IndexCheckpoint) -> int:
+    def send_memtable(self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint) -> int:
         """Send a memtable, and return the number of parts in which it will be written."""
         self._write_count += 1
         for name in SENT_ATTRIBUTES:
@@ -66,7 +66,7 @@ class SubprocessIndexWriter:
 class MemtableWriter:
     """Runs in the subprocess: receives a memtable and writes it part by part."""
 
-    def __init__(self, file: DerivedIndexFile) -> None:
+    def __init__(self, file: KeyIndexFile) -> None:
         file.open_shared(INDEX_TABLES)
         self._file = file
         self._memtable = Memtable()
@@ -81,7 +81,9 @@ class MemtableWriter:
 
     def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
         """Start writing the memtable, which is now complete. Return its number of parts."""
-        parts = plan_flush_steps(self._memtable, IndexCheckpoint(*checkpoint), iter, write_id)
+        parts = plan_flush_steps(
+            self._memtable, IndexCoverageCheckpoint(*checkpoint), iter, write_id
+        )
         self._memtable, self._parts = Memtable(), iter(parts)
         return len(parts)
 
@@ -90,7 +92,7 @@ class MemtableWriter:
         self._file.write(next(self._parts))
 
 
-def worker(file: DerivedIndexFile) -> Callable[..., Any]:
+def worker(file: KeyIndexFile) -> Callable[..., Any]:
     """Return the function that handles the requests of `SubprocessIndexWriter`."""
     writer = MemtableWriter(file)
 
@@ -101,9 +103,7 @@ def worker(file: DerivedIndexFile) -> Callable[..., Any]:
     return handle_request
 
 
-def run_compaction_step(
-    file: DerivedIndexFile, name: str, *arguments: Any, paced: bool = False
-) -> Any:
+def run_compaction_step(file: KeyIndexFile, name: str, *arguments: Any, paced: bool = False) -> Any:
     """Run one step of a compaction (`scan_superseded_revisions` or `prune_compacted_rows`) with the
     given arguments."""
     if name == scan_superseded_revisions.__name__:

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
-from kvorum.member.mvcc.index.delete_plan import DeleteBatch, RangeDeletePlan
+from kvorum.member.mvcc.index.delete_plan import RangeDeleteBatch, RangeDeletePlan
 from kvorum.member.mvcc.index.disk_index import DiskIndex
 from kvorum.member.mvcc.index.key_index import (
     KIND_LEASED,
@@ -244,7 +244,7 @@ class LayeredIndex:
             )
         if plan.unread_ranges:
             keys, entries, next_key = self._read_page(*plan.unread_ranges[-1], KEYS_PER_PAGE)
-            plan.add_batch(DeleteBatch(keys, entries), next_key)
+            plan.add_batch(RangeDeleteBatch(keys, entries), next_key)
         return not plan.unread_ranges
 
     def discard_delete_plan(self, key: bytes, end: bytes) -> None:
@@ -275,7 +275,7 @@ class LayeredIndex:
     def delete_keys(self, keys: Iterable[bytes], main: int, sub: int) -> list[DeletedKey]:
         """Delete individual keys in the given order. Otherwise the same as `delete`."""
         entries = {key: entry for key in keys if (entry := self._find_entry(key)) is not None}
-        batch = DeleteBatch(list(entries), list(entries.values()))
+        batch = RangeDeleteBatch(list(entries), list(entries.values()))
         self._mark_deleted(sorted(batch.keys))
         return self._add_tombstones(batch, main, sub)
 
@@ -288,7 +288,7 @@ class LayeredIndex:
             layer.largest_delete = max(layer.largest_delete, len(keys))
             self._invalidate_delete_plans(keys[0], keys[-1])
 
-    def _add_tombstones(self, batch: DeleteBatch, main: int, sub: int) -> list[DeletedKey]:
+    def _add_tombstones(self, batch: RangeDeleteBatch, main: int, sub: int) -> list[DeletedKey]:
         layer, keys, suffixes = self._active, batch.keys, batch.suffixes
         # Sub revisions number the changes of a transaction, so the events are in key order.
         tombstones = encode_tombstone_keys(main, sub, len(keys))

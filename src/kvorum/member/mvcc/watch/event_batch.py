@@ -24,7 +24,7 @@ PrevKvLookup: TypeAlias = Callable[[KeyChange], bytes | None]
 compacted."""
 
 
-class EncodedResponse:
+class EncodedWatchResponse:
     """A response with events, but without the watch_id, which is different for each watcher.
 
     ``header`` is the encoded header field. ``events`` contains the encoded events, and ``body`` the
@@ -66,7 +66,7 @@ class EventBatch:
         self._max_response_bytes = limits.response_bytes
         self.encoded_bytes = 0
         self._events: dict[int, bytes] = {}  # by position in the batch << 1 | PREV_KV
-        self._cache: dict[object, list[EncodedResponse]] = {}
+        self._cache: dict[object, list[EncodedWatchResponse]] = {}
         self.last_rev = last_rev
         self.header = encode_header(last_rev)
         assert not changes or self.revision_at(-1) <= last_rev, (self.revision_at(-1), last_rev)
@@ -75,7 +75,7 @@ class EventBatch:
         """Return the main revision of the change at position ``i`` in the batch."""
         return int.from_bytes(self._changes[i][0][:8], "big")
 
-    def get_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedResponse]:
+    def get_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedWatchResponse]:
         """Return the responses to the changes at ``positions``, for watchers with these ``flags``.
 
         The result is empty if all changes are filtered out, and contains several responses if one
@@ -92,7 +92,7 @@ class EventBatch:
                 self.encoded_bytes += len(response.body)
         return responses
 
-    def _build_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedResponse]:
+    def _build_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedWatchResponse]:
         """Create the responses to the changes at ``positions``, for watchers with these
         ``flags``."""
         if flags & (NO_PUT | NO_DELETE):
@@ -103,7 +103,7 @@ class EventBatch:
         first_rev = self.revision_at(positions[0])
         if len(positions) == 1:  # by far the most common case
             return [
-                EncodedResponse(
+                EncodedWatchResponse(
                     self.header, [self._get_encoded_event(positions[0], prev_kv)], first_rev
                 )
             ]
@@ -129,9 +129,9 @@ class EventBatch:
 
     def _build_partial_responses(
         self, rev: int, events: list[bytes], positions: Sequence[int], *, is_too_large: bool = False
-    ) -> list[EncodedResponse]:
+    ) -> list[EncodedWatchResponse]:
         """Return the responses for the events before ``rev``, and a placeholder for the rest."""
-        placeholder = EncodedResponse(b"", [], rev)
+        placeholder = EncodedWatchResponse(b"", [], rev)
         placeholder.is_too_large = is_too_large
         earlier = [position for position in positions if self.revision_at(position) < rev]
         if is_too_large:
@@ -144,10 +144,10 @@ class EventBatch:
 
     def _pack_responses(
         self, events: list[bytes], positions: Sequence[int], header: bytes
-    ) -> list[EncodedResponse]:
+    ) -> list[EncodedWatchResponse]:
         """Return the responses with these events. The last response gets ``header``."""
         if sum(map(len, events)) <= self._max_response_bytes:
-            return [EncodedResponse(header, events, self.revision_at(positions[0]))]
+            return [EncodedWatchResponse(header, events, self.revision_at(positions[0]))]
         return self._split_into_responses(events, [self.revision_at(i) for i in positions], header)
 
     def _filter_flag_for(self, i: int) -> int:
@@ -175,7 +175,7 @@ class EventBatch:
 
     def _split_into_responses(
         self, events: list[bytes], revs: list[int], last_header: bytes
-    ) -> list[EncodedResponse]:
+    ) -> list[EncodedWatchResponse]:
         """Split the events into several responses.
 
         Only a single revision can exceed the limit. Each response ends with the last event of a
@@ -196,7 +196,7 @@ class EventBatch:
         for start, stop in pairwise(boundaries):
             is_last = stop == len(events)
             header = last_header if is_last else self._encode_header(Revision(revs[stop - 1]))
-            responses.append(EncodedResponse(header, events[start:stop], revs[start]))
+            responses.append(EncodedWatchResponse(header, events[start:stop], revs[start]))
         return responses
 
 

@@ -21,13 +21,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from kvorum.common import failpoint
-from kvorum.common.errors import ResponseExceedsBudget
+from kvorum.common.errors import ResponseExceedsMemoryBudget
 from kvorum.common.metrics.definitions import MvccMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import Revision
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store_reader import KeyChange
-from kvorum.member.mvcc.watch.event_batch import EncodedResponse, EventBatch, PrevKvLookup
+from kvorum.member.mvcc.watch.event_batch import EncodedWatchResponse, EventBatch, PrevKvLookup
 from kvorum.member.mvcc.watch.progress_scheduler import ProgressNotifyScheduler
 from kvorum.member.mvcc.watch.response_encoding import encode_cancel_body, split_into_fragments
 from kvorum.member.mvcc.watch.stream import WatchStream
@@ -36,7 +36,7 @@ from kvorum.member.mvcc.watch.types import (
     HeaderEncoder,
     WatchAuthorizer,
     Watcher,
-    WatcherState,
+    WatcherSyncState,
     WatchID,
     WatchLimits,
     WatchSink,
@@ -47,7 +47,7 @@ from kvorum.member.mvcc.watch.unsynced_watchers import (
     WatchersByRevision,
     read_history_slice,
 )
-from kvorum.member.mvcc.watch.watcher_group import IdenticalWatchers, WatcherGroup
+from kvorum.member.mvcc.watch.watcher_group import IdenticalWatcherBucket, WatcherGroup
 
 __all__ = [
     "KeyChange",
@@ -180,12 +180,12 @@ class WatchHub:
                     self._broadcast_responses(bucket, responses, blocked)
         # Remove these watchers only now, because doing so would disturb the loop above.
         for watcher, rev in blocked:
-            if watcher.state is WatcherState.SYNCED:
+            if watcher.state is WatcherSyncState.SYNCED:
                 self._synced.remove(watcher)
                 self._block_watcher(watcher, rev)
         # These read the batch from history: in later steps, or once a previous value is repaired.
         for watcher in postponed:
-            if watcher.state is WatcherState.SYNCED:
+            if watcher.state is WatcherSyncState.SYNCED:
                 self._synced.remove(watcher)
                 watcher.next_rev = batch.revision_at(0)
                 self._assign_to_group(watcher)
@@ -218,8 +218,8 @@ class WatchHub:
 
     def _broadcast_responses(
         self,
-        bucket: IdenticalWatchers,
-        responses: list[EncodedResponse],
+        bucket: IdenticalWatcherBucket,
+        responses: list[EncodedWatchResponse],
         blocked: list[tuple[Watcher, int]],
     ) -> None:
         """Send responses to all watchers in a bucket.
@@ -254,8 +254,8 @@ class WatchHub:
         self.event_total += sent * len(response.events)
 
     def _send_responses(
-        self, watcher: Watcher, responses: list[EncodedResponse]
-    ) -> EncodedResponse | None:
+        self, watcher: Watcher, responses: list[EncodedWatchResponse]
+    ) -> EncodedWatchResponse | None:
         """Send responses until the sink is full, or this step has sent enough.
 
         Return the first one that was not sent, or None.
@@ -286,13 +286,13 @@ class WatchHub:
 
     def _cancel_oversized_watch(self, watcher: Watcher, rev: int) -> None:
         """End a watch whose events at this revision do not fit into memory."""
-        if watcher.state not in (WatcherState.SYNCED, WatcherState.UNSYNCED):
+        if watcher.state not in (WatcherSyncState.SYNCED, WatcherSyncState.UNSYNCED):
             return  # a send has closed its stream
         self._remove_from_group(watcher)
-        watcher.set_state(WatcherState.COMPACTED)
+        watcher.set_state(WatcherSyncState.COMPACTED)
         self._unregister_watcher(watcher)
         body = encode_cancel_body(
-            compact_rev=Revision(rev + 1), reason=ResponseExceedsBudget.message
+            compact_rev=Revision(rev + 1), reason=ResponseExceedsMemoryBudget.message
         )
         watcher.send(self._encode_header(Revision(0)) + watcher.id_field + body)
 
@@ -321,20 +321,20 @@ class WatchHub:
         # A difference of 1 means that it needs the next revision.
         ahead = watcher.next_rev - self.rev
         if ahead == 1:
-            watcher.set_state(WatcherState.SYNCED)
+            watcher.set_state(WatcherSyncState.SYNCED)
             self._synced.add(watcher)
         elif ahead > 1:
-            watcher.set_state(WatcherState.FUTURE)
+            watcher.set_state(WatcherSyncState.FUTURE)
             self._future.add(watcher)
         else:
-            watcher.set_state(WatcherState.UNSYNCED)
+            watcher.set_state(WatcherSyncState.UNSYNCED)
             self._unsynced.add(watcher)
             self._schedule_sync()
 
     def _block_watcher(self, watcher: Watcher, next_rev: int) -> None:
         """Make a watcher wait until its sink is writable. It will then continue at ``next_rev``."""
         watcher.next_rev = next_rev
-        watcher.set_state(WatcherState.BLOCKED)
+        watcher.set_state(WatcherSyncState.BLOCKED)
         stream = watcher.stream
         stream.blocked[watcher] = None
         self.blocked_total += 1
@@ -354,9 +354,9 @@ class WatchHub:
         """Remove a watcher, wherever it is stored."""
         self._remove_from_group(watcher)
         # A COMPACTED watcher has already been subtracted from the total.
-        if watcher.state is not WatcherState.COMPACTED:
+        if watcher.state is not WatcherSyncState.COMPACTED:
             self._unregister_watcher(watcher)
-        watcher.set_state(WatcherState.CLOSED)
+        watcher.set_state(WatcherSyncState.CLOSED)
 
     def remove_stream(self, stream: WatchStream) -> None:
         """Remove a stream that was closed. If it has many watchers, `sync_step` removes the rest,
@@ -374,13 +374,13 @@ class WatchHub:
     def _remove_from_group(self, watcher: Watcher) -> None:
         """Remove a watcher from the group that corresponds to its state."""
         state = watcher.state
-        if state is WatcherState.SYNCED:
+        if state is WatcherSyncState.SYNCED:
             self._synced.remove(watcher)
-        elif state is WatcherState.FUTURE:
+        elif state is WatcherSyncState.FUTURE:
             self._future.remove(watcher)
-        elif state is WatcherState.UNSYNCED:
+        elif state is WatcherSyncState.UNSYNCED:
             self._unsynced.remove(watcher)
-        elif state is WatcherState.BLOCKED:
+        elif state is WatcherSyncState.BLOCKED:
             del watcher.stream.blocked[watcher]
             self.blocked_total -= 1
 
@@ -486,11 +486,11 @@ class WatchHub:
         limit = self.limits.slice_watchers
         for watcher in self._unsynced.find_in_range(0, compact_rev - 1, limit=limit):
             # A send to another watcher may have closed this watcher's stream.
-            if watcher.state is not WatcherState.UNSYNCED:
+            if watcher.state is not WatcherSyncState.UNSYNCED:
                 continue
             self._unsynced.remove(watcher)
             if watcher.writable(0):
-                watcher.set_state(WatcherState.COMPACTED)
+                watcher.set_state(WatcherSyncState.COMPACTED)
                 self._unregister_watcher(watcher)
                 watcher.send(header + watcher.id_field + body)
             else:
@@ -515,7 +515,7 @@ class WatchHub:
                 if self._step_bytes_left <= 0 or batch.encoded_bytes > limits.step_bytes:
                     break
                 # A send to another watcher may have closed this watcher's stream.
-                if watcher.state is WatcherState.UNSYNCED:
+                if watcher.state is WatcherSyncState.UNSYNCED:
                     self._catch_up_watcher(watcher, batch)
         finally:
             for watched in matched:
@@ -538,7 +538,7 @@ class WatchHub:
         positions = positions[bisect_left(positions, watcher.next_rev, key=batch.revision_at) :]
         responses = batch.get_responses(watcher.flags, positions) if positions else []
         unsent = self._send_responses(watcher, responses)
-        if watcher.state is not WatcherState.UNSYNCED:  # the send has closed its stream
+        if watcher.state is not WatcherSyncState.UNSYNCED:  # the send has closed its stream
             return
         if responses and responses[0] is not unsent:
             watcher.received_history = True
@@ -577,7 +577,7 @@ class WatchHub:
         due = self._progress.take_due(now, limits.progress_per_tick)
         for watcher in due:
             bucket = watcher.bucket
-            if watcher.state is WatcherState.SYNCED and bucket is not None:
+            if watcher.state is WatcherSyncState.SYNCED and bucket is not None:
                 is_idle = not watcher.received_history and bucket.sent_rev <= watcher.progress_rev
                 if is_idle and watcher.writable(0):
                     watcher.send(self.encode_progress_header() + watcher.id_field)

@@ -14,7 +14,7 @@ from kvorum.member.mvcc.store_reader import KeyChange
 
 if TYPE_CHECKING:
     from kvorum.member.mvcc.watch.stream import WatchStream
-    from kvorum.member.mvcc.watch.watcher_group import IdenticalWatchers
+    from kvorum.member.mvcc.watch.watcher_group import IdenticalWatcherBucket
 
 WatchID = NewType("WatchID", int)
 """The ID of a watch on its stream, a signed 64-bit number. In a request, 0 asks for a new ID."""
@@ -146,7 +146,7 @@ class WatchLimits(NamedTuple):
     """
 
 
-class WatcherState(Enum):
+class WatcherSyncState(Enum):
     """Where a watcher is stored. It is always in exactly one place."""
 
     SYNCED = "in the hub's synced group; has everything up to the hub's revision"
@@ -183,8 +183,8 @@ class Watcher:
         self.end = end
         self.flags = flags
         self.next_rev = 0
-        self.state = WatcherState.CLOSED
-        self.bucket: IdenticalWatchers | None = None
+        self.state = WatcherSyncState.CLOSED
+        self.bucket: IdenticalWatcherBucket | None = None
         # Look up these methods only once, because every event for this watcher needs them.
         self.send = stream.send
         self.writable = stream.writable
@@ -197,12 +197,14 @@ class Watcher:
         """The bytes that the watcher needs."""
         return WATCHER_OVERHEAD_BYTES + len(self.key) + len(self.end or b"")
 
-    def set_state(self, state: WatcherState) -> None:
+    def set_state(self, state: WatcherSyncState) -> None:
         """Record where the watcher is stored from now on, and update its stream's counters."""
         # With these counters, `WatchStream.request_progress` knows immediately whether all watches
         # are up to date.
         stream, previous = self.stream, self.state
-        stream.synced += (state is WatcherState.SYNCED) - (previous is WatcherState.SYNCED)
-        stream.compacted += (state is WatcherState.COMPACTED) - (previous is WatcherState.COMPACTED)
+        stream.synced += (state is WatcherSyncState.SYNCED) - (previous is WatcherSyncState.SYNCED)
+        stream.compacted += (state is WatcherSyncState.COMPACTED) - (
+            previous is WatcherSyncState.COMPACTED
+        )
         self.state = state
         assert 0 <= stream.synced <= len(stream.watchers), (stream.synced, len(stream.watchers))

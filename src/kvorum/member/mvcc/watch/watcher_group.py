@@ -19,21 +19,21 @@ class WatchedRange:
     def __init__(self, key: bytes, end: bytes | None) -> None:
         self.key = key
         self.end = end
-        self.buckets: list[IdenticalWatchers] = []
+        self.buckets: list[IdenticalWatcherBucket] = []
         self.pending: list[int] = []
 
-    def get_or_create_bucket(self, flags: int) -> IdenticalWatchers:
+    def get_or_create_bucket(self, flags: int) -> IdenticalWatcherBucket:
         """Return the bucket of watchers with these ``flags``, creating it if necessary."""
         # A list is sufficient, because few ranges have more than one bucket.
         for bucket in self.buckets:
             if bucket.flags == flags:
                 return bucket
-        bucket = IdenticalWatchers(self, flags)
+        bucket = IdenticalWatcherBucket(self, flags)
         self.buckets.append(bucket)
         return bucket
 
 
-class IdenticalWatchers:
+class IdenticalWatcherBucket:
     """A bucket of watchers with the same range and options, which receive the same bytes.
 
     ``sent_rev`` is the hub's revision when they last received events.

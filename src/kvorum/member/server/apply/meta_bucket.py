@@ -14,13 +14,13 @@ CONSISTENT_INDEX_KEY: Final = b"consistent_index"
 """The key of the last applied entry's index."""
 
 
-class MetaBackend(Protocol):
+class MetaBucketBackend(Protocol):
     def get(self, bucket: str, key: bytes) -> bytes | None: ...
     def put(self, bucket: str, key: bytes, value: bytes) -> None: ...
     def delete(self, bucket: str, key: bytes) -> None: ...
 
 
-def read_consistent_index(backend: MetaBackend) -> tuple[Index, Term]:
+def read_consistent_index(backend: MetaBucketBackend) -> tuple[Index, Term]:
     """Return the index and term of the last entry whose result is in the backend, or 0 and 0 in a
     new one."""
     index = backend.get("meta", CONSISTENT_INDEX_KEY) or b""
@@ -29,7 +29,7 @@ def read_consistent_index(backend: MetaBackend) -> tuple[Index, Term]:
     return Index(int.from_bytes(index, "big")), Term(int.from_bytes(term, "big"))
 
 
-def write_consistent_index(backend: MetaBackend, index: Index, term: Term) -> None:
+def write_consistent_index(backend: MetaBucketBackend, index: Index, term: Term) -> None:
     """Record the last applied entry. This must be called in the transaction that writes the entry's
     result."""
     assert index > 0, index
@@ -41,7 +41,7 @@ def write_consistent_index(backend: MetaBackend, index: Index, term: Term) -> No
         backend.put("meta", b"term", term.to_bytes(8, "big"))
 
 
-def write_conf_state(backend: MetaBackend, state: ConfState) -> None:
+def write_conf_state(backend: MetaBucketBackend, state: ConfState) -> None:
     """Record Raft's configuration, as JSON with the field names of etcd's ConfState."""
     fields: dict[str, object] = {}
     for name in ("voters", "learners", "voters_outgoing", "learners_next"):
@@ -54,7 +54,7 @@ def write_conf_state(backend: MetaBackend, state: ConfState) -> None:
     backend.put("meta", b"confState", json.dumps(fields, separators=(",", ":")).encode())
 
 
-def read_conf_state(backend: MetaBackend) -> ConfState:
+def read_conf_state(backend: MetaBucketBackend) -> ConfState:
     """Return Raft's configuration as of the last applied entry. etcd databases before 3.5 have
     none, so the result is an empty one.
 
@@ -70,16 +70,16 @@ def read_conf_state(backend: MetaBackend) -> ConfState:
     return ConfState(voters, learners)
 
 
-def read_storage_version(backend: MetaBackend) -> str:
+def read_storage_version(backend: MetaBucketBackend) -> str:
     """Return the storage version, or an empty string for a new database or one of etcd before
     3.6."""
     return (backend.get("meta", b"storageVersion") or b"").decode()
 
 
-def write_storage_version(backend: MetaBackend, version: str) -> None:
+def write_storage_version(backend: MetaBucketBackend, version: str) -> None:
     backend.put("meta", b"storageVersion", version.encode())
 
 
-def delete_storage_version(backend: MetaBackend) -> None:
+def delete_storage_version(backend: MetaBucketBackend) -> None:
     """Delete the storage version, for a downgrade: releases before 3.6 do not know it."""
     backend.delete("meta", b"storageVersion")

@@ -11,21 +11,21 @@ from kvorum.member.server.consensus.proposer import (
     CONF_CHANGE,
     NULL_CALLER,
     OVER_QUOTA,
+    AppliedButOverQuota,
     Caller,
-    OverQuotaOutcome,
     ProposalOutcome,
     Proposer,
     abort_with_internal_error,
     send_error,
 )
 from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.kv.latency_metrics import TimedCaller, WriteLatencyRecorder
+from kvorum.member.server.kv.latency_metrics import LatencyRecordingCaller, WriteLatencyRecorder
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.kv.txn import DeferredResponse
 
 
 @dataclass(eq=False, repr=False)
-class Responder:
+class AppliedRequestResponder:
     """A subscriber of applied batches that sends the responses. If sending one response fails, only
     that call is affected.
 
@@ -72,11 +72,11 @@ class Responder:
     def _send_error_or_deferred_response(self, caller: Caller, outcome: ProposalOutcome) -> None:
         """Send an outcome that is not an encoded response: an error, or a response that takes a
         long time to read."""
-        if isinstance(outcome, DeferredResponse) and isinstance(caller, TimedCaller):
+        if isinstance(outcome, DeferredResponse) and isinstance(caller, LatencyRecordingCaller):
             self.long_reads.submit_deferred_response(caller.caller, outcome, on_done=caller.on_done)
         elif isinstance(outcome, DeferredResponse):
             self.long_reads.submit_deferred_response(caller, outcome)
-        elif isinstance(outcome, OverQuotaOutcome):
+        elif isinstance(outcome, AppliedButOverQuota):
             self.reject_no_space(caller)
         else:
             assert not isinstance(outcome, bytes)

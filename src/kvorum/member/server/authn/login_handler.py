@@ -13,7 +13,7 @@ from kvorum.common.types import Principal
 from kvorum.member.auth import AuthStore
 from kvorum.member.auth.tokens import generate_token_prefix
 from kvorum.member.server.authn.password_hashing import PasswordHasher
-from kvorum.member.server.authn.token_provider import TokenProviderConfig
+from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.consensus.awaitable_requests import propose_and_wait, wait_for_read_index
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import Proposer
@@ -33,7 +33,7 @@ class LoginHandler:
     auth: AuthStore
     permissions: PermissionChecker
     hasher: PasswordHasher
-    token_config: TokenProviderConfig
+    token_config: ReloadingTokenProvider
     proposer: Proposer
     reads: LinearizableReadQueue
 

@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.thread_pool import ThreadPool
-from kvorum.member.server.job_limiter import JobLimiter
+from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 
 MAX_PASSWORD_BYTES: Final = 72
 """Maximum size of a password in bytes. bcrypt ignores any further bytes."""
@@ -72,7 +72,7 @@ class PasswordHasher:
         self._loop = loop
         self._on_busy_change = on_busy_change
         self._pending = 0
-        self._limiter = JobLimiter(os.cpu_count() or 1, MAX_QUEUED_PASSWORDS)
+        self._limiter = FairConcurrencyLimiter(os.cpu_count() or 1, MAX_QUEUED_PASSWORDS)
         self._threads: ThreadPool | None = None
         self._dummy_hash = b"$2a$%02d$" % self.cost + b"." * 53
         """A hash that no password has, to compare with if the user does not exist."""

@@ -24,7 +24,7 @@ _DEFAULT_TTL_SECONDS: Final = 300
 lg = get_logger()
 
 
-class TokenProviderConfig:
+class ReloadingTokenProvider:
     """The ``tokens`` of this member, and the ``clock`` on which their times are based. The owner
     calls `reload_keys_if_changed` every `KEY_RELOAD_INTERVAL_SECONDS` seconds."""
 

@@ -1,6 +1,6 @@
 """Coordinates the components for membership, leadership, leases and versions.
 
-The server reports events to `ClusterCoordinator`, and runs its periodic tasks.
+The server reports events to `ClusterComponentCoordinator`, and runs its periodic tasks.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvorum.config import ServerConfig
 from kvorum.member.membership import RaftCluster, Version, parse_version
 from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.apply.applier import Applier
-from kvorum.member.server.apply.meta_bucket import MetaBackend
+from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.apply.v2request import is_v2_request
 from kvorum.member.server.cluster.cluster_version import (
     VERSION_CHECK_INTERVAL_SECONDS,
@@ -43,7 +43,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class ClusterCoordinator:
+class ClusterComponentCoordinator:
     """Holds the cluster-level components. The server reports events through `on_leader_changed`,
     `on_applied` and `reload_state`."""
 
@@ -52,7 +52,7 @@ class ClusterCoordinator:
     raft: RaftNode
     applier: Applier
     expiry: ExpiredLeaseRevoker
-    backend: MetaBackend
+    backend: MetaBucketBackend
     leadership: LeaderTracker
     leader_transfer: LeaderTransfer
     members: MembershipManager

@@ -17,7 +17,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.leader_tracker import LeaderTracker
-from kvorum.member.server.job_limiter import JobLimiter
+from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 
 RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds to wait after all of the leader's URLs have failed, as in etcd."""
@@ -26,7 +26,8 @@ MAX_CONCURRENT_REQUESTS: Final = 32
 """Number of client requests that are sent to the leader at the same time. This member's own
 requests also need some of the connections."""
 MAX_QUEUED_REQUESTS: Final = 10_000
-"""Number of requests that may wait to be sent. `JobLimiter` explains how clients share them."""
+"""Number of requests that may wait to be sent. `FairConcurrencyLimiter` explains how clients share
+them."""
 
 T = TypeVar("T")
 
@@ -56,7 +57,7 @@ class LeaderForwarder:
     loop: asyncio.AbstractEventLoop
 
     def __post_init__(self) -> None:
-        self._limiter = JobLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
+        self._limiter = FairConcurrencyLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
         # Attempts that have no response yet, with the member to which they were sent.
         self._in_flight: dict[asyncio.Future[Any], MemberID] = {}
 

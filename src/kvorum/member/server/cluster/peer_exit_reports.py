@@ -18,7 +18,7 @@ from kvorum.http2.server.http_messages import (
     method_not_allowed_response,
     text_response,
 )
-from kvorum.member.ipc.exit_report import ExitReport, decode_exit_report
+from kvorum.member.ipc.exit_report import MemberExitReport, decode_exit_report
 from kvorum.member.membership import RaftCluster
 
 EXIT_GRACE_SECONDS: Final = 5.0
@@ -38,7 +38,7 @@ class PeerExitReportStore:
     cluster: RaftCluster
     active_since: Callable[[MemberID], float | None]
     clock: Callable[[], float]
-    _reports: dict[MemberID, tuple[ExitReport, float]] = field(default_factory=dict)
+    _reports: dict[MemberID, tuple[MemberExitReport, float]] = field(default_factory=dict)
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Store an exit report that another member has posted."""

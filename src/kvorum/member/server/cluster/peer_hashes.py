@@ -21,7 +21,7 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 
 HASH_PATH: Final = "/members/hashkv"
 
@@ -166,7 +166,7 @@ class PeerHashClient:
                 return PeerHashResult(member.id, member.peer_urls, kv_hash, current_rev)
         return PeerHashResult(member.id, member.peer_urls, error=last_error)
 
-    async def _send_request(self, url: str, revision: int) -> ClientResponse:
+    async def _send_request(self, url: str, revision: int) -> HttpClientResponse:
         # etcd sends the revision in the body of a GET request.
         body = {"revision": revision} if revision else {}
         return await self._http.request(
@@ -191,7 +191,7 @@ _ERROR_RESPONSES: Final[Sequence[tuple[int, str, type[Exception]]]] = (
 """Responses that represent an error: the status, a part of the message, and the error."""
 
 
-def _decode_hash_response(response: ClientResponse) -> tuple[KeyValueHash, int]:
+def _decode_hash_response(response: HttpClientResponse) -> tuple[KeyValueHash, int]:
     """Return the hash and the latest revision in a response.
 
     Raises:

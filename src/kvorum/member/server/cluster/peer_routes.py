@@ -58,7 +58,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class PeerRoutes:
+class PeerHttpHandlers:
     """The handlers, and the components that they need. ``check_root`` raises an
     `EtcdError` unless a token belongs to a user with the role root, or authentication is
     disabled."""

@@ -19,7 +19,7 @@ from kvorum.member.membership.cluster_version import (
 )
 from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.apply.meta_bucket import (
-    MetaBackend,
+    MetaBucketBackend,
     delete_storage_version,
     read_storage_version,
     write_storage_version,
@@ -40,7 +40,7 @@ class StorageMigrationError(Exception):
     """Raised when the database must keep its version. The message contains the reason."""
 
 
-def detect_storage_version(backend: MetaBackend, term: Term) -> Version | None:
+def detect_storage_version(backend: MetaBucketBackend, term: Term) -> Version | None:
     """Return the version of a database, or None if it is unknown. ``term`` is that of the last
     applied entry. Versions before 3.5 do not record it, so a database with a term but without a
     version belongs to 3.5."""
@@ -63,7 +63,7 @@ def get_target_storage_version(cluster_version: Version | None) -> Version | Non
 
 
 def migrate_storage_schema(
-    backend: MetaBackend, current: Version | None, target: Version, log: Iterable[Entry]
+    backend: MetaBucketBackend, current: Version | None, target: Version, log: Iterable[Entry]
 ) -> list[Version]:
     """Migrate the database from one version to another, one minor version at a time. Return the
     versions along the way: from 3.7 to 3.5, these are 3.6 and 3.5.

@@ -10,7 +10,7 @@ from kvorum.member.raft.types import NONE
 from kvorum.member.server.consensus.raftnode import RaftNode
 
 
-class TimeoutClassifier:
+class ProposalTimeoutClassifier:
     """Chooses the error for a proposal that got no response in time.
 
     ``election_timeout`` is in seconds. All timestamps use the event loop's clock.

@@ -11,7 +11,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.membership import RaftCluster
-from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.peer.transport_interface import (
     OutgoingSnapshot,
     RemovedMemberError,
@@ -26,15 +26,16 @@ lg = get_logger(__name__)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class ServerTransportHost:
-    """Implements `peer.transport_interface.TransportHost`, which describes the methods."""
+class ServerTransportCallbacks:
+    """Implements `peer.transport_interface.TransportMemberCallbacks`, which describes the
+    methods."""
 
     cluster: RaftCluster
     raft: RaftNode
     installer: SnapshotInstaller
     source: OutgoingSnapshotSource
     on_removed: Callable[[], None]
-    get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
+    get_history_id: Callable[[], ClusterLineageID] = lambda: ClusterLineageID()
     is_data_suspect: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
     on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
@@ -116,7 +117,7 @@ class ServerTransportHost:
         if self.is_data_suspect():
             raise BackendError("this member's own data is in doubt")
 
-    def history_id(self) -> HistoryID:
+    def history_id(self) -> ClusterLineageID:
         return self.get_history_id()
 
     def is_removed(self, member: MemberID) -> bool:

@@ -16,7 +16,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.errors import ProposalDroppedError, StepPeerNotFoundError
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
-from kvorum.member.server.consensus.message_filter import EntryValidator, MessageFilter
+from kvorum.member.server.consensus.message_filter import EntryValidator, RaftMessageValidator
 from kvorum.member.server.consensus.proposer import Proposer
 
 MAX_QUEUED_MESSAGES: Final = 16_384
@@ -39,7 +39,7 @@ _REPLICATION_TYPES: Final = frozenset(
 lg = get_logger(__name__)
 
 
-class Inbox:
+class RaftMessageInbox:
     """Feeds one Raft state machine.
 
     ``wake`` is called for the first message in an event loop iteration; the owner then calls
@@ -59,7 +59,7 @@ class Inbox:
     ) -> None:
         self.dropped = 0
         self.on_message: Callable[[Message], None] = lambda message: None
-        self.filter = MessageFilter(node.raft, validate_entry)
+        self.filter = RaftMessageValidator(node.raft, validate_entry)
         self._node = node
         self._proposer = proposer
         self._wake = wake

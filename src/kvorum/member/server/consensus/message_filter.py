@@ -39,7 +39,7 @@ highest possible term would prevent all further elections."""
 lg = get_logger(__name__)
 
 
-class MessageFilter:
+class RaftMessageValidator:
     """Checks messages and the entries in them. ``rejected`` counts the dropped messages.
 
     ``last_catch_up_index`` is the index of the last entry that may have been committed long before
@@ -56,8 +56,8 @@ class MessageFilter:
         self._ticks = 0
         # The tick of the last log line, and the value of `rejected` at that time.
         self._last_warning = (-self._timeout_ticks, 0)
-        self._invalid_heartbeats = _RepetitionDetector(self._timeout_ticks)
-        self._invalid_appends = _RepetitionDetector(self._timeout_ticks)
+        self._invalid_heartbeats = _PersistentConditionDetector(self._timeout_ticks)
+        self._invalid_appends = _PersistentConditionDetector(self._timeout_ticks)
 
     def tick(self) -> None:
         self._ticks += 1
@@ -161,7 +161,7 @@ class MessageFilter:
             )
 
 
-class _RepetitionDetector:
+class _PersistentConditionDetector:
     """Detects a claim that is repeated for ``timeout_ticks``, with no gap longer than half that
     time."""
 

@@ -89,14 +89,14 @@ class CallbackCaller:
         self._on_done(message)
 
 
-class OverQuotaOutcome:
+class AppliedButOverQuota:
     """The outcome of a request that has made the database larger than its quota. Every member has
     applied it, but as in etcd, the response is an error."""
 
 
-OVER_QUOTA: Final = OverQuotaOutcome()
+OVER_QUOTA: Final = AppliedButOverQuota()
 
-ProposalOutcome = bytes | DeferredResponse | type[EtcdError] | OverQuotaOutcome
+ProposalOutcome = bytes | DeferredResponse | type[EtcdError] | AppliedButOverQuota
 """The outcome of a request: the body of its reply, without the header; a reply that is still being
 read in parts; or the error with which the request was refused."""
 

@@ -27,7 +27,7 @@ from kvorum.member.peer.transport_interface import Transport
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.entry_size import payload_size
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.rawnode import PendingWrite, RawNode
+from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     NONE,
@@ -42,9 +42,9 @@ from kvorum.member.raft.types import (
     StateType,
 )
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.inbox import Inbox
+from kvorum.member.server.consensus.inbox import RaftMessageInbox
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.outbox import Outbox
+from kvorum.member.server.consensus.outbox import RaftMessageOutbox
 from kvorum.member.server.consensus.proposer import Caller, Proposal, Proposer
 from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.wal.encoder import WriteBatch
@@ -170,7 +170,9 @@ class RaftNode:
         self._writes_in_flight = 0
         self._wal_wait_ticks = 0  # since a write of the log finished, or the first one started
         self._role = StateType.FOLLOWER
-        self._last_writes: list[PendingWrite] = []  # complete with the newest batch for the log
+        self._last_writes: list[
+            PendingStorageWrite
+        ] = []  # complete with the newest batch for the log
         # Several batches may be synced together, but are reported one by one. Their messages and
         # their size in bytes are collected until the last one.
         self._released_messages: list[Message] = []
@@ -182,14 +184,14 @@ class RaftNode:
         # These were created before this driver, and need to know whom to wake.
         proposer.wake = reads.wake = self.wake
         reads.request_read_index = node.read_index
-        self.inbox = Inbox(
+        self.inbox = RaftMessageInbox(
             node,
             proposer,
             wake=self.wake,
             is_connected=self._is_connected,
             validate_entry=applier.validate_entry,
         )
-        self._outbox = Outbox(self._send_to_transport, loop)
+        self._outbox = RaftMessageOutbox(self._send_to_transport, loop)
         self._installing_index: Index | None = None
         self._apply_seconds = apply_seconds
         self._apply_deadline = inf
@@ -301,7 +303,7 @@ class RaftNode:
         if not self._proposer.apply_backlog_full or message.type not in _TYPES_WITH_ENTRIES:
             self.inbox.receive(message)
             if message.type in _FORWARDED_TYPES:
-                # A client of that member is waiting: see `Outbox`.
+                # A client of that member is waiting: see `RaftMessageOutbox`.
                 self._outbox.record_forwarded_request(message.from_)
 
     def report_unreachable(self, member: MemberID) -> None:
@@ -408,7 +410,7 @@ class RaftNode:
 
     # Writing the WAL
 
-    def _persist(self, write: PendingWrite) -> None:
+    def _persist(self, write: PendingStorageWrite) -> None:
         """Write a hard state, entries or a snapshot, in the cheapest way that is safe."""
         if write.hard_state is not None:
             self._unwritten_hard_state = write.hard_state
@@ -436,12 +438,12 @@ class RaftNode:
         state, self._unwritten_hard_state = self._unwritten_hard_state, None
         return self._wal.encode(state, entries)
 
-    def _start_wal_write(self, writes: list[PendingWrite], batch: WriteBatch) -> None:
+    def _start_wal_write(self, writes: list[PendingStorageWrite], batch: WriteBatch) -> None:
         self._writes_in_flight += 1
         self._last_writes = writes
         self._writer.write(batch, partial(self._on_wal_write_done, writes, batch.size))
 
-    def _write_snapshot(self, write: PendingWrite, snapshot: Snapshot) -> None:
+    def _write_snapshot(self, write: PendingStorageWrite, snapshot: Snapshot) -> None:
         """Write a snapshot from the leader: first the ``.snap`` file, then the log record that
         refers to it, then the hard state that relies on both. If the member stops in between, the
         next start finds either the old state or the new one, complete."""
@@ -481,7 +483,7 @@ class RaftNode:
 
     def _on_wal_write_done(
         self,
-        writes: list[PendingWrite],
+        writes: list[PendingStorageWrite],
         size: int,
         result: WriteSyncDurations | BaseException | None,
     ) -> None:
@@ -507,7 +509,7 @@ class RaftNode:
             self._step_and_process_ready()
 
     def _mark_writes_persisted(
-        self, writes: list[PendingWrite], size: int, times: WriteSyncDurations | None
+        self, writes: list[PendingStorageWrite], size: int, times: WriteSyncDurations | None
     ) -> None:
         """Notify Raft that writes are on disk, and send the messages that waited for them. If
         several batches were synced together, ``times`` is None for all but the last one."""
@@ -634,7 +636,7 @@ class RaftNode:
 
 
 def _defer_vote_requests_until_persisted(
-    messages: list[Message], write: PendingWrite | None
+    messages: list[Message], write: PendingStorageWrite | None
 ) -> list[Message]:
     """Make the vote requests among ``messages`` wait for ``write``, and return the other messages.
 

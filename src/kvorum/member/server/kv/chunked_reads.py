@@ -32,8 +32,8 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.server.kv.latency_metrics import ResponseCallback
 from kvorum.member.server.kv.range_requests import (
+    EvictableResponseChunk,
     ReadSteps,
-    ReloadableRecordChunk,
     ResponseParts,
     retry_after_repair,
 )
@@ -60,7 +60,7 @@ ReadStepsFactory = Callable[[StoreSnapshot], ReadSteps]
 lg = get_logger(__name__)
 
 
-class ResponseReceiver(Protocol):
+class ChunkedReadCaller(Protocol):
     """The receiver of the response. It may have the attributes ``conn``, the client's connection,
     and ``done``, which is true once the client has given up. Only a `ServerCall` has a memory
     budget."""
@@ -73,13 +73,13 @@ def _ignore_response(response: object) -> None:
     pass
 
 
-class _PendingResponse:
+class _PendingChunkedRead:
     """One response in progress. It is registered in `Store.active_reads`, which makes compactions
     wait."""
 
     def __init__(
         self,
-        caller: ResponseReceiver,
+        caller: ChunkedReadCaller,
         make_steps: ReadStepsFactory,
         snapshot: StoreSnapshot | None,
         on_done: ResponseCallback,
@@ -119,7 +119,11 @@ class _PendingResponse:
     def raise_over_budget(self, call: ServerCall) -> None:
         """Raise the error for a response that does not fit into the memory budget."""
         call.account.budget.refused += 1
-        raise errors.ResponseDropped if self.was_applied else errors.ResponseExceedsBudget
+        raise (
+            errors.ExecutedButResponseDropped
+            if self.was_applied
+            else errors.ResponseExceedsMemoryBudget
+        )
 
     def adjust_memory_usage(self, size: int) -> None:
         """Charge bytes to the memory budget, or release them if ``size`` is negative."""
@@ -127,7 +131,7 @@ class _PendingResponse:
             self.memory += size
             self.call.account.add_buffered(size)
 
-    def add_records(self, records: ReloadableRecordChunk) -> None:
+    def add_records(self, records: EvictableResponseChunk) -> None:
         """Keep the records' data if the budget allows it, or if dropping it saves nothing."""
         size, call = len(records), self.call
         self.size += size
@@ -167,17 +171,17 @@ class ChunkedReadScheduler:
         self._loop = loop
         self.call_when_repaired: RepairRequester = lambda error, on_done: on_done(False)
         """See `kvorum.member.server.repair.record_repair.RecordRepairer.call_when_repaired`."""
-        self._repairing: set[_PendingResponse] = set()
-        self._waiting: dict[object, deque[_PendingResponse]] = {}
+        self._repairing: set[_PendingChunkedRead] = set()
+        self._waiting: dict[object, deque[_PendingChunkedRead]] = {}
         """Responses that have not been started, by client. Clients are served in this order."""
-        self._active: deque[tuple[object, _PendingResponse]] = deque()
-        self._paused: dict[_PendingResponse, None] = {}
+        self._active: deque[tuple[object, _PendingChunkedRead]] = deque()
+        self._paused: dict[_PendingChunkedRead, None] = {}
         """Responses that wait for their client, or for memory."""
         self._timer: asyncio.TimerHandle | None = None
 
     def submit_read(
         self,
-        caller: ResponseReceiver,
+        caller: ChunkedReadCaller,
         make_steps: ReadStepsFactory,
         *,
         on_done: ResponseCallback = _ignore_response,
@@ -185,9 +189,9 @@ class ChunkedReadScheduler:
         """Queue a read. When it starts, ``make_steps`` is called with a snapshot of the store. If
         that call or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
         when the response has been read, or has failed."""
-        self._enqueue(_PendingResponse(caller, make_steps, None, on_done))
+        self._enqueue(_PendingChunkedRead(caller, make_steps, None, on_done))
 
-    def _enqueue(self, response: _PendingResponse) -> None:
+    def _enqueue(self, response: _PendingChunkedRead) -> None:
         client = identify_client(response.caller)
         if response.call is not None:
             response.call.retain_request(may_refuse=False)
@@ -200,14 +204,14 @@ class ChunkedReadScheduler:
 
     def submit_deferred_response(
         self,
-        caller: ResponseReceiver,
+        caller: ChunkedReadCaller,
         deferred: DeferredResponse,
         *,
         was_applied: bool = True,
         on_done: ResponseCallback = _ignore_response,
     ) -> None:
         """Reply to a transaction or a write whose response has parts that must still be read."""
-        response = _PendingResponse(
+        response = _PendingChunkedRead(
             caller, lambda snapshot: deferred.steps, deferred.snapshot, on_done
         )
         response.was_applied = was_applied
@@ -227,7 +231,7 @@ class ChunkedReadScheduler:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _pause(self, response: _PendingResponse) -> None:
+    def _pause(self, response: _PendingChunkedRead) -> None:
         """Pause a response until its call is writable or canceled. Other responses continue."""
         assert response.call is not None
         self._paused[response] = None
@@ -238,7 +242,7 @@ class ChunkedReadScheduler:
                 COMPACTION_WAIT_SECONDS / 2, self._expire_reads_blocking_compaction
             )
 
-    def _resume(self, response: _PendingResponse) -> None:
+    def _resume(self, response: _PendingChunkedRead) -> None:
         assert response.call is not None
         response.call.on_writable = response.call.on_cancel = None
         if response in self._paused:
@@ -254,7 +258,11 @@ class ChunkedReadScheduler:
                 continue
             response.deadline = min(response.deadline, now + COMPACTION_WAIT_SECONDS)
             if now >= response.deadline:
-                error = errors.ResponseDropped if response.was_applied else errors.SlowReader
+                error = (
+                    errors.ExecutedButResponseDropped
+                    if response.was_applied
+                    else errors.SlowClientBlockedCompaction
+                )
                 response.caller.fail(error.code, error.message)
                 self._resume(response)
         if self._paused:
@@ -262,12 +270,12 @@ class ChunkedReadScheduler:
                 COMPACTION_WAIT_SECONDS / 2, self._expire_reads_blocking_compaction
             )
 
-    def _wait_for_repair(self, response: _PendingResponse, error: CorruptRecordError) -> None:
+    def _wait_for_repair(self, response: _PendingChunkedRead, error: CorruptRecordError) -> None:
         """Pause a response until a record is repaired. It stays pinned, but frees its slot."""
         self._repairing.add(response)
         self.call_when_repaired(error, partial(self._on_repair_done, response))
 
-    def _on_repair_done(self, response: _PendingResponse, is_repaired: bool) -> None:
+    def _on_repair_done(self, response: _PendingChunkedRead, is_repaired: bool) -> None:
         if response not in self._repairing:
             return
         self._repairing.remove(response)
@@ -275,7 +283,7 @@ class ChunkedReadScheduler:
             self._enqueue(response)
             return
         response.close()
-        error = errors.CorruptResponseValue if response.was_applied else errors.CorruptRecord
+        error = errors.AppliedButResponseCorrupt if response.was_applied else errors.CorruptRecord
         response.fail(error.code, error.message)
 
     def _activate_queued_reads(self) -> None:
@@ -310,7 +318,7 @@ class ChunkedReadScheduler:
         if self._active:
             self._loop.call_soon(self._run_time_slice)
 
-    def _must_wait_for_memory(self, response: _PendingResponse) -> bool:
+    def _must_wait_for_memory(self, response: _PendingChunkedRead) -> bool:
         """Whether to leave the remaining memory to a response that already uses more, so that at
         least one of them can complete."""
         call = response.call
@@ -325,7 +333,7 @@ class ChunkedReadScheduler:
             other.memory > response.memory for _, other in self._active
         )
 
-    def _run_step(self, response: _PendingResponse) -> bool:
+    def _run_step(self, response: _PendingChunkedRead) -> bool:
         """Take one step of a response. Return true if it is finished, or has to wait."""
         caller: Any = response.caller
         if getattr(caller, "done", False):
@@ -363,7 +371,7 @@ class ChunkedReadScheduler:
             return False
         return True
 
-    def _run_read_step(self, response: _PendingResponse) -> CorruptRecordError | None:
+    def _run_read_step(self, response: _PendingChunkedRead) -> CorruptRecordError | None:
         """Take one step of reading a response. Return the error if a record needs repair."""
         assert response.read_steps is not None
         try:
@@ -376,13 +384,13 @@ class ChunkedReadScheduler:
             return None
         if isinstance(step, CorruptRecordError):
             return step
-        if isinstance(step, ReloadableRecordChunk):
+        if isinstance(step, EvictableResponseChunk):
             response.add_records(step)
         elif step is not None:
             response.reserve_memory(step)
         return None
 
-    def _start_read(self, response: _PendingResponse) -> None:
+    def _start_read(self, response: _PendingChunkedRead) -> None:
         """Start a response, or restart it if a leader's snapshot has replaced the store."""
         if response.is_snapshot_fixed:
             # The state that the response should contain is lost. If it is a write, it was applied.
@@ -394,7 +402,7 @@ class ChunkedReadScheduler:
         self._pin_against_compaction(response)
         response.read_steps = response.make_steps(response.snapshot)
 
-    def _pin_against_compaction(self, response: _PendingResponse) -> None:
+    def _pin_against_compaction(self, response: _PendingChunkedRead) -> None:
         """Make later compactions wait for this response."""
         response.compact_rev = self._store.compact_rev
         response.reads = self._store.active_reads
@@ -402,11 +410,11 @@ class ChunkedReadScheduler:
 
 
 def _send_response_in_steps(
-    response: _PendingResponse, parts: ResponseParts
+    response: _PendingChunkedRead, parts: ResponseParts
 ) -> Generator[bool | CorruptRecordError, None, None]:
-    """Send a response whose size is known: see `_PendingResponse.send_steps`."""
+    """Send a response whose size is known: see `_PendingChunkedRead.send_steps`."""
     call, size = response.call, sum(map(len, parts))
-    unloaded_bytes = sum(len(part) for part in parts if isinstance(part, ReloadableRecordChunk))
+    unloaded_bytes = sum(len(part) for part in parts if isinstance(part, EvictableResponseChunk))
     if (
         call is not None
         and call.supports_partial_messages
@@ -442,7 +450,7 @@ def _send_response_in_steps(
 
 
 def _write_response_parts(
-    response: _PendingResponse,
+    response: _PendingChunkedRead,
     parts: ResponseParts,
     write: Callable[[bytes], None],
     *,
@@ -454,7 +462,7 @@ def _write_response_parts(
     step_bytes = 0
     while parts:
         part = parts.pop()
-        if isinstance(part, ReloadableRecordChunk):
+        if isinstance(part, EvictableResponseChunk):
             while paced_by is not None and not paced_by.can_write(len(part)):
                 yield True
             freed = part.overhead_bytes

@@ -133,7 +133,7 @@ class ReadLatencyRecorder:
         return record_txn_latency
 
 
-class TimedCaller:
+class LatencyRecordingCaller:
     """Wraps a caller. It forwards everything, and also calls ``on_done`` with the response."""
 
     def __init__(self, caller: Any, on_done: ResponseCallback) -> None:

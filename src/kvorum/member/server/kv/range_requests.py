@@ -61,7 +61,7 @@ KEY_MEMORY_BYTES: Final = 64
 _TUPLE_MEMORY_BYTES: Final = 96  # one sort tuple, including its number or the overhead of its value
 
 
-class ReloadableRecordChunk:
+class EvictableResponseChunk:
     """A part of a response that consists of records. Its ``data`` can be dropped to save memory,
     and read again when it is sent."""
 
@@ -96,12 +96,12 @@ class ReloadableRecordChunk:
         return data
 
 
-ResponseParts = list[bytes | ReloadableRecordChunk]
-ReadStep = int | ReloadableRecordChunk | CorruptRecordError | None
+ResponseParts = list[bytes | EvictableResponseChunk]
+ReadStep = int | EvictableResponseChunk | CorruptRecordError | None
 ReadSteps = Generator[ReadStep, None, ResponseParts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
-``yield``), other requests may read and write. A step yields the `ReloadableRecordChunk` that it has
-read, which the caller may drop, or else the number of bytes by which its memory has grown or
+``yield``), other requests may read and write. A step yields the `EvictableResponseChunk` that it
+has read, which the caller may drop, or else the number of bytes by which its memory has grown or
 shrunk. If it yields a `CorruptRecordError`, the next step must wait for the repair."""
 
 
@@ -408,8 +408,8 @@ def read_records_in_steps(
         yield None
     parts: ResponseParts = []
     while pending:
-        part: ReloadableRecordChunk = yield from retry_after_repair(
-            partial(ReloadableRecordChunk, pending.pop(), load, prefix)
+        part: EvictableResponseChunk = yield from retry_after_repair(
+            partial(EvictableResponseChunk, pending.pop(), load, prefix)
         )
         yield part
         parts.append(part.data or part)

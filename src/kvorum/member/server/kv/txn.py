@@ -50,7 +50,7 @@ from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, e
 LeaseCheck = Callable[[LeaseID], bool]
 
 
-class DeferredOpResponse(NamedTuple):
+class DeferredTxnOpResponse(NamedTuple):
     """The response to an operation that has too much data to read at once. ``steps`` read it after
     the transaction, from the operation's snapshot. ``field`` is the number of the operation's
     response in ResponseOp, ``prefix`` is the part of the response that is already known, and
@@ -62,7 +62,7 @@ class DeferredOpResponse(NamedTuple):
     rev: Revision
 
 
-class ReadBudget:
+class InlineReadBudget:
     """The amount of data that one request may still read without a pause. All its operations share
     this limit, so neither their number nor the size of the keys and values matters. The
     memory budget of ``call`` may limit it further."""
@@ -103,7 +103,7 @@ class DeferredResponse(NamedTuple):
     memory: int = 0
 
 
-OpResponse = bytes | DeferredOpResponse
+OpResponse = bytes | DeferredTxnOpResponse
 
 KEY_COST_BYTES: Final = MAX_READ_BYTES // KEYS_PER_STEP
 """The cost of reading one key, expressed as the number of bytes that could be copied in the same
@@ -112,7 +112,7 @@ RANGE_LOOKUP_COST_KEYS: Final = 4
 """The cost of looking up a range, as a number of keys. Looking up actually takes longer than
 reading this many keys, but transactions of the usual size should get their response at once."""
 DEFERRED_OP_MEMORY_BYTES: Final = 1024
-"""The bytes that a `DeferredOpResponse` needs before its steps start."""
+"""The bytes that a `DeferredTxnOpResponse` needs before its steps start."""
 _RANGE_FIELD: Final = 1
 _PUT_FIELD: Final = 2
 _DELETE_FIELD: Final = 3
@@ -212,7 +212,7 @@ def execute_write_txn(
     check_chosen_ops(store, chosen, has_lease)
     old_rev = store.rev
     write = store.begin_write()
-    responses = _execute_txn_ops(write, chosen, ReadBudget(call) if needs_response else None)
+    responses = _execute_txn_ops(write, chosen, InlineReadBudget(call) if needs_response else None)
     new_rev = write.end()
     assert old_rev <= new_rev <= old_rev + 1, (old_rev, new_rev)  # a transaction has one revision
     return _build_txn_response(store, chosen, responses) if needs_response else b""
@@ -231,7 +231,7 @@ def execute_read_txn(
     store.operations.count_reads(compared + len(reads))
     for request in reads:
         _check_revision(store, request.revision)
-    budget = ReadBudget(call)
+    budget = InlineReadBudget(call)
     responses = [
         _build_range_op_response(store, store.snapshot, request, budget) for request in reads
     ]
@@ -242,7 +242,7 @@ def _build_txn_response(
     store: Store, chosen: TxnSteps, responses: list[OpResponse]
 ) -> bytes | DeferredResponse:
     """Build the response from those of the chosen operations, which are in the same order."""
-    if any(isinstance(response, DeferredOpResponse) for response in responses):
+    if any(isinstance(response, DeferredTxnOpResponse) for response in responses):
         memory = sum(
             len(part) if isinstance(part, bytes) else DEFERRED_OP_MEMORY_BYTES for part in responses
         )
@@ -257,7 +257,7 @@ def _read_deferred_responses(chosen: TxnSteps, responses: list[OpResponse]) -> R
     """Read the responses that were postponed, and build the complete response."""
     complete: list[ResponseParts] = []
     for response in responses:
-        if isinstance(response, DeferredOpResponse):
+        if isinstance(response, DeferredTxnOpResponse):
             parts = yield from response.steps
             header = encode_revision_only_header(response.rev) + response.prefix
             size = len(header) + sum(map(len, parts))
@@ -307,7 +307,7 @@ def execute_put(
         return b""
     with suppress(CorruptRecordError):
         record = store.read_record(previous)
-        if ReadBudget(call).try_retain(1, len(record)):
+        if InlineReadBudget(call).try_retain(1, len(record)):
             return encode_delimited(2, record)
     return DeferredResponse(_read_prev_kv_in_steps(store, previous), store.snapshot())
 
@@ -336,7 +336,7 @@ def execute_delete(
     """Delete a range in a separate transaction. Return the body of the DeleteRangeResponse."""
     old_rev = store.rev
     write = store.begin_write()
-    response = _apply_delete_range(write, delete, ReadBudget(call))
+    response = _apply_delete_range(write, delete, InlineReadBudget(call))
     new_rev = write.end()
     assert old_rev <= new_rev <= old_rev + 1, (old_rev, new_rev)
     if isinstance(response, bytes):
@@ -344,13 +344,13 @@ def execute_delete(
     return DeferredResponse(_read_deferred_with_prefix(response), store.snapshot())
 
 
-def _read_deferred_with_prefix(response: DeferredOpResponse) -> ReadSteps:
+def _read_deferred_with_prefix(response: DeferredTxnOpResponse) -> ReadSteps:
     parts = yield from response.steps
     return [response.prefix, *parts]
 
 
 def _apply_delete_range(
-    write: WriteTxn, delete: pb.DeleteRangeRequest, budget: ReadBudget | None
+    write: WriteTxn, delete: pb.DeleteRangeRequest, budget: InlineReadBudget | None
 ) -> OpResponse:
     """Delete a range. The response contains the number of deleted keys, and the previous key-value
     pairs if they were requested. If there is no ``budget`` left for them, they are read later. If
@@ -375,7 +375,7 @@ def _apply_delete_range(
     snapshot = write.snapshot()
     deleted = write.delete_range(delete.key, delete.range_end)
     steps = _read_deleted_kvs_in_steps(store, snapshot, delete)
-    return DeferredOpResponse(_DELETE_FIELD, encode_int64_field(2, deleted), steps, store.rev)
+    return DeferredTxnOpResponse(_DELETE_FIELD, encode_int64_field(2, deleted), steps, store.rev)
 
 
 def _read_deleted_kvs_in_steps(
@@ -405,7 +405,7 @@ def _check_revision(store: Store, revision: int) -> None:
 
 
 def _execute_txn_ops(
-    write: WriteTxn, chosen: TxnSteps, budget: ReadBudget | None
+    write: WriteTxn, chosen: TxnSteps, budget: InlineReadBudget | None
 ) -> list[OpResponse]:
     """Execute the chosen operations, and return their responses. Without ``budget``, nothing is
     read that only the responses would need."""
@@ -436,7 +436,7 @@ def _execute_txn_ops(
     return responses
 
 
-def _build_put_op_response(store: Store, previous: RevKey, budget: ReadBudget) -> OpResponse:
+def _build_put_op_response(store: Store, previous: RevKey, budget: InlineReadBudget) -> OpResponse:
     """Return the response to a put with the previous key-value pair, which is read later if the
     request has used up its ``budget``."""
     if budget.can_read_keys(1):
@@ -444,7 +444,9 @@ def _build_put_op_response(store: Store, previous: RevKey, budget: ReadBudget) -
             pair = encode_delimited(2, store.read_record(previous))
             if budget.try_retain(1, len(pair)):
                 return _encode_response_op(_PUT_FIELD, pair, store.rev)
-    return DeferredOpResponse(_PUT_FIELD, b"", _read_prev_kv_in_steps(store, previous), store.rev)
+    return DeferredTxnOpResponse(
+        _PUT_FIELD, b"", _read_prev_kv_in_steps(store, previous), store.rev
+    )
 
 
 def _read_prev_kv_in_steps(store: Store, previous: RevKey) -> ReadSteps:
@@ -455,7 +457,7 @@ def _build_range_op_response(
     store: Store,
     get_snapshot: Callable[[int], StoreSnapshot],
     request: pb.RangeRequest,
-    budget: ReadBudget,
+    budget: InlineReadBudget,
     *,
     in_write: bool = False,
 ) -> OpResponse:
@@ -484,7 +486,7 @@ def _build_range_op_response(
     steps = execute_range_in_steps(
         snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
     )
-    return DeferredOpResponse(_RANGE_FIELD, b"", steps, store.rev)
+    return DeferredTxnOpResponse(_RANGE_FIELD, b"", steps, store.rev)
 
 
 def _encode_response_op_prefix(field_number: int, size: int) -> bytes:

@@ -25,7 +25,7 @@ EXPIRY_BATCH_SIZE: Final = 500
 
 
 @dataclass(eq=False, repr=False)
-class LeaseClockStarter:
+class LeaseExpiryClockStarter:
     """Subscribes to applied batches, and starts the expiry clock of leases on the leader.
 
     ``get_leader_term`` returns the term in which this member leads, or None. ``extend_seconds`` is

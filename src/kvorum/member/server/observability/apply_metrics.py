@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import Histogram, MemberMetrics, MemoryMetrics
+from kvorum.common.metrics.definitions import Histogram, MemberMetricGroups, MemoryBudgetMetrics
 from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.kv.latency_metrics import get_operation_metric_label
@@ -21,7 +21,7 @@ class ApplyMetricsRecorder:
     requests."""
 
     def __init__(
-        self, telemetry: MemberMetrics, slow_threshold: float, steps: SlowStepTracker
+        self, telemetry: MemberMetricGroups, slow_threshold: float, steps: SlowStepTracker
     ) -> None:
         self._steps = steps
         self._apply_seconds = telemetry.server.apply_seconds
@@ -84,7 +84,7 @@ class ApplyMetricsRecorder:
         return histogram
 
 
-def bind_memory_budget_metrics(metrics: MemoryMetrics, budget: MemoryBudget) -> None:
+def bind_memory_budget_metrics(metrics: MemoryBudgetMetrics, budget: MemoryBudget) -> None:
     """Connect the metrics to the budget's counters."""
     metrics.limit.set_function(lambda: budget.limit)
     metrics.refused.set_function(lambda: budget.refused)

@@ -13,7 +13,11 @@ from typing import Any, Final, Protocol, runtime_checkable
 from kvorum.common.log import get_logger
 from kvorum.member.server.consensus.proposer import Proposal, Proposer, noop
 from kvorum.member.server.consensus.request_codec import parse_internal_raft_request
-from kvorum.member.server.kv.latency_metrics import ResponseCallback, ResponseOrSize, TimedCaller
+from kvorum.member.server.kv.latency_metrics import (
+    LatencyRecordingCaller,
+    ResponseCallback,
+    ResponseOrSize,
+)
 from kvorum.member.server.observability.request_log_format import build_request_stats_fields
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 
@@ -169,10 +173,12 @@ class SlowRequestLogger:
                 break
             caller = proposal.caller
             # While there is no leader, most are already marked. Checking for `CallInfo` is slow.
-            if type(caller) is TimedCaller or proposal.kind not in UNTIMED_KINDS:
+            if type(caller) is LatencyRecordingCaller or proposal.kind not in UNTIMED_KINDS:
                 continue
             if isinstance(caller, CallInfo):
-                proposal.caller = TimedCaller(caller, self._make_finish_callback(caller, proposal))
+                proposal.caller = LatencyRecordingCaller(
+                    caller, self._make_finish_callback(caller, proposal)
+                )
 
     def _make_finish_callback(self, call: CallInfo, proposal: Proposal) -> ResponseCallback:
         """Return a function that must be called when the call ends, and reports the call if it was

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from kvorum.common.metrics.definitions import ClientMetrics
+from kvorum.common.metrics.definitions import ClientTrafficMetrics
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
@@ -18,7 +18,7 @@ class InstrumentedWatchHub:
     closed. The clients reopen them, each from the last revision that it has received.
     """
 
-    def __init__(self, hub: WatchHub, metrics: ClientMetrics) -> None:
+    def __init__(self, hub: WatchHub, metrics: ClientTrafficMetrics) -> None:
         self._hub = hub
         self._response_histogram = metrics.watch_send
         self._event_histogram = metrics.watch_send_per_event

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from google_crc32c import value as crc32c
 
 from kvorum.member.backend.bucket import RECORD_CHECKSUM_KEY, Bucket
-from kvorum.member.server.apply.meta_bucket import MetaBackend
+from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import BATCH_ALIGNMENT, LogApplier
-from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 
 MAX_RETAINED_CHECKPOINTS: Final = 256
 """How many recent checkpoints are kept, and how many aligned ones."""
@@ -28,9 +28,9 @@ _get_record: Final = itemgetter(2)
 class ChecksumCheckpoint(NamedTuple):
     """Checksums of the state after the entry at ``applied_index``.
 
-    ``tables_digest`` and ``details_digest`` come from the `TableDigest`. ``records_checksum`` is
-    the sum of the checksums of all records that were ever written after the revision
-    `ChecksumCheckpointTracker.base`.
+    ``tables_digest`` and ``details_digest`` come from the `BackendTableDigestTracker`.
+    ``records_checksum`` is the sum of the checksums of all records that were ever written after the
+    revision `ChecksumCheckpointTracker.base`.
     """
 
     applied_index: int
@@ -60,9 +60,9 @@ class ChecksumCheckpointTracker:
 
     def __init__(
         self,
-        digest: TableDigest,
+        digest: BackendTableDigestTracker,
         applier: LogApplier,
-        backend: MetaBackend,
+        backend: MetaBucketBackend,
         *,
         get_revision: Callable[[], int],
         new_epoch: Callable[[], int],

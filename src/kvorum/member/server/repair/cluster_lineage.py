@@ -20,10 +20,10 @@ from zlib import crc32
 
 from kvorum.common.types import Index
 from kvorum.member.backend.bucket import HISTORY_ID_KEY, Bucket
-from kvorum.member.peer.handshake import HistoryID
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.raft.log import RaftLog
 from kvorum.member.raft.types import NO_LIMIT, Entry
-from kvorum.member.server.apply.meta_bucket import MetaBackend
+from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import LogApplier
 from kvorum.member.server.errors import LogDatabaseMismatchError
@@ -39,7 +39,7 @@ _UNRELATED_FILES_HINT: Final = (
 )
 
 
-class _HistoryRow(NamedTuple):
+class _ClusterLineageRow(NamedTuple):
     """The row stored in the database. ``applied_index`` is 0 if the entry's checksum is unknown."""
 
     origin: int = UNKNOWN
@@ -59,7 +59,7 @@ def compute_entries_checksum(entries: Sequence[Entry]) -> int:
     return checksum
 
 
-def check_applied_entry_matches_log(backend: MetaBackend, entry: Entry) -> None:
+def check_applied_entry_matches_log(backend: MetaBucketBackend, entry: Entry) -> None:
     """Raise LogDatabaseMismatchError if the database has applied another entry in place of this
     one."""
     if has_applied_different_entry(backend.get(Bucket.META, HISTORY_ID_KEY), entry):
@@ -74,7 +74,7 @@ def has_applied_different_entry(stored: bytes | None, entry: Entry) -> bool:
     return row.applied_index == entry.index and row.checksum != compute_entries_checksum([entry])
 
 
-def check_origin_matches_log(backend: MetaBackend, committed: Iterable[Entry]) -> None:
+def check_origin_matches_log(backend: MetaBucketBackend, committed: Iterable[Entry]) -> None:
     """Raise LogDatabaseMismatchError if the database's history did not begin with these entries."""
     origins = {_read_history_row(backend).origin, _compute_origin(committed)}
     if len(origins) > 1 and min(origins) > UNKNOWN:
@@ -88,12 +88,12 @@ def _compute_origin(entries: Iterable[Entry]) -> int:
     return next((1 + compute_entries_checksum([entry]) for entry in requests), _PENDING_ORIGIN)
 
 
-def _read_history_row(backend: MetaBackend) -> _HistoryRow:
+def _read_history_row(backend: MetaBucketBackend) -> _ClusterLineageRow:
     return _decode_history_row(backend.get(Bucket.META, HISTORY_ID_KEY))
 
 
-def _decode_history_row(stored: bytes | None) -> _HistoryRow:
-    return _HistoryRow(*map(int, (stored or b"").split()))
+def _decode_history_row(stored: bytes | None) -> _ClusterLineageRow:
+    return _ClusterLineageRow(*map(int, (stored or b"").split()))
 
 
 class ClusterLineageTracker:
@@ -104,7 +104,7 @@ class ClusterLineageTracker:
         self,
         log: RaftLog,
         applier: LogApplier,
-        backend: MetaBackend,
+        backend: MetaBucketBackend,
         get_revision: Callable[[], int],
     ) -> None:
         self._get_revision = get_revision
@@ -113,20 +113,20 @@ class ClusterLineageTracker:
         self._backend = backend
         self.reload_state()
 
-    def get_history_id(self) -> HistoryID:
+    def get_history_id(self) -> ClusterLineageID:
         """Return as much of the history ID as is known. A joining member may still get any
         history."""
         origin = max(self._origin, UNKNOWN)
         started_empty = self._log.first_index() == 1 and self._log.committed > 0
         is_known = origin or self._first_revision > 1 or started_empty
-        return HistoryID(origin, self._first_revision if is_known else UNKNOWN)
+        return ClusterLineageID(origin, self._first_revision if is_known else UNKNOWN)
 
     def reload_state(self) -> None:
         self._index = index = self._applier.index
         # A restored database may still have the row of the former history.
         is_new = not index or self._log.term(index) == 1
         row = (
-            _HistoryRow(_PENDING_ORIGIN, first_revision=self._get_revision())
+            _ClusterLineageRow(_PENDING_ORIGIN, first_revision=self._get_revision())
             if is_new
             else _read_history_row(self._backend)
         )
@@ -148,9 +148,9 @@ class ClusterLineageTracker:
 
     def save(self) -> None:
         """Add the row to the transaction that the backend is about to commit."""
-        index, log, row = self._applier.index, self._log, _HistoryRow(self._origin)
+        index, log, row = self._applier.index, self._log, _ClusterLineageRow(self._origin)
         if log.first_index() <= index <= log.last_index():
-            row = _HistoryRow(
+            row = _ClusterLineageRow(
                 self._origin, index, compute_entries_checksum(log.slice(index, Index(index + 1), 0))
             )
         elif (stored := _read_history_row(self._backend)).applied_index == index:

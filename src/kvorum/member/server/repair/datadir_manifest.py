@@ -23,8 +23,8 @@ from kvorum.member.backend import CorruptDatabaseError, CorruptIndexFileError, C
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
     DivergedDatabaseError,
-    IncompleteLogError,
     LogLossError,
+    RebuildLogIncompleteError,
 )
 
 FILE_NAME: Final = "manifest"
@@ -150,7 +150,7 @@ def classify_fault(error: BaseException) -> StorageFault:
     """Return the fault that an error of a running member shows, if any."""
     if isinstance(error, LogLossError):
         return StorageFault.LOG_LOST
-    if isinstance(error, IncompleteLogError):
+    if isinstance(error, RebuildLogIncompleteError):
         return StorageFault.REBUILD_FAILED
     if isinstance(error, DivergedDatabaseError):
         return StorageFault.DIVERGED

@@ -25,8 +25,8 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
 from kvorum.member.membership import RaftCluster
-from kvorum.member.peer.handshake import HistoryID
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.handshake import ClusterLineageID
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
@@ -58,7 +58,7 @@ class PeerAckReport(NamedTuple):
     """A peer's report about this member: the votes and acknowledgements that the peer has received
     from it, the last entry on the peer's disk, the peer's last committed entry, and whether this
     member is the only voter. ``ack_entry_term`` is the term of the acknowledged entry, or 0 if it
-    is unknown. The last two fields are the peer's `HistoryID`."""
+    is unknown. The last two fields are the peer's `ClusterLineageID`."""
 
     member: int
     vote_term: int
@@ -74,7 +74,7 @@ class PeerAckReport(NamedTuple):
     first_revision: int
 
 
-def parse_ack_report(response: ClientResponse | None) -> PeerAckReport | None:
+def parse_ack_report(response: HttpClientResponse | None) -> PeerAckReport | None:
     """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid
     one."""
     try:
@@ -94,7 +94,7 @@ class LogLossDetector:
     cluster: RaftCluster
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
-    get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
+    get_history_id: Callable[[], ClusterLineageID] = lambda: ClusterLineageID()
     _received: dict[MemberID, _PeerAckState] = field(default_factory=dict)
     _pending_peers: set[MemberID] = field(default_factory=set)
     has_caught_up: bool = False
@@ -200,10 +200,10 @@ class LogLossDetector:
     def _has_same_history(self, report: PeerAckReport) -> bool:
         """Return false if the other member has a wrong history. Raises BadDataDirectoryError if it
         may be this one, because only an operator knows which history is the current one."""
-        peer_history = HistoryID(report.origin, report.first_revision)
+        peer_history = ClusterLineageID(report.origin, report.first_revision)
         if not self.get_history_id().conflicts_with(peer_history):
             return True
-        is_empty = peer_history == HistoryID(UNKNOWN, 1)
+        is_empty = peer_history == ClusterLineageID(UNKNOWN, 1)
         if is_empty or self.has_caught_up:
             return False
         raise BadDataDirectoryError(

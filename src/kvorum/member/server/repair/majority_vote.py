@@ -12,7 +12,7 @@ DataEqualityCheck = Callable[[MemberID, MemberID], bool | None]
 """Returns whether two members have the same data, or None if they could not be compared."""
 
 
-class ComparisonOutcome(Enum):
+class DivergenceCheckOutcome(Enum):
     """What the comparisons mean for the local member."""
 
     AGREED = auto()
@@ -25,11 +25,11 @@ class ComparisonOutcome(Enum):
     """No voter is known to differ, but too few could be compared."""
 
 
-class ComparisonResult(NamedTuple):
+class DivergenceCheckResult(NamedTuple):
     """An outcome, the members whose data differs from the local member's, and whether all voters
     are known to have the same data."""
 
-    outcome: ComparisonOutcome
+    outcome: DivergenceCheckOutcome
     differing: frozenset[MemberID] = frozenset()
     is_unanimous: bool = False
 
@@ -41,7 +41,7 @@ def compare_with_majority(
     are_equal: DataEqualityCheck,
     *,
     cloned_members: Collection[MemberID] = (),
-) -> ComparisonResult:
+) -> DivergenceCheckResult:
     """Return the comparison result for ``local``.
 
     Majorities are counted among all voters, including those that did not respond. A learner's data
@@ -62,10 +62,11 @@ def compare_with_majority(
 
     if has_majority(local, members):
         is_unanimous = all(voter == local or are_equal(local, voter) for voter in voters)
-        return ComparisonResult(ComparisonOutcome.AGREED, differing, is_unanimous)
+        return DivergenceCheckResult(DivergenceCheckOutcome.AGREED, differing, is_unanimous)
     if any(has_majority(other, differing.difference(cloned_members)) for other in differing):
-        return ComparisonResult(ComparisonOutcome.OUTVOTED, differing)
+        return DivergenceCheckResult(DivergenceCheckOutcome.OUTVOTED, differing)
     is_disputed = not differing.isdisjoint(voters)
-    return ComparisonResult(
-        ComparisonOutcome.DISPUTED if is_disputed else ComparisonOutcome.UNKNOWN, differing
+    return DivergenceCheckResult(
+        DivergenceCheckOutcome.DISPUTED if is_disputed else DivergenceCheckOutcome.UNKNOWN,
+        differing,
     )

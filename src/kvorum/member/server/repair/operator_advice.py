@@ -12,7 +12,7 @@ from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
-from kvorum.member.server.repair.rejoin import ClusterView
+from kvorum.member.server.repair.rejoin import PeerReportedMembership
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST_FILE
 from kvorum.member.wal.segment_names import QUARANTINE_DIR_PREFIX, wal_exists
 
@@ -40,7 +40,7 @@ class SurvivingData(Enum):
     NOTHING = auto()
 
 
-def advise_replace_member(config: ServerConfig, view: ClusterView) -> str:
+def advise_replace_member(config: ServerConfig, view: PeerReportedMembership) -> str:
     """Return the advice to remove and re-add a member, if a majority of the voters still has the
     data."""
     voters = [
@@ -67,7 +67,7 @@ def advise_fix_peer_urls(member: ClusterMember) -> str:
 
 
 def advise_force_new_cluster(
-    config: ServerConfig, view: ClusterView, survivor: ClusterMember
+    config: ServerConfig, view: PeerReportedMembership, survivor: ClusterMember
 ) -> str:
     """Return the advice for a cluster in which only a minority still has its data."""
     return (
@@ -90,7 +90,7 @@ def advise_rejoin_cluster(config: ServerConfig, url: str) -> str:
 
 
 def _format_member_add_command(
-    config: ServerConfig, view: ClusterView, voters: list[ClusterMember]
+    config: ServerConfig, view: PeerReportedMembership, voters: list[ClusterMember]
 ) -> str:
     role = ["--learner"] if view.local_member is not None and view.local_member.is_learner else []
     urls = f"--peer-urls={','.join(map(str, config.initial_advertise_peer_urls))}"

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.gocompat.json import parse_json
 from kvorum.http2.server.http_messages import HttpResponse
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
-from kvorum.member.peer.http_client import ClientResponse, HttpClient
+from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 
 TIMEOUT_SECONDS: Final = 1.0
 """The default timeout. A member that is down refuses the connection at once."""
@@ -31,7 +31,7 @@ class PeerClient(NamedTuple):
         *,
         timeout: float = TIMEOUT_SECONDS,  # noqa: ASYNC109 - for each URL
         max_body: int = 1 << 20,
-    ) -> ClientResponse | None:
+    ) -> HttpClientResponse | None:
         """Return the first response from the ``urls`` of a member, or None if there is none. A
         ``body`` is posted as JSON."""
         method, data = ("GET", b"") if body is None else ("POST", json.dumps(body).encode())
@@ -50,7 +50,7 @@ class PeerClient(NamedTuple):
         return None
 
 
-def parse_json_response(response: ClientResponse | None) -> Any:
+def parse_json_response(response: HttpClientResponse | None) -> Any:
     """Return the content of a successful response. Raises ValueError for any other."""
     if response is None or response.status != 200:
         raise ValueError("no valid response")

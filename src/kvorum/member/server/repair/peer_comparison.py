@@ -23,8 +23,8 @@ from kvorum.member.server.repair.checksum_checkpoints import (
 )
 from kvorum.member.server.repair.cluster_lineage import compute_entries_checksum
 from kvorum.member.server.repair.majority_vote import (
-    ComparisonOutcome,
-    ComparisonResult,
+    DivergenceCheckOutcome,
+    DivergenceCheckResult,
     compare_with_majority,
 )
 from kvorum.member.server.repair.peer_client import (
@@ -42,7 +42,7 @@ GRACE_SECONDS: Final = 0.05
 """How long to wait for the remaining members once a majority agrees."""
 
 
-class _CheckpointReport(NamedTuple):
+class _ChecksumCheckpointReport(NamedTuple):
     """The checkpoints of one member, by index. ``is_forked`` is whether it has committed other
     entries than this member."""
 
@@ -52,7 +52,7 @@ class _CheckpointReport(NamedTuple):
     is_forked: bool = False
 
 
-class _PairComparison(NamedTuple):
+class _MemberPairChecksumComparison(NamedTuple):
     """The last comparison of two members. ``offset`` is the first difference between their
     checksums of records in these ``epochs``, or 0 if the checksums have the same base."""
 
@@ -90,7 +90,7 @@ class PeerStateComparator:
         self._raft = raft
         self._cluster = cluster
         self._peers = peers
-        self._pairs: dict[tuple[MemberID, MemberID], _PairComparison] = {}
+        self._pairs: dict[tuple[MemberID, MemberID], _MemberPairChecksumComparison] = {}
         self._outvoted: set[MemberID] = set()
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
@@ -143,7 +143,7 @@ class PeerStateComparator:
         is_applied = 0 < index <= self._checkpoints.latest.applied_index
         return self._raft.log.term(Index(index)) or 0 if is_applied else 0
 
-    async def compare(self) -> ComparisonResult:
+    async def compare(self) -> DivergenceCheckResult:
         """Compare all members that respond, and return the result for this one."""
         applied = self._checkpoints.latest.applied_index
         last_applied = applied, self._get_applied_term(applied)
@@ -162,7 +162,7 @@ class PeerStateComparator:
                 pending = [request for request in requests.values() if not request.done()]
                 if not pending:
                     return result
-                timeout = GRACE_SECONDS if result.outcome is ComparisonOutcome.AGREED else None
+                timeout = GRACE_SECONDS if result.outcome is DivergenceCheckOutcome.AGREED else None
                 done, _ = await asyncio.wait(
                     pending, timeout=timeout, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -174,7 +174,7 @@ class PeerStateComparator:
 
     async def _fetch_report(
         self, member: ClusterMember, last_applied: tuple[int, int]
-    ) -> _CheckpointReport | None:
+    ) -> _ChecksumCheckpointReport | None:
         """Return a member's report. ``last_applied`` is the index and term of the last applied
         entry."""
         path, local = f"{CHECKPOINTS_PATH}{last_applied[0]}", self._cluster.local
@@ -208,24 +208,26 @@ class PeerStateComparator:
             first, last, checksum = fields["entries"]
             is_forked = is_forked or self._has_conflicting_entries(int(first), int(last), checksum)
             epoch, base = int(fields["epoch"]), int(fields["base"])
-            return _CheckpointReport(
+            return _ChecksumCheckpointReport(
                 epoch, base, {row.applied_index: row for row in rows}, is_forked
             )
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
 
-    def _evaluate_reports(self, reports: dict[MemberID, _CheckpointReport]) -> ComparisonResult:
+    def _evaluate_reports(
+        self, reports: dict[MemberID, _ChecksumCheckpointReport]
+    ) -> DivergenceCheckResult:
         local, members, voters = self._cluster.local, self._cluster.members, self._cluster.voters()
         # One side has lost committed entries, and it may be the majority.
         self.forked.update(id for id, report in reports.items() if report.is_forked)
         self.forked.intersection_update(voters)
         if self.forked:
-            return ComparisonResult(ComparisonOutcome.DISPUTED, frozenset(self.forked))
+            return DivergenceCheckResult(DivergenceCheckOutcome.DISPUTED, frozenset(self.forked))
         local_checkpoints = self._checkpoints.find_by_indexes(
             {i for report in reports.values() for i in report.checkpoints}
         )
         epoch, base = self._checkpoints.epoch, self._checkpoints.base
-        reports[local] = _CheckpointReport(
+        reports[local] = _ChecksumCheckpointReport(
             epoch, base, {row.applied_index: row for row in local_checkpoints}
         )
         self._pairs = {ids: pair for ids, pair in self._pairs.items() if set(ids) <= members.keys()}
@@ -233,7 +235,9 @@ class PeerStateComparator:
             ids for ids in combinations(sorted(reports), 2) if self._compare_pair(ids, reports)
         }
 
-        def evaluate_by(is_same: Callable[[_PairComparison], bool]) -> ComparisonResult:
+        def evaluate_by(
+            is_same: Callable[[_MemberPairChecksumComparison], bool],
+        ) -> DivergenceCheckResult:
             def are_equal(first: MemberID, second: MemberID) -> bool | None:
                 ids = (min(first, second), max(first, second))
                 # A difference stands until it is disproved, but an agreement has to be recent.
@@ -251,13 +255,15 @@ class PeerStateComparator:
         result = evaluate_by(
             lambda pair: pair.same_state and (pair.same_details or ignores_details)
         )
-        if result.outcome is ComparisonOutcome.DISPUTED:
+        if result.outcome is DivergenceCheckOutcome.DISPUTED:
             result = evaluate_by(lambda pair: pair.same_state)
         if result.is_unanimous and all(pair.same_state for pair in self._pairs.values()):
             self._adopt_base(min(voters, key=lambda id: reports[id].base), reports)
         return self._remember_outvoted(result)
 
-    def _adopt_base(self, source: MemberID, reports: dict[MemberID, _CheckpointReport]) -> None:
+    def _adopt_base(
+        self, source: MemberID, reports: dict[MemberID, _ChecksumCheckpointReport]
+    ) -> None:
         """Continue with the sum of another member. Between members with different bases, the first
         comparison after a start has to accept any difference."""
         local, base = self._cluster.local, reports[source].base
@@ -265,19 +271,19 @@ class PeerStateComparator:
             offset = self._pairs[min(local, source), max(local, source)].offset
             self._checkpoints.rebase(base, offset if source < local else -offset)
 
-    def _remember_outvoted(self, result: ComparisonResult) -> ComparisonResult:
+    def _remember_outvoted(self, result: DivergenceCheckResult) -> DivergenceCheckResult:
         """A difference that a majority has decided does not become a dispute when a member of that
         majority stops."""
-        if result.outcome is ComparisonOutcome.AGREED:
+        if result.outcome is DivergenceCheckOutcome.AGREED:
             self._outvoted = set(result.differing)
         self._outvoted &= result.differing
         undecided = result.differing.intersection(self._cluster.voters()) - self._outvoted
-        if result.outcome is ComparisonOutcome.DISPUTED and not undecided:
-            return result._replace(outcome=ComparisonOutcome.UNKNOWN)
+        if result.outcome is DivergenceCheckOutcome.DISPUTED and not undecided:
+            return result._replace(outcome=DivergenceCheckOutcome.UNKNOWN)
         return result
 
     def _compare_pair(
-        self, ids: tuple[MemberID, MemberID], reports: dict[MemberID, _CheckpointReport]
+        self, ids: tuple[MemberID, MemberID], reports: dict[MemberID, _ChecksumCheckpointReport]
     ) -> bool:
         """Compare two members at their latest common index. Return whether that was possible."""
         first, second = reports[ids[0]], reports[ids[1]]
@@ -298,7 +304,7 @@ class PeerStateComparator:
             b.tables_digest,
             b.records_checksum,
         )
-        self._pairs[ids] = _PairComparison(
+        self._pairs[ids] = _MemberPairChecksumComparison(
             epochs, index, offset, same_state, a.details_digest == b.details_digest
         )
         return True

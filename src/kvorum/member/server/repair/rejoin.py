@@ -131,7 +131,7 @@ class MemberReplacer:
 # Requesting this member's replacement
 
 
-class ClusterView(NamedTuple):
+class PeerReportedMembership(NamedTuple):
     """The member list of the running member at ``url``. ``local_member`` is the member with this
     one's peer URLs, if there is one."""
 
@@ -151,7 +151,7 @@ class ClusterView(NamedTuple):
 
 async def fetch_cluster_view(
     config: ServerConfig, http: HttpClient, url: str
-) -> ClusterView | None:
+) -> PeerReportedMembership | None:
     """Return the member list at ``url``, or None if there is no response."""
     try:
         response = await http.request("GET", url, "/members", timeout=TIMEOUT_SECONDS)
@@ -163,12 +163,12 @@ async def fetch_cluster_view(
         local_member = next(
             (member for member in members if sorted(member.peer_urls) == own_urls), None
         )
-        return ClusterView(url, int(cluster_id, 16), members, local_member)
+        return PeerReportedMembership(url, int(cluster_id, 16), members, local_member)
     except (OSError, ValueError, KeyError, RetryableForwardError):
         return None
 
 
-async def request_member_replacement(http: HttpClient, view: ClusterView) -> bool:
+async def request_member_replacement(http: HttpClient, view: PeerReportedMembership) -> bool:
     """Ask the member behind ``view`` to replace this one. Return false if it runs etcd, and never
     will. Raises MemberReplacementError."""
     assert view.local_member is not None
@@ -198,7 +198,7 @@ def check_disk_for_rejoin(config: ServerConfig) -> None:
         raise MemberReplacementError(f"{config.member_dir} cannot be renamed")
 
 
-def prepare_to_rejoin(config: ServerConfig, view: ClusterView) -> ServerConfig:
+def prepare_to_rejoin(config: ServerConfig, view: PeerReportedMembership) -> ServerConfig:
     """Quarantine the old files, and return the settings for joining as ``view.local_member``. This
     blocks. Startup deletes `REJOIN_REQUEST_FILE` once the new member has a log."""
     import shutil  # rarely needed

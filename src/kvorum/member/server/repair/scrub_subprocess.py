@@ -27,7 +27,7 @@ from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIn
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
-from kvorum.member.mvcc.readonly_store import ReadOnlyStore
+from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 
 DUTY_CYCLE: Final = 0.2
 """The fraction of time that a routine scrub spends working rather than sleeping."""
@@ -38,7 +38,7 @@ URGENT_PACE: Final = "urgent"
 def scrub_database(path: Path, *, is_urgent: bool) -> None:
     """Print the revisions of corrupt records. For any other corruption, raise one of the errors
     that `main` handles."""
-    readonly = ReadOnlyStore(
+    readonly = CrossProcessStoreReader(
         ReadOnlyDatabase(path), ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
     )
 

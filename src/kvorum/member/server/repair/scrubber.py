@@ -40,8 +40,8 @@ from kvorum.member.server.consensus.awaitable_requests import (
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.majority_vote import (
-    ComparisonOutcome,
-    ComparisonResult,
+    DivergenceCheckOutcome,
+    DivergenceCheckResult,
     compare_with_majority,
 )
 from kvorum.member.server.repair.peer_client import PeerClient
@@ -86,7 +86,7 @@ class DatabaseScrubber:
     is_undisputed: Callable[[], bool]
     interval: float
     unix_time: Callable[[], float]
-    on_result: Callable[[ComparisonResult], None]
+    on_result: Callable[[DivergenceCheckResult], None]
 
     def __post_init__(self) -> None:
         self._requested = asyncio.Event()
@@ -136,12 +136,16 @@ class DatabaseScrubber:
             await self.store.backend.commit()
         result = await self._compare_and_confirm()
         self.on_result(result)
-        is_unknown = result.outcome is ComparisonOutcome.UNKNOWN
+        is_unknown = result.outcome is DivergenceCheckOutcome.UNKNOWN
         if not is_unknown:
-            ids = sorted(result.differing) if result.outcome is ComparisonOutcome.DISPUTED else None
+            ids = (
+                sorted(result.differing)
+                if result.outcome is DivergenceCheckOutcome.DISPUTED
+                else None
+            )
             await asyncio.to_thread(lambda: self.manifest.update(disputed_with=ids))
         self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
-        if result.outcome is not ComparisonOutcome.AGREED or result.differing:
+        if result.outcome is not DivergenceCheckOutcome.AGREED or result.differing:
             return False
         now = self.unix_time()
         is_confirmed = result.is_unanimous and self.is_undisputed()
@@ -207,21 +211,21 @@ class DatabaseScrubber:
 
     # The other members
 
-    async def _compare_and_confirm(self) -> ComparisonResult:
+    async def _compare_and_confirm(self) -> DivergenceCheckResult:
         """Compare the hashes. A difference only counts if it is found twice."""
-        previous = ComparisonResult(ComparisonOutcome.UNKNOWN)
+        previous = DivergenceCheckResult(DivergenceCheckOutcome.UNKNOWN)
         for _ in range(HASH_ATTEMPTS):
             result = await self._compare_hashes()
             if result.differing & previous.differing or (
-                result.outcome is ComparisonOutcome.AGREED and not result.differing
+                result.outcome is DivergenceCheckOutcome.AGREED and not result.differing
             ):
                 return result
             if result.differing:
                 previous = result
                 await asyncio.sleep(CONFIRM_DELAY_SECONDS)
-        return ComparisonResult(ComparisonOutcome.UNKNOWN)
+        return DivergenceCheckResult(DivergenceCheckOutcome.UNKNOWN)
 
-    async def _compare_hashes(self) -> ComparisonResult:
+    async def _compare_hashes(self) -> DivergenceCheckResult:
         local, others = self.cluster.local, self.cluster.remote_members()
         values: dict[MemberID, Hashable] = {}
         if others:

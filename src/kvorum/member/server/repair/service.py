@@ -23,7 +23,7 @@ from kvorum.member.mvcc.integrity_checks import compute_content_checksum
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER_ID
 from kvorum.member.server.cluster.membership_changes import MembershipManager
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportHost
+from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.awaitable_requests import (
     RequestFailedError,
@@ -34,7 +34,7 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
     DivergedDatabaseError,
-    IncompleteLogError,
+    RebuildLogIncompleteError,
 )
 from kvorum.member.server.repair import (
     log_loss,
@@ -50,7 +50,7 @@ from kvorum.member.server.repair.checksum_checkpoints import (
 )
 from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.majority_vote import ComparisonOutcome, ComparisonResult
+from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome, DivergenceCheckResult
 from kvorum.member.server.repair.peer_client import PeerClient
 from kvorum.member.server.repair.scrubber import DatabaseScrubber
 from kvorum.member.server.task_manager import TaskManager
@@ -70,7 +70,7 @@ ABSTAIN_SECONDS: Final = 1.5
 running member tries to connect at least once a second, and then announces its peer URLs."""
 WARNING_INTERVAL_SECONDS: Final = 10.0
 
-_UNKNOWN_RESULT: Final = ComparisonResult(ComparisonOutcome.UNKNOWN)
+_UNKNOWN_RESULT: Final = DivergenceCheckResult(DivergenceCheckOutcome.UNKNOWN)
 
 lg = get_logger()
 
@@ -95,7 +95,7 @@ class RepairService:
     raft: RaftNode
     reads: LinearizableReadQueue
     members: MembershipManager
-    host: ServerTransportHost
+    host: ServerTransportCallbacks
     checkpoints: ChecksumCheckpointTracker
     lineage: ClusterLineageTracker
     record_repairer: record_repair.RecordRepairer
@@ -143,8 +143,8 @@ class RepairService:
         """A restart must not end a dispute that only a scrub can find again."""
         ids = self.manifest.data.disputed_with
         if ids and self.config.self_check_interval:
-            self._scrub_result = ComparisonResult(
-                ComparisonOutcome.DISPUTED, frozenset(map(MemberID, ids))
+            self._scrub_result = DivergenceCheckResult(
+                DivergenceCheckOutcome.DISPUTED, frozenset(map(MemberID, ids))
             )
             self._is_dispute_resumed = True
             self._update_rejection_error()
@@ -403,7 +403,7 @@ class RepairService:
             self.checkpoints.on_checkpoint = None
         else:
             reason = "the log does not contain all data that the member had when it ran etcd"
-            self.on_fatal_error(IncompleteLogError(reason))
+            self.on_fatal_error(RebuildLogIncompleteError(reason))
 
     # Corrupt records
 
@@ -441,7 +441,7 @@ class RepairService:
         agreed = [
             result
             for result in (self._checkpoint_result, self._scrub_result)
-            if result.outcome is ComparisonOutcome.AGREED
+            if result.outcome is DivergenceCheckOutcome.AGREED
         ]
         return frozenset(
             id for result in agreed for id in result.differing if id in self.cluster.members
@@ -451,7 +451,7 @@ class RepairService:
         # The checkpoints describe the file only as long as nobody else changes it.
         self.store.backend.database.check_last_txn_id()
         result = await self.comparator.compare()
-        if result.outcome in (ComparisonOutcome.OUTVOTED, ComparisonOutcome.DISPUTED):
+        if result.outcome in (DivergenceCheckOutcome.OUTVOTED, DivergenceCheckOutcome.DISPUTED):
             await asyncio.sleep(CONFIRM_DELAY_SECONDS)
             result = await self.comparator.compare()
         previous, self._checkpoint_result = self._checkpoint_result, result
@@ -463,40 +463,40 @@ class RepairService:
             with suppress(OSError):  # the other side remembers it, too
                 await asyncio.to_thread(lambda: self.manifest.update(forked_from=forked))
 
-    def _on_scrub_result(self, result: ComparisonResult) -> None:
+    def _on_scrub_result(self, result: DivergenceCheckResult) -> None:
         previous = self._scrub_result
         # Only a conclusive result ends a dispute.
-        if result.outcome is not ComparisonOutcome.UNKNOWN:
+        if result.outcome is not DivergenceCheckOutcome.UNKNOWN:
             self._scrub_result, self._is_dispute_resumed = result, False
             self._handle_comparison_result(previous, result)
 
     def _handle_comparison_result(
-        self, previous: ComparisonResult, result: ComparisonResult
+        self, previous: DivergenceCheckResult, result: DivergenceCheckResult
     ) -> None:
         members = self.cluster.members
         names = ", ".join(members[id].name for id in sorted(result.differing) if id in members)
         # After a fork, this member may be the only one with some acknowledged writes.
-        if result.outcome is ComparisonOutcome.OUTVOTED and not self.comparator.forked:
+        if result.outcome is DivergenceCheckOutcome.OUTVOTED and not self.comparator.forked:
             reason = f"this member's data differs from that of the majority ({names})"
             self.on_fatal_error(DivergedDatabaseError(reason))
             return
         if result.differing and result[:2] != previous[:2]:
-            has_majority = result.outcome is ComparisonOutcome.AGREED
+            has_majority = result.outcome is DivergenceCheckOutcome.AGREED
             lg.error("other members have different data", members=names, has_majority=has_majority)
         if (
-            result.outcome is ComparisonOutcome.DISPUTED
-            and self._scrub_result.outcome is not ComparisonOutcome.DISPUTED
+            result.outcome is DivergenceCheckOutcome.DISPUTED
+            and self._scrub_result.outcome is not DivergenceCheckOutcome.DISPUTED
         ):
             self.scrubber.request_scrub()  # etcd members only take part in a scrub
         self._update_rejection_error()
         is_unanimous = not self.get_diverged_members() and self._disputed_since is None
-        if result.outcome is ComparisonOutcome.AGREED and is_unanimous:
+        if result.outcome is DivergenceCheckOutcome.AGREED and is_unanimous:
             self.last_agreed_at = self.unix_time()
         self._raise_alarm_if_due()
 
     def _is_disputed(self) -> bool:
         return any(
-            result.outcome is ComparisonOutcome.DISPUTED
+            result.outcome is DivergenceCheckOutcome.DISPUTED
             and not result.differing.isdisjoint(self.cluster.members)
             for result in (self._checkpoint_result, self._scrub_result)
         )
@@ -507,7 +507,7 @@ class RepairService:
             return
         if (
             self._is_dispute_resumed
-            and self._checkpoint_result.outcome is not ComparisonOutcome.DISPUTED
+            and self._checkpoint_result.outcome is not DivergenceCheckOutcome.DISPUTED
         ):
             return  # it may have ended while this member was down
         # A learner that cannot be confirmed only stops itself.

@@ -49,7 +49,7 @@ from kvorum.member.mvcc.integrity_checks import check_store_integrity
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
-    DatabaseIndexMismatchError,
+    KeyIndexMismatchError,
     LogLossError,
     StartError,
     UnusableDatabaseError,
@@ -98,8 +98,8 @@ def check_database_files(database: Path, manifest: DataDirManifest) -> None:
     _get_crash_report_path(database).unlink(missing_ok=True)
 
 
-def _make_suspect_error(database: Path, reason: object) -> DatabaseIndexMismatchError:
-    return DatabaseIndexMismatchError(f"the database {database} may have wrong records: {reason}")
+def _make_suspect_error(database: Path, reason: object) -> KeyIndexMismatchError:
+    return KeyIndexMismatchError(f"the database {database} may have wrong records: {reason}")
 
 
 def undo_unfinished_rebuild(database: Path, wal: Path, manifest: DataDirManifest) -> None:
@@ -174,7 +174,7 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
 
 def _is_index_readable(index: Path, is_thorough: bool) -> bool:
     """Return false if the index has a page that LMDB cannot have used. Raises
-    DatabaseIndexMismatchError if its pages are valid, but do not belong together."""
+    KeyIndexMismatchError if its pages are valid, but do not belong together."""
     try:
         if not (is_thorough or is_small_file(index)):
             return True
@@ -195,7 +195,7 @@ def _is_index_readable(index: Path, is_thorough: bool) -> bool:
 
 def check_index_if_store_is_small(store: Store) -> None:
     """If a store that was just loaded is small, check its index against the records. Raises
-    CorruptDatabaseError, DatabaseIndexMismatchError."""
+    CorruptDatabaseError, KeyIndexMismatchError."""
     if store.backend.count_revisions() > SMALL_FILE_ROWS:
         return
     try:

@@ -32,7 +32,7 @@ from kvorum.member.membership import ClusterMember, reconfig_checks
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import (
     LOG_LOSS_ERRORS,
-    DatabaseIndexMismatchError,
+    KeyIndexMismatchError,
     LogDatabaseMismatchError,
     LogLossError,
     RolledBackLogError,
@@ -42,7 +42,7 @@ from kvorum.member.server.repair import log_loss, operator_advice, rejoin
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
 from kvorum.member.server.repair.force_new_cluster import should_force_new_cluster
 from kvorum.member.server.repair.peer_client import PeerClient
-from kvorum.member.server.repair.rejoin import ClusterView, MemberReplacementError
+from kvorum.member.server.repair.rejoin import MemberReplacementError, PeerReportedMembership
 from kvorum.member.server.repair.replace_db import (
     PEER_ALSO_CORRUPT_MESSAGE,
     DatabaseReplacer,
@@ -77,7 +77,9 @@ async def repair_and_open(
     """
     for _ in range(MAX_REPAIRS):
         lg.warn("a file is damaged", error=str(corruption))
-        repair = _RepairAttempt(config, http, corruption, DataDirManifest(Path(config.member_dir)))
+        repair = _StartupRepairAttempt(
+            config, http, corruption, DataDirManifest(Path(config.member_dir))
+        )
         new_config = await repair.run()
         try:
             return await open_member(new_config)
@@ -87,14 +89,14 @@ async def repair_and_open(
 
 
 @dataclass(eq=False, repr=False)
-class _RepairAttempt:
+class _StartupRepairAttempt:
     """One attempt to repair ``corruption``."""
 
     config: ServerConfig
     http: HttpClient
     corruption: Exception
     manifest: DataDirManifest
-    _views: list[ClusterView] = field(default_factory=list)
+    _views: list[PeerReportedMembership] = field(default_factory=list)
     _removed: set[MemberID] = field(default_factory=set)
     _peer_errors: dict[str, str] = field(default_factory=dict)
     """The reason that each peer could not help, by URL."""
@@ -156,7 +158,7 @@ class _RepairAttempt:
         replacer.check_log_complete()
         new_fault = (
             StorageFault.SUSPECT
-            if isinstance(self.corruption, DatabaseIndexMismatchError)
+            if isinstance(self.corruption, KeyIndexMismatchError)
             else StorageFault.CORRUPT
         )
         if manifest.data.fault in (StorageFault.NONE, StorageFault.CORRUPT):
@@ -214,7 +216,9 @@ class _RepairAttempt:
             ):
                 return
 
-    async def _request_replacement(self, view: ClusterView, candidates: list[str]) -> bool:
+    async def _request_replacement(
+        self, view: PeerReportedMembership, candidates: list[str]
+    ) -> bool:
         """Return whether the member behind ``view`` has replaced this one."""
         try:
             if view.local_member is None:
@@ -246,7 +250,7 @@ class _RepairAttempt:
             else:
                 self._views.append(view)
 
-    async def _fetch_last_entry(self, view: ClusterView) -> None:
+    async def _fetch_last_entry(self, view: PeerReportedMembership) -> None:
         peers = PeerClient(self.http, view.cluster_id)
         response = await peers.request(
             [view.url], f"{log_loss.ACKNOWLEDGEMENTS_PATH}{self._old_id:x}"
@@ -254,7 +258,7 @@ class _RepairAttempt:
         if (report := log_loss.parse_ack_report(response)) is not None:
             self._last_entries[report.member] = report.last_term, report.last_index
 
-    def _find_view_with_replacement(self) -> ClusterView | None:
+    def _find_view_with_replacement(self) -> PeerReportedMembership | None:
         """Return a member list with a new member that is waiting in this one's place."""
         if should_force_new_cluster(self.config):
             return None
@@ -368,7 +372,7 @@ class _RepairAttempt:
             )
         except OSError:
             return operator_advice.SurvivingData.NOTHING
-        if isinstance(self.corruption, DatabaseIndexMismatchError):
+        if isinstance(self.corruption, KeyIndexMismatchError):
             return operator_advice.SurvivingData.SUSPECT_RECORDS
         if isinstance(self.corruption, UnusableDatabaseError) or not has_content:
             return operator_advice.SurvivingData.NOTHING

@@ -74,7 +74,7 @@ _NORMALIZERS: Final[dict[str, Callable[[bytes, bytes], NormalizedRow]]] = {
 """The bucket ``meta`` is missing, because it describes each member's own progress."""
 
 
-class TableDigest:
+class BackendTableDigestTracker:
     """Tracks the changes to a backend. ``essential`` and ``details`` are the digests of the two
     parts of a `NormalizedRow`."""
 

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.ipc.sidecar_messages import (
     LEADER_CHANGED,
@@ -24,7 +24,7 @@ from kvorum.member.ipc.sidecar_messages import (
 from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.proposer import OverQuotaOutcome, Proposal, ProposalOutcome
+from kvorum.member.server.consensus.proposer import AppliedButOverQuota, Proposal, ProposalOutcome
 from kvorum.member.server.sidecar.call_sampler import CallSampler
 from kvorum.member.server.sidecar.revision_authors import RevisionAuthorRecorder
 
@@ -48,7 +48,10 @@ class ActivityReporter:
     called."""
 
     def __init__(
-        self, components: ServerComponents, telemetry: MemberMetrics, unix_time: Callable[[], float]
+        self,
+        components: ServerComponents,
+        telemetry: MemberMetricGroups,
+        unix_time: Callable[[], float],
     ) -> None:
         raft, leadership = components.consensus.raft, components.coordinator.leadership
         self._raft = raft
@@ -77,7 +80,7 @@ class ActivityReporter:
         self._syncs: list[float] = []
 
     def take_report(self) -> tuple[Any, ...]:
-        """Return an `ActivityReport` with everything since the last call."""
+        """Return an `ServerActivityReport` with everything since the last call."""
         self._sequence += 1
         others, transport = self._cluster.remote_members(), self._raft.transport
         # There is no source until the member accepts clients.
@@ -185,7 +188,7 @@ class ActivityReporter:
     def _record_lease_change(self, request: Proposal) -> None:
         # As in etcd, a lease is granted even over quota, although the client gets an error.
         if request.kind == "lease_checkpoint" or not isinstance(
-            request.outcome, bytes | OverQuotaOutcome
+            request.outcome, bytes | AppliedButOverQuota
         ):
             return
         if len(self._leases) >= MAX_REPORT_ITEMS:

@@ -23,11 +23,15 @@ from typing import Any, Final
 
 from kvorum.common.errors import Code
 from kvorum.http2.server.call import MAX_REQUEST_PREFIX_BYTES
-from kvorum.http2.server.grpc_method import CallCounter, GrpcMethod
+from kvorum.http2.server.grpc_method import ClientVersionCallCounter, GrpcMethod
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.server.observability.slow_requests import SlowRequest
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS, SlowStepTracker
-from kvorum.member.server.sidecar.sampling import SamplingSchedule, extract_first_key, has_range_end
+from kvorum.member.server.sidecar.sampling import (
+    CallSamplingSchedule,
+    extract_first_key,
+    has_range_end,
+)
 
 MAX_STREAMS_PER_POLL: Final = 1000
 """Maximum number of streams whose counters are read at once."""
@@ -36,7 +40,7 @@ MAX_SAMPLES: Final = 10_000
 _RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
 SampleRow = tuple[Any, ...]
-"""A `kvorum.member.ipc.sidecar_messages.RpcSample`."""
+"""A `kvorum.member.ipc.sidecar_messages.SampledRpcRecord`."""
 
 
 class CallSampler:
@@ -49,7 +53,7 @@ class CallSampler:
         self._finished_counts: dict[
             str, int
         ] = {}  # finished calls of each method, as last reported
-        self._schedules: dict[CallCounter, SamplingSchedule] = {}
+        self._schedules: dict[ClientVersionCallCounter, CallSamplingSchedule] = {}
         self._streams: dict[Any, list[Any]] = {}
         """The path of each stream, and the messages and bytes that were reported."""
         self._unpolled: list[Any] = []
@@ -95,10 +99,12 @@ class CallSampler:
 
     # Calls
 
-    def _on_call_started(self, path: str, call: Any, counter: CallCounter) -> Callable[[Any], None]:
+    def _on_call_started(
+        self, path: str, call: Any, counter: ClientVersionCallCounter
+    ) -> Callable[[Any], None]:
         schedule = self._schedules.get(counter)
         if schedule is None:
-            schedule = self._schedules[counter] = SamplingSchedule(counter, random)
+            schedule = self._schedules[counter] = CallSamplingSchedule(counter, random)
         return partial(self._on_call_finished, path, schedule.take_sample(), perf_counter())
 
     def _on_call_finished(self, path: str, weight: int, started_at: float, call: Any) -> None:
@@ -148,7 +154,7 @@ class CallSampler:
     # Streams
 
     def _on_stream_opened(
-        self, path: str, call: Any, counter: CallCounter
+        self, path: str, call: Any, counter: ClientVersionCallCounter
     ) -> Callable[[Any], None]:
         counter.next_sample = counter.started + 1  # every stream is sampled
         self._streams[call] = [path, 0, 0]

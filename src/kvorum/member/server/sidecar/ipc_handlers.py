@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kvorum.common import errors, log
 from kvorum.common.current_process import read_resident_bytes
-from kvorum.common.metrics.definitions import BackupMetrics, MemberMetrics
+from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
 from kvorum.common.types import LeaseID, MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.ipc.connection import MessageHandler
@@ -50,7 +50,7 @@ class SidecarIpcHandlers:
     components: ServerComponents
     config: ServerConfig
     http: HttpClient
-    telemetry: MemberMetrics
+    telemetry: MemberMetricGroups
     clock: Callable[[], float]
     unix_time: Callable[[], float]
     open_in_sidecar: Callable[[], Awaitable[Any]]

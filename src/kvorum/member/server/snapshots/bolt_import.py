@@ -27,7 +27,7 @@ _PROGRESS_MIN_BYTES: Final = 64 << 20
 lg = get_logger()
 
 
-class ConversionAbortedError(Exception):
+class BoltImportAbortedError(Exception):
     """Raised when the conversion is aborted because the member is stopping."""
 
 
@@ -42,7 +42,7 @@ def import_bolt_database(
     Raises:
         BadDataDirectoryError: the source is corrupt, or contains something that etcd never writes.
         BackendError: the target cannot be written.
-        ConversionAbortedError: ``should_stop`` has returned true.
+        BoltImportAbortedError: ``should_stop`` has returned true.
     """
     # Needed only for etcd databases.
     from kvorum.bolt.errors import BoltError
@@ -54,7 +54,9 @@ def import_bolt_database(
     remove_partial_database(temp_path)
     lg.info("converting etcd's database", source=str(source), target=str(target))
     try:
-        entries = convert_bolt_to_backend(source, temp_path, _ProgressLogger(source, should_stop))
+        entries = convert_bolt_to_backend(
+            source, temp_path, _BoltImportProgressLogger(source, should_stop)
+        )
     except BoltError as error:
         raise BadDataDirectoryError(f"cannot convert etcd's database: {error}") from error
     durable_rename(temp_path, target)
@@ -73,7 +75,7 @@ def convert_if_bolt(
     return converted
 
 
-class _ProgressLogger:
+class _BoltImportProgressLogger:
     """Logs the progress of converting a large file, and aborts the conversion when the member
     stops."""
 
@@ -85,7 +87,7 @@ class _ProgressLogger:
     def __call__(self, done: int, total: int) -> None:
         # The thread cannot be canceled from outside.
         if self._should_stop():
-            raise ConversionAbortedError
+            raise BoltImportAbortedError
         step = done * _PROGRESS_STEPS // total
         if total >= _PROGRESS_MIN_BYTES and step > self._last_logged_step:
             self._last_logged_step = step

@@ -7,14 +7,14 @@ from itertools import chain, islice
 from typing import Final
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.event_log import MAX_EVENTS, EventRecord
+from kvorum.sidecar.insight.event_log import MAX_EVENTS, ClusterEventRecord
 from kvorum.sidecar.insight.field_visibility import redact_message
 from kvorum.sidecar.insight.handlers.base import FanOutHandler
 
 DEFAULT_LIMIT: Final = 1000
 
 
-class EventsHandler(FanOutHandler):
+class ClusterEventsHandler(FanOutHandler):
     """Returns each event once, the newest first. Its time is that of the member that saw it first,
     because a member that was down sees it later."""
 
@@ -55,7 +55,7 @@ class EventsHandler(FanOutHandler):
 _PUBLIC_EVENT_KINDS: Final = (pb.Event.MEMBERS, pb.Event.SPACE)
 
 
-def event_to_proto(event: EventRecord) -> pb.Event:
+def event_to_proto(event: ClusterEventRecord) -> pb.Event:
     """Convert an event to its message, which has the same fields but a different unit of time."""
     fields = {name: getattr(event, name) for name in pb.Event.DESCRIPTOR.fields_by_name}
     return pb.Event(**{**fields, "time": round(event.time * 1000)})

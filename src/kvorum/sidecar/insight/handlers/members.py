@@ -36,7 +36,7 @@ It is less than `PEER_TIMEOUT_SECONDS`, so a member that froze before a probe is
 it."""
 
 
-class MembersHandler(InsightHandler):
+class MemberStatusHandler(InsightHandler):
     """The member that receives the request adds what a member cannot know about itself: how far it
     is behind, how much its clock differs, and why it is not responding."""
 

@@ -30,14 +30,14 @@ _READ_PERMISSIONS: Final = (authpb.Permission.READ, authpb.Permission.READWRITE)
 _WRITE_PERMISSIONS: Final = (authpb.Permission.WRITE, authpb.Permission.READWRITE)
 
 
-class _RoleAccess(NamedTuple):
+class _RolePrefixAccess(NamedTuple):
     """What a role allows under the prefix."""
 
     reads: list[_KeySpan]
     writes: list[_KeySpan]
 
 
-class PermissionsHandler(InsightHandler):
+class PrefixPermissionsHandler(InsightHandler):
     """Who can read and write under a prefix. Users who can do neither are not listed, nor are
     join token users, unless they have been granted other permissions."""
 
@@ -94,7 +94,9 @@ def _list_permissions_for_prefix(
 ) -> CooperativeTask[pb.RightsResponse]:
     key, end = prefix_range(prefix)
     requested = (key, None if end == OPEN_RANGE_END else end)
-    access_by_role: dict[str, _RoleAccess] = {ROOT: _RoleAccess([requested], [requested])}
+    access_by_role: dict[str, _RolePrefixAccess] = {
+        ROOT: _RolePrefixAccess([requested], [requested])
+    }
     # The store can change at each yield.
     roles, users = (
         backend.range(name, b"", None) for name in (Bucket.AUTH_ROLES, Bucket.AUTH_USERS)
@@ -132,8 +134,8 @@ def _is_join_token_name(name: bytes) -> bool:
 
 def _compute_role_access(
     permissions: Iterable[authpb.Permission], requested: _KeySpan
-) -> _RoleAccess:
-    access = _RoleAccess([], [])
+) -> _RolePrefixAccess:
+    access = _RolePrefixAccess([], [])
     for permission in permissions:
         span = _intersect_permission(permission, requested)
         if span is not None:
@@ -158,7 +160,10 @@ def _intersect_permission(permission: authpb.Permission, requested: _KeySpan) ->
 
 
 def _summarize_user_access(
-    name: str, roles: Sequence[str], access_by_role: dict[str, _RoleAccess], requested: _KeySpan
+    name: str,
+    roles: Sequence[str],
+    access_by_role: dict[str, _RolePrefixAccess],
+    requested: _KeySpan,
 ) -> pb.Right:
     reads: list[_KeySpan] = []
     writes: list[_KeySpan] = []

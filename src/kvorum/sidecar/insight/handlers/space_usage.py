@@ -15,7 +15,7 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     select_top_prefixes,
     sum_under_prefixes,
 )
-from kvorum.sidecar.insight.prefix_sizes import StorageUsage
+from kvorum.sidecar.insight.prefix_sizes import PrefixStorageUsage
 from kvorum.sidecar.insight.space_tracker import (
     MIN_GROWTH_WINDOW_SECONDS,
     SECONDS_PER_DAY,
@@ -115,7 +115,9 @@ class PrefixGrowthView:
 
     def iter_prefix_sizes(self, prefixes: Iterable[bytes]) -> Iterator[pb.PrefixSize]:
         """Yield a message for each of these prefixes."""
-        for prefix, size in sum_under_prefixes(self._tracker.sizes, prefixes, StorageUsage).items():
+        for prefix, size in sum_under_prefixes(
+            self._tracker.sizes, prefixes, PrefixStorageUsage
+        ).items():
             yield pb.PrefixSize(
                 prefix=prefix,
                 keys=max(0, round(size.keys)),

@@ -24,14 +24,14 @@ from kvorum.sidecar.insight.traffic_history import (
     SECONDS_PER_MINUTE,
     USAGE_FIELDS,
     SlowRequest,
+    TrafficCostTotals,
+    TrafficGroupKey,
     TrafficPeriod,
-    TrafficSource,
-    TrafficUsage,
     UsageBySender,
     generalize_traffic_source,
 )
 from kvorum.sidecar.insight.traffic_series import (
-    TimeGrid,
+    ChartTimeAxis,
     TrafficSeries,
     make_time_grid,
     sum_member_series,
@@ -96,7 +96,7 @@ class TrafficHandler(FanOutHandler):
         for filtered in (False, True) if _has_filters(request) else (False,):
             filters = request if filtered else pb.TrafficRequest()
             series = self._build_series(time_grid, filters)
-            current = TrafficUsage()
+            current = TrafficCostTotals()
             for sender, usage in rates.items():
                 if matches_filters(sender, filters):
                     current.add(usage)
@@ -109,7 +109,7 @@ class TrafficHandler(FanOutHandler):
                 [(1.0, period) for period in self._get_periods_in_range(time_grid)]
             )
         for sender, usage in (await self._watches.count()).items():
-            rates.setdefault(sender, TrafficUsage()).watches = usage.watches
+            rates.setdefault(sender, TrafficCostTotals()).watches = usage.watches
         response.joint.extend(
             _usage_to_proto(usage, **sender._asdict()) for sender, usage in rates.items()
         )
@@ -136,20 +136,20 @@ class TrafficHandler(FanOutHandler):
             [(0.5 ** ((until - period.end) / RATE_HALF_LIFE_SECONDS), period) for period in periods]
         ), bool(periods)
 
-    def _build_series(self, time_grid: TimeGrid, filters: pb.TrafficRequest) -> TrafficSeries:
+    def _build_series(self, time_grid: ChartTimeAxis, filters: pb.TrafficRequest) -> TrafficSeries:
         series = TrafficSeries(time_grid)
         has_filters = _has_filters(filters)
         for period in self._get_periods_in_range(time_grid):
             usage = period.total
             if has_filters:
-                usage = TrafficUsage()
+                usage = TrafficCostTotals()
                 for sender, sender_usage in period.iter_usage_by_sender():
                     if matches_filters(sender, filters):
                         usage.add(sender_usage)
             series.add(period.start, period.seconds, usage)
         return series
 
-    def _get_periods_in_range(self, time_grid: TimeGrid) -> list[TrafficPeriod]:
+    def _get_periods_in_range(self, time_grid: ChartTimeAxis) -> list[TrafficPeriod]:
         """Return the minutes in the range, and any newer intervals."""
         history = self.insight.traffic.history
         minutes = history.minutes if time_grid.step % SECONDS_PER_MINUTE == 0 else ()
@@ -162,7 +162,7 @@ class TrafficHandler(FanOutHandler):
         ]
 
     def _add_slowest_calls(
-        self, response: pb.TrafficResponse, request: pb.TrafficRequest, time_grid: TimeGrid
+        self, response: pb.TrafficResponse, request: pb.TrafficRequest, time_grid: ChartTimeAxis
     ) -> None:
         slow = [
             call
@@ -179,7 +179,7 @@ class TrafficHandler(FanOutHandler):
         self, request: pb.TrafficRequest, responses: Sequence[pb.TrafficResponse]
     ) -> pb.TrafficResponse:
         local_response = responses[0]
-        time_grid = TimeGrid(
+        time_grid = ChartTimeAxis(
             local_response.start // 1000,
             int(local_response.step),
             len(local_response.lines[0].values),
@@ -208,7 +208,7 @@ def _compute_weighted_rates(periods: Sequence[tuple[float, TrafficPeriod]]) -> U
     rates: UsageBySender = {}
     for weight, period in periods:
         for sender, usage in period.iter_usage_by_sender():
-            rates.setdefault(sender, TrafficUsage()).add(usage, weight / total)
+            rates.setdefault(sender, TrafficCostTotals()).add(usage, weight / total)
     merge_smallest_totals(rates, MAX_REPORTED_SENDERS, generalize_traffic_source)
     return rates
 
@@ -226,7 +226,9 @@ def _has_filters(request: pb.TrafficRequest) -> bool:
     return any(getattr(request, field) for field in _FILTER_FIELDS)
 
 
-def matches_filters(sender: TrafficSource, filters: pb.TrafficRequest, *, ignore: str = "") -> bool:
+def matches_filters(
+    sender: TrafficGroupKey, filters: pb.TrafficRequest, *, ignore: str = ""
+) -> bool:
     """Whether a sender matches the request's filters, except the one named by ``ignore``."""
     return (
         (ignore == "user" or filters.user in ("", sender.user))
@@ -239,12 +241,12 @@ def matches_filters(sender: TrafficSource, filters: pb.TrafficRequest, *, ignore
 # Tables
 
 
-def _usage_to_proto(usage: TrafficUsage, **labels: Any) -> pb.Load:
+def _usage_to_proto(usage: TrafficCostTotals, **labels: Any) -> pb.Load:
     return pb.Load(**labels, **{field: getattr(usage, field) for field in USAGE_FIELDS})
 
 
-def _usage_from_proto(load: pb.Load) -> TrafficUsage:
-    usage = TrafficUsage()
+def _usage_from_proto(load: pb.Load) -> TrafficCostTotals:
+    usage = TrafficCostTotals()
     for field in USAGE_FIELDS:
         setattr(usage, field, getattr(load, field))
     return usage
@@ -265,11 +267,11 @@ def _add_top_traffic_tables(response: pb.TrafficResponse, request: pb.TrafficReq
         )
     by_prefix = _group_usage_by_prefix(_filter_usage(usages, request, ignore="prefix"))
     prefixes = select_top_prefixes({name: usage.size for name, usage in by_prefix.items()}, rows)
-    for prefix, usage in sum_under_prefixes(by_prefix, prefixes, TrafficUsage).items():
+    for prefix, usage in sum_under_prefixes(by_prefix, prefixes, TrafficCostTotals).items():
         response.prefixes.append(_usage_to_proto(usage, prefix=prefix))
     response.senders.extend(_iter_top_clients(_filter_usage(usages, request), rows))
     # The total of all senders, regardless of the filters.
-    total = TrafficUsage()
+    total = TrafficCostTotals()
     for usage in usages.values():
         total.add(usage)
     response.all.CopyFrom(_usage_to_proto(total))
@@ -280,8 +282,8 @@ def _merge_usage_by_sender(loads: Iterable[pb.Load]) -> UsageBySender:
     usages: UsageBySender = {}
     for load in loads:
         client = truncate_label(load.user), truncate_label(load.address)
-        sender = TrafficSource(*client, load.method, truncate_key(load.prefix))
-        usages.setdefault(sender, TrafficUsage()).add(_usage_from_proto(load))
+        sender = TrafficGroupKey(*client, load.method, truncate_key(load.prefix))
+        usages.setdefault(sender, TrafficCostTotals()).add(_usage_from_proto(load))
     return usages
 
 
@@ -296,21 +298,21 @@ def _filter_usage(
 
 
 def _group_usage_by(
-    key: Callable[[TrafficSource], Any], usages: UsageBySender
-) -> dict[Any, TrafficUsage]:
-    totals: dict[Any, TrafficUsage] = defaultdict(TrafficUsage)
+    key: Callable[[TrafficGroupKey], Any], usages: UsageBySender
+) -> dict[Any, TrafficCostTotals]:
+    totals: dict[Any, TrafficCostTotals] = defaultdict(TrafficCostTotals)
     for sender, usage in usages.items():
         totals[key(sender)].add(usage)
     return totals
 
 
 def _select_busiest(
-    totals: Mapping[Any, TrafficUsage], rows: int
-) -> list[tuple[Any, TrafficUsage]]:
+    totals: Mapping[Any, TrafficCostTotals], rows: int
+) -> list[tuple[Any, TrafficCostTotals]]:
     return nlargest(rows, totals.items(), key=lambda pair: pair[1].size)
 
 
-def _group_usage_by_prefix(usages: UsageBySender) -> dict[Prefix, TrafficUsage]:
+def _group_usage_by_prefix(usages: UsageBySender) -> dict[Prefix, TrafficCostTotals]:
     """Sum up by prefix, for the methods that have keys."""
     keyed = {sender: usage for sender, usage in usages.items() if sender.method in KEYED_METHODS}
     return _group_usage_by(attrgetter("prefix"), keyed)

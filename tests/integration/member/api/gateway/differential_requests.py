@@ -1,7 +1,9 @@
-"""Valid and invalid JSON gateway requests, and response normalization for comparing with etcd.
+"""Requests for comparing Kvorum's JSON gateway with etcd's, and helpers that normalize the
+responses.
 
-Most requests are generated from the method table and message descriptors: invalid bodies for every
-path, and values of each type for every field. The rest form a handwritten scenario.
+Most requests are generated from the method table and the message descriptors. They send invalid
+bodies to every path, and set every field to values of each type. The remaining requests form a
+handwritten scenario.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.http2.server import HttpRequest
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.member.api import fair_scheduler
 from kvorum.member.api.fair_scheduler import FairScheduler
 from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
@@ -60,7 +60,7 @@ class BodyWriterHarness:
         self.writer = self.create_writer("a")
 
     def create_writer(self, client: str) -> ResponseBodyWriter:
-        account = MemoryAccount(MemoryBudget())
+        account = ConnectionMemoryAccount(MemoryBudget())
         return ResponseBodyWriter(
             self.scheduler, client, account, lambda _, error: self.failures.append(error)
         )
@@ -137,7 +137,7 @@ async def test_response_is_aborted_if_encoding_fails(monkeypatch: pytest.MonkeyP
 async def test_encoding_stops_when_client_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = BodyWriterHarness(monkeypatch)
     request = HttpRequest("POST", "/v3/watch", "", [], b"", "1.1")
-    request.account = MemoryAccount(MemoryBudget())
+    request.account = ConnectionMemoryAccount(MemoryBudget())
     lines = JsonLinesSink(pb.SnapshotResponse, harness.scheduler, request, lambda *_: None)
     lines.call = Mock()
     lines.send(pb.SnapshotResponse(blob=b"x" * 1_000_000).SerializeToString())

@@ -11,8 +11,9 @@ from kvorum.member.api.fair_scheduler import FairScheduler
 from tests.harness.async_runner import async_test
 
 
-class FakeJob:
-    """A client's job with a fixed number of steps. With `fails`, the last step raises."""
+class FakeFairSchedulerJob:
+    """A client's job with a fixed number of steps. If `fails` is set, the last step raises an
+    exception."""
 
     def __init__(
         self, client: str, steps: int, step_log: list[str], *, fails: bool = False
@@ -36,7 +37,8 @@ class FakeJob:
 
 @pytest.fixture
 def step_log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return a list that records the client of each step. Its length drives the fake clock."""
+    """Return a list that records which client each step belonged to. The fake clock uses the length
+    of this list as the current time."""
     step_log: list[str] = []
     monkeypatch.setattr(module, "perf_counter", lambda: float(len(step_log)))
     monkeypatch.setattr(module, "TIME_SLICE_SECONDS", 3.0)
@@ -47,8 +49,8 @@ def step_log(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 async def test_scheduler_alternates_clients_and_yields_to_event_loop(step_log: list[str]) -> None:
     scheduler = FairScheduler(asyncio.get_running_loop())
     for _ in range(5):
-        scheduler.add("a", FakeJob("a", 4, step_log))
-    scheduler.add("b", FakeJob("b", 2, step_log))
+        scheduler.add("a", FakeFairSchedulerJob("a", 4, step_log))
+    scheduler.add("b", FakeFairSchedulerJob("b", 2, step_log))
     totals = [0]
     while totals[-1] < 22:
         await asyncio.sleep(0)
@@ -60,9 +62,9 @@ async def test_scheduler_alternates_clients_and_yields_to_event_loop(step_log: l
 @async_test
 async def test_failing_job_does_not_block_other_clients(step_log: list[str]) -> None:
     scheduler = FairScheduler(asyncio.get_running_loop())
-    failing = FakeJob("a", 1, step_log, fails=True)
+    failing = FakeFairSchedulerJob("a", 1, step_log, fails=True)
     scheduler.add("a", failing)
-    scheduler.add("b", FakeJob("b", 5, step_log))
+    scheduler.add("b", FakeFairSchedulerJob("b", 5, step_log))
     while len(step_log) < 6:  # noqa: ASYNC110 - waits for event loop iterations
         await asyncio.sleep(0)
     assert isinstance(failing.error, RuntimeError)

@@ -113,7 +113,8 @@ async def test_grpc_timeout_header_edge_cases_match_etcd(tmp_path: Path) -> None
 def find_live_calls() -> list[InProcessCall]:
     """Return all `InProcessCall` objects in memory, including those from earlier tests."""
     gc.collect()
-    # isinstance() would evaluate lazy objects that other tests left, such as Django's settings.
+    # Avoid isinstance(), because it would evaluate lazy objects left behind by other tests, such as
+    # Django's settings.
     return [obj for obj in gc.get_objects() if issubclass(type(obj), InProcessCall)]
 
 
@@ -128,7 +129,7 @@ async def test_closed_call_is_freed_before_its_deadline(tmp_path: Path) -> None:
             await asyncio.sleep(0.002)
         writer.close()
         await wait_until_watches_close(member)
-        # The call may still be on the stack.
+        # Poll, because a stack frame may still hold a reference to the call.
         await poll_until(lambda: len(find_live_calls()) <= before)
 
 
@@ -163,7 +164,8 @@ async def test_websocket_keepalive_responses_are_in_order(tmp_path: Path) -> Non
 @pytest.mark.slow
 @async_test
 async def test_slow_reader_uses_bounded_memory(tmp_path: Path) -> None:
-    """The client eventually receives every event: those not buffered are read from history."""
+    """The client eventually receives every event. Events that did not fit in the buffer are read
+    from the store's history."""
     async with run_embedded_member(tmp_path) as (member, client):
         reader, writer = await send_request(member, "/v3/watch", WATCH_REQUEST)
         await read_headers(reader)
@@ -192,8 +194,9 @@ async def test_slow_reader_uses_bounded_memory(tmp_path: Path) -> None:
 async def test_message_flood_does_not_starve_other_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variant: str
 ) -> None:
-    """With no time budget, the flood advances by one step per event loop iteration. Its remaining
-    messages are dropped when the client disconnects."""
+    """The time slice is set to zero, so the server does only one step of work for the flooding
+    client in each event loop iteration. When that client disconnects, its remaining messages are
+    dropped."""
     monkeypatch.setattr(fair_scheduler, "TIME_SLICE_SECONDS", 0.0)
     steps = iterations = 0
     step = RequestStreamFeeder.step

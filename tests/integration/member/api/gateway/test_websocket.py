@@ -30,7 +30,7 @@ def feed_and_collect(reader: WebSocketReader, data: bytes) -> tuple[list[bytes],
 def build_client_frame(
     opcode: int, payload: bytes, *, final: bool = True, mask: bytes = b"\1\2\3\4"
 ) -> bytes:
-    """Build a masked frame without wsproto, which refuses to build invalid ones."""
+    """Build a masked frame by hand, because wsproto refuses to build invalid frames."""
     size = len(payload)
     length, extra_bytes = (size, 0) if size < 126 else (126, 2) if size < 1 << 16 else (127, 8)
     header = bytes((final << 7 | opcode, 0x80 | length))

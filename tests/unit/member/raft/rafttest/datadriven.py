@@ -23,7 +23,8 @@ _ARGUMENT_PATTERN = re.compile(r"\s*([^\s=]+)(?:=(\([^)]*\)|\S*))?")
 
 @dataclass
 class CommandArgument:
-    """``key`` alone has no values; ``key=v`` has one, ``key=(a,b)`` has two."""
+    """An argument of a trace command. A bare ``key`` has no values, ``key=v`` has one, and
+    ``key=(a,b)`` has two."""
 
     key: str
     values: list[str] = field(default_factory=list)

@@ -11,7 +11,7 @@ from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.membership import make_conf_change_entry
 from kvorum.member.raft.message_validation import validate_message
-from kvorum.member.raft.rawnode import PendingWrite, RawNode
+from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     AnyConfChange,
@@ -51,7 +51,7 @@ def make_storage(conf_state: ConfState, *terms: int, base: int = BASE_INDEX) -> 
     return storage
 
 
-def persist_write(storage: MemoryStorage, write: PendingWrite) -> None:
+def persist_write(storage: MemoryStorage, write: PendingStorageWrite) -> None:
     """Update the storage as a server does once ``write`` is durable."""
     if write.snapshot is not None:
         storage.apply_snapshot(write.snapshot)
@@ -75,7 +75,7 @@ class RaftNodeDriver:
         self.sent: list[Message] = []
         self.applied: list[Entry] = []
         self.read_states: list[ReadState] = []
-        self.writes: list[PendingWrite] = []
+        self.writes: list[PendingStorageWrite] = []
 
     def run_until_idle(self) -> RaftNodeDriver:
         """Process the node's pending work until none is left."""
@@ -91,7 +91,7 @@ class RaftNodeDriver:
             else:
                 return self
 
-    def handle_write(self, write: PendingWrite) -> None:
+    def handle_write(self, write: PendingStorageWrite) -> None:
         self.writes.append(write)
         persist_write(self.storage, write)
         self.sent += self.node.on_persisted(write)

@@ -15,7 +15,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.errors import RaftError
-from kvorum.member.raft.rawnode import PendingWrite, RawNode
+from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
 from kvorum.member.raft.step import step
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
@@ -50,8 +50,9 @@ class StorageJob(NamedTuple):
     responses: list[InFlightMessage]
 
 
-class SnapshotHistoryStorage(MemoryStorage):
-    """Returns a snapshot of the latest applied state, regardless of log compaction."""
+class LatestSnapshotStorage(MemoryStorage):
+    """A storage whose snapshot is always of the latest applied state, regardless of how far the log
+    has been compacted."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -68,7 +69,7 @@ class TraceMember:
     """
 
     def __init__(
-        self, config: Config, storage: SnapshotHistoryStorage, *, async_storage: bool
+        self, config: Config, storage: LatestSnapshotStorage, *, async_storage: bool
     ) -> None:
         self.config = config
         self.storage = storage
@@ -144,7 +145,7 @@ class TraceCluster:
         )
         self.send(messages)
 
-    def _make_append_job(self, member: TraceMember, write: PendingWrite) -> StorageJob:
+    def _make_append_job(self, member: TraceMember, write: PendingStorageWrite) -> StorageJob:
         # Traces deliver deferred messages individually, so remove them from the write.
         responses, write.deferred_messages = (
             [self._make_in_flight_message(m) for m in write.deferred_messages],
@@ -182,7 +183,7 @@ class TraceCluster:
     def _print_ready(
         self,
         member: TraceMember,
-        write: PendingWrite | None,
+        write: PendingStorageWrite | None,
         batch: list[Entry],
         messages: list[str],
     ) -> None:

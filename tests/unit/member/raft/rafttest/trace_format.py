@@ -12,7 +12,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.rawnode import PendingWrite
+from kvorum.member.raft.rawnode import PendingStorageWrite
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
     NONE,
@@ -134,7 +134,7 @@ def format_with_responses(request: str, responses: Sequence[str]) -> str:
     return f"{request} Responses:{_format_indented_list(responses)}" if responses else request
 
 
-def format_storage_append(member: MemberID, write: PendingWrite) -> str:
+def format_storage_append(member: MemberID, write: PendingStorageWrite) -> str:
     state = write.hard_state or EMPTY_HARD_STATE
     text = f"{member:x}->AppendThread {MsgType.STORAGE_APPEND} Term:{state.term} Log:0/0"
     if state.commit:
@@ -144,7 +144,7 @@ def format_storage_append(member: MemberID, write: PendingWrite) -> str:
     return text + _format_payload(write.entries, write.snapshot)
 
 
-def format_storage_append_response(member: MemberID, write: PendingWrite) -> str:
+def format_storage_append_response(member: MemberID, write: PendingStorageWrite) -> str:
     term, index = write.last_entry_id or (0, 0)
     prefix = f"AppendThread->{member:x} {MsgType.STORAGE_APPEND_RESP}"
     return f"{prefix} Term:{write.term} Log:{term}/{index}{_format_payload((), write.snapshot)}"
@@ -159,8 +159,11 @@ def format_storage_apply_response(member: MemberID, batch: Sequence[Entry]) -> s
     return f"ApplyThread->{member:x} {MsgType.STORAGE_APPLY_RESP} Term:0 Log:0/0{payload}"
 
 
-def format_ready_lines(write: PendingWrite | None, reads: Sequence[ReadState]) -> Iterator[str]:
-    """Yield the lines for a Ready's write and read states, in the order that the traces use."""
+def format_ready_lines(
+    write: PendingStorageWrite | None, reads: Sequence[ReadState]
+) -> Iterator[str]:
+    """Yield the lines that describe a Ready: its pending write and its read states. The lines are
+    in the same order as in etcd's traces."""
     if write is not None and write.hard_state is not None:
         yield f"HardState {format_hard_state(write.hard_state)}\n"
     if reads:

@@ -28,7 +28,7 @@ from kvorum.member.raft.types import (
 from tests.unit.member.raft.rafttest import trace_format
 from tests.unit.member.raft.rafttest.datadriven import TraceCase
 from tests.unit.member.raft.rafttest.trace_cluster import (
-    SnapshotHistoryStorage,
+    LatestSnapshotStorage,
     TraceCluster,
     TraceMember,
 )
@@ -137,7 +137,7 @@ class TraceInterpreter:
             self._add_node(Snapshot(content, meta), options)
 
     def _add_node(self, snapshot: Snapshot, options: dict[str, list[str]]) -> None:
-        storage = SnapshotHistoryStorage()
+        storage = LatestSnapshotStorage()
         storage.history.append(snapshot)
         if snapshot.metadata.index:
             storage.apply_snapshot(snapshot)

@@ -1,4 +1,5 @@
-"""Tests for detecting divergence and log loss from peer responses, without a real network."""
+"""Tests for how a member uses its peers' responses to detect divergence and log loss. The network
+is faked."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.http2.server.http_messages import HttpRequest
 from kvorum.member.backend import Backend
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.peer.http_client import ClientResponse
+from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.rawnode import RawNode
@@ -25,8 +26,8 @@ from kvorum.member.server.errors import LogLossError
 from kvorum.member.server.repair import peer_comparison
 from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
 from kvorum.member.server.repair.log_loss import LogLossDetector
-from kvorum.member.server.repair.majority_vote import ComparisonOutcome
-from kvorum.member.server.repair.table_digest import TableDigest
+from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome
+from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from tests.harness.fake_backend import InMemoryBackend
 
 pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake network
@@ -35,27 +36,27 @@ MEMBER_IDS = [MemberID(number) for number in (1, 2, 3)]
 
 
 class FakePeerClient:
-    """A `PeerClient` that looks up a member in ``running`` by URL and calls its handlers
-    directly."""
+    """A fake `PeerClient` that calls the target member's handlers directly. ``running`` maps URLs
+    to members."""
 
     def __init__(self) -> None:
         self.running: dict[str, FakeMember] = {}
         self.etcd_urls: set[str] = set()
 
-    async def request(self, urls: list[str], path: str) -> ClientResponse | None:
+    async def request(self, urls: list[str], path: str) -> HttpClientResponse | None:
         node: Any = self.running.get(urls[0])
         if node is None:
-            return ClientResponse(404, {}, b"") if urls[0] in self.etcd_urls else None
+            return HttpClientResponse(404, {}, b"") if urls[0] in self.etcd_urls else None
         handler = (
             node.comparison if path.startswith(peer_comparison.CHECKPOINTS_PATH) else node.log_loss
         )
         response = handler.handle_request(HttpRequest("GET", path, "", [], b"", "1.1"))
-        return ClientResponse(response.status, {}, response.body)
+        return HttpClientResponse(response.status, {}, response.body)
 
 
 class FakeMember:
-    """One of three voters. Its log has an entry for each of ``terms``, and its digest is
-    ``data``."""
+    """A voter in a three-member cluster. ``terms`` gives the term of each log entry, and ``data``
+    stands in for the digest of its state."""
 
     def __init__(
         self, network: Any, id: int, terms: list[int], *, term: int, data: int = 0
@@ -89,9 +90,9 @@ async def test_resolved_divergence_does_not_become_dispute(was_decided: bool, ou
     network = FakePeerClient()
     local, *_ = [FakeMember(network, id, [1], term=1, data=id == 3) for id in MEMBER_IDS]
     if was_decided:
-        assert (await local.comparison.compare())[:2] == (ComparisonOutcome.AGREED, {3})
+        assert (await local.comparison.compare())[:2] == (DivergenceCheckOutcome.AGREED, {3})
     del network.running["2"]
-    assert (await local.comparison.compare()).outcome is ComparisonOutcome[outcome]
+    assert (await local.comparison.compare()).outcome is DivergenceCheckOutcome[outcome]
 
 
 @pytest.mark.asyncio
@@ -102,11 +103,11 @@ async def test_member_that_considers_itself_standalone_is_not_a_fork() -> None:
     ]
     for id in MEMBER_IDS[:2]:
         standalone.log_loss.cluster.remove(id)
-    assert (await local.comparison.compare()).outcome is ComparisonOutcome.AGREED
+    assert (await local.comparison.compare()).outcome is DivergenceCheckOutcome.AGREED
 
 
 def make_nodes_with_checksums(*checksums: tuple[int, int]) -> list[FakeMember]:
-    """Create a member for each pair of a base and a record checksum."""
+    """Create one member for each (base revision, record checksum) pair."""
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1], term=1) for id in MEMBER_IDS]
     for node, (base, checksum) in zip(nodes, checksums, strict=True):
@@ -168,7 +169,7 @@ async def test_conflicting_committed_entry_is_fork_not_log_loss() -> None:
     starting = FakeMember(network, 2, [1, 2, 2], term=3)
     starting.log_loss.raft.log.committed = Index(3)
     await starting.log_loss.check_with_peers(["1"])
-    assert (await starting.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
+    assert (await starting.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
 
 
 @pytest.mark.asyncio
@@ -208,7 +209,8 @@ async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
 
 
 def test_abstaining_member_keeps_its_term() -> None:
-    """A newer term would hide a rollback from a peer that responds later."""
+    """If the member adopted the newer term, a later response from a peer could no longer reveal
+    that the member's state had been rolled back."""
     detector = FakeMember(FakePeerClient(), 1, [1], term=1).log_loss
     detector.abstain_until_peers_respond()
     request = Message(
@@ -219,9 +221,10 @@ def test_abstaining_member_keeps_its_term() -> None:
 
 
 def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
-    """Peer URLs can be stale in a database migrated from etcd 3.5, and must not stop a cluster."""
+    """A database migrated from etcd 3.5 can contain stale peer URLs. Such a difference between
+    members must not bring the cluster to a halt."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
-        digest, cluster = TableDigest(backend), RaftCluster(7, MEMBER_IDS[0], backend)
+        digest, cluster = BackendTableDigestTracker(backend), RaftCluster(7, MEMBER_IDS[0], backend)
         cluster.add(ClusterMember(MEMBER_IDS[0], ("http://old:2380",)))
         essential, details = digest.essential, digest.details
         cluster.set_peer_urls(MEMBER_IDS[0], ["http://new:2380"])
@@ -234,23 +237,25 @@ def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
 async def test_member_is_not_outvoted_by_members_with_different_log(
     entry: bytes, outcome: str
 ) -> None:
-    """The logs have the same terms, and end with the same entry."""
+    """The logs differ at most in the data of one entry. Their terms and their last entries are
+    identical."""
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1, 2, 2, 2], term=2, data=int(id == 1)) for id in MEMBER_IDS]
     for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
         node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
-    await nodes[0].comparison.compare()  # a member acts only on a repeated result
-    assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome[outcome]
+    await nodes[0].comparison.compare()  # A member acts only after it gets the same result twice.
+    assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome[outcome]
 
 
 @pytest.mark.asyncio
 async def test_fork_is_reported_until_member_is_removed() -> None:
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in MEMBER_IDS]
-    assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome.DISPUTED
-    # The logs now end with the same entry, and the others have not compared them before.
+    assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+    # Make the logs end with the same entry. The other members, which have not run a comparison yet,
+    # must still report the fork.
     nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
     for node in nodes:
-        assert (await node.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
+        assert (await node.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
     nodes[1].log_loss.cluster.remove(MEMBER_IDS[0])
-    assert (await nodes[1].comparison.compare()).outcome is ComparisonOutcome.AGREED
+    assert (await nodes[1].comparison.compare()).outcome is DivergenceCheckOutcome.AGREED

@@ -7,7 +7,7 @@ from threading import Event as Flag
 from typing import Final
 
 from kvorum.client.blocking.connection import Connection, ConnectionClosedError
-from kvorum.client.session import DeadlineExceeded, SendStep
+from kvorum.client.session import DeadlineExceeded, RpcAttemptStep
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 
@@ -25,7 +25,7 @@ __all__ = [
 class StreamingCall:
     """A streaming call, which one thread at a time may read."""
 
-    def __init__(self, connection: Connection, step: SendStep) -> None:
+    def __init__(self, connection: Connection, step: RpcAttemptStep) -> None:
         self._connection = connection
         self._messages: deque[bytes] = deque()
         self._status: tuple[int, str] | None = None

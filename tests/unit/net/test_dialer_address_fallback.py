@@ -19,7 +19,7 @@ from tests.harness.async_runner import async_test, run_async
 LOOP_FACTORIES = [asyncio.new_event_loop, uvloop.new_event_loop]
 
 
-class ClientProtocol(asyncio.Protocol):
+class DialedConnectionProtocol(asyncio.Protocol):
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
 
@@ -48,7 +48,7 @@ def dial_addresses(
         return [(socket.AF_INET, address) for address in addresses]
 
     async def connect() -> Any:
-        client = await Dialer().connect(parse_url("http://name:1"), ClientProtocol)
+        client = await Dialer().connect(parse_url("http://name:1"), DialedConnectionProtocol)
         peer_address = client.transport.get_extra_info("peername")
         sock = client.transport.get_extra_info("socket")
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
@@ -84,6 +84,10 @@ def test_dial_fails_when_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -
 @async_test
 async def test_source_address_restricts_address_family() -> None:
     with pytest.raises(OSError, match="Connection refused"):
-        await Dialer(source="127.0.0.1").connect(parse_url("http://localhost:1"), ClientProtocol)
+        await Dialer(source="127.0.0.1").connect(
+            parse_url("http://localhost:1"), DialedConnectionProtocol
+        )
     with pytest.raises(OSError, match=r"[Aa]ddress"):
-        await Dialer(source="::1").connect(parse_url("http://127.0.0.1:1"), ClientProtocol)
+        await Dialer(source="::1").connect(
+            parse_url("http://127.0.0.1:1"), DialedConnectionProtocol
+        )

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.current_process import read_proc_stat, read_resident_bytes
-from kvorum.common.metrics.definitions import MemberMetrics
+from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import Counter, Histogram, MetricFamily, MetricRegistry
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, accepts_gzip
 from kvorum.member.api.http.handler_utils import parse_query
@@ -160,7 +160,7 @@ class MetricsHandler:
     """Serves /metrics for any HTTP method, compressed if the client accepts that. As in other
     Prometheus libraries, ``name[]`` in the query selects families."""
 
-    def __init__(self, telemetry: MemberMetrics) -> None:
+    def __init__(self, telemetry: MemberMetricGroups) -> None:
         registry = MetricRegistry()
         requests = registry.counter_family(
             "promhttp_metric_handler_requests_total", "Scrapes by status code.", "code"

@@ -24,7 +24,8 @@ class CertificateFiles(NamedTuple):
 
 class Endpoint:
     """The address of a server. ``creds`` must come from the client's ``get_secure_creds``.
-    ``time_retry`` has no effect, because a failed server is tried again after all others."""
+    ``time_retry`` has no effect, because the client retries a failed server once it has tried all
+    the others."""
 
     def __init__(
         self,
