@@ -102,7 +102,7 @@ def test_layout_is_rendered_while_loading(open_tab: TabFactory, axe: str) -> Non
         route.abort()
 
 
-@pytest.mark.parametrize("module", ["kit.js", "pages/overview.js"])
+@pytest.mark.parametrize("module", ["components.js", "pages/overview.js"])
 def test_failed_module_load_is_retried(open_tab: TabFactory, module: str) -> None:
     """Without a retry, the page would stay blank."""
     tab = open_tab()
@@ -123,7 +123,7 @@ def test_failed_module_load_is_retried(open_tab: TabFactory, module: str) -> Non
 
 def test_permanent_module_load_failure_shows_error(open_tab: TabFactory) -> None:
     page = open_tab().page
-    page.route("**/ui/kit.js", lambda route: route.abort())
+    page.route("**/ui/components.js", lambda route: route.abort())
     page.goto(f"{open_tab().url}/ui/")
     expect(page.locator("body")).to_contain_text("then reload the page")
 

@@ -4,18 +4,18 @@
 import { useLayoutEffect, useRef } from "preact/hooks";
 import uPlot from "uplot";
 
-import { html } from "./kit.js";
-import { colours } from "./look.js";
-import { count, duration, listed, minute, rate, traffic } from "./words.js";
+import { html } from "./components.js";
+import { themeVersion } from "./theme.js";
+import { formatCount, formatDuration, formatHourMinute, formatList, formatRate, formatTraffic } from "./format.js";
 
-/** @typedef {import("./kit.js").Severity} Severity */
+/** @typedef {import("./components.js").Severity} Severity */
 
 /**
  * @typedef {object} ChartLine
  * @property {string} name
  * @property {number[]} values -1 if unknown
- * @property {Severity} [is]
- * @property {boolean} [isChosen]
+ * @property {Severity} [severity]
+ * @property {boolean} [isSelected]
  */
 
 /**
@@ -28,38 +28,38 @@ import { count, duration, listed, minute, rate, traffic } from "./words.js";
  * @property {{ time: number, text: string }[]} [notes] what started when
  */
 
-const HEIGHT = 140;
-const SIDES = { top: 9, right: 80, bottom: 20, left: 46 };
+const HEIGHT_PX = 140;
+const MARGINS_PX = { top: 9, right: 80, bottom: 20, left: 46 };
 /** Minimum distance between two labels in pixels. */
-const APART = 14;
+const MIN_LABEL_GAP_PX = 14;
 /** Number of rows in the table for screen readers. */
-const ROWS = 12;
+const MAX_ROWS = 12;
 
-const UNITS = { calls: rate, bytes: traffic, seconds: duration };
+const FORMATTERS = { calls: formatRate, bytes: formatTraffic, seconds: formatDuration };
 /** The ticks of the axis for durations, which is logarithmic and always the same. */
-const DECADES = [0.001, 0.01, 0.1, 1, 10];
+const DURATION_TICKS_SECONDS = [0.001, 0.01, 0.1, 1, 10];
 
 /** @param {ChartProps} props */
 export function Chart(props) {
   const { title, of, lines = [], start, step } = props;
-  const box = useRef(/** @type {HTMLDivElement | null} */ (null));
-  const drawn = useRef(/** @type {Drawn | undefined} */ (undefined));
-  const shape = JSON.stringify(lines.map(({ name, is, isChosen }) => [name, is, isChosen]));
-  const look = colours.value;
+  const container = useRef(/** @type {HTMLDivElement | null} */ (null));
+  const rendererRef = useRef(/** @type {ChartRenderer | undefined} */ (undefined));
+  const seriesKey = JSON.stringify(lines.map(({ name, severity, isSelected }) => [name, severity, isSelected]));
+  const currentTheme = themeVersion.value;
   // Draw it immediately, so that the layout does not jump.
   useLayoutEffect(() => {
-    if (!box.current) return undefined;
-    const made = (drawn.current = new Drawn(box.current, props));
-    return () => made.destroy();
-  }, [shape, of, look]);
-  useLayoutEffect(() => drawn.current?.show(props), [lines, start]);
+    if (!container.current) return undefined;
+    const renderer = (rendererRef.current = new ChartRenderer(container.current, props));
+    return () => renderer.destroy();
+  }, [seriesKey, of, currentTheme]);
+  useLayoutEffect(() => rendererRef.current?.update(props), [lines, start]);
   return html`<figure class="chart">
-    <div ref=${box} role="img" aria-label=${sentence(props)}></div>
+    <div ref=${container} role="img" aria-label=${describeChart(props)}></div>
     <div class="unseen"><table aria-label=${title}>
       <thead><tr><th scope="col">Time</th>${lines.map(({ name }) => html`<th scope="col">${name}</th>`)}</tr></thead>
       <tbody>
-        ${sampled(lines[0]?.values.length ?? 0).map(
-          (at) => html`<tr><th scope="row">${minute(start + at * step * 1000)}</th>${lines.map(({ values }) => html`<td>${shown(of, values[at])}</td>`)}</tr>`,
+        ${sampleIndexes(lines[0]?.values.length ?? 0).map(
+          (index) => html`<tr><th scope="row">${formatHourMinute(start + index * step * 1000)}</th>${lines.map(({ values }) => html`<td>${formatValue(of, values[index])}</td>`)}</tr>`,
         )}
       </tbody>
     </table></div>
@@ -67,47 +67,47 @@ export function Chart(props) {
 }
 
 /** @param {ChartProps["of"]} of @param {number} [value] */
-function shown(of, value = -1) {
-  return value < 0 ? "–" : UNITS[of](value);
+function formatValue(of, value = -1) {
+  return value < 0 ? "–" : FORMATTERS[of](value);
 }
 
 /** @param {number} length */
-function sampled(length) {
-  const rows = Math.min(ROWS, length);
+function sampleIndexes(length) {
+  const rows = Math.min(MAX_ROWS, length);
   return Array.from({ length: rows }, (_, row) => Math.round(((row + 1) * length) / rows) - 1);
 }
 
 /** @param {ChartProps} props */
-function sentence({ title, of, lines, notes = [] }) {
+function describeChart({ title, of, lines, notes = [] }) {
   if (!lines) return `${title}: loading`;
-  const now = lines.map(({ name, values }) => `${name} ${shown(of, values.at(-1))}`);
-  const began = notes.map(({ time, text }) => `; ${text} since ${minute(time)}`);
-  return `${title}: ${listed(now) || "nothing"} now${began.join("")}`;
+  const now = lines.map(({ name, values }) => `${name} ${formatValue(of, values.at(-1))}`);
+  const began = notes.map(({ time, text }) => `; ${text} since ${formatHourMinute(time)}`);
+  return `${title}: ${formatList(now) || "nothing"} now${began.join("")}`;
 }
 
 /** A chart on the page. */
-class Drawn {
-  /** @param {HTMLElement} box @param {ChartProps} props */
-  constructor(box, props) {
-    this.box = box;
+class ChartRenderer {
+  /** @param {HTMLElement} container @param {ChartProps} props */
+  constructor(container, props) {
+    this.container = container;
     this.props = props;
     this.top = 0;
-    this.ink = {
-      line: ink(box, "--data"),
-      rule: ink(box, "--rule"),
-      quiet: ink(box, "--quiet"),
-      accent: ink(box, "--accent"),
-      WARNING: ink(box, "--warning-line"),
-      FAILING: ink(box, "--failing-line"),
-      WARNING_TEXT: ink(box, "--warning"),
-      FAILING_TEXT: ink(box, "--failing"),
+    this.colors = {
+      line: resolveCssColor(container, "--data"),
+      rule: resolveCssColor(container, "--rule"),
+      quiet: resolveCssColor(container, "--quiet"),
+      accent: resolveCssColor(container, "--accent"),
+      WARNING: resolveCssColor(container, "--warning-line"),
+      FAILING: resolveCssColor(container, "--failing-line"),
+      WARNING_TEXT: resolveCssColor(container, "--warning"),
+      FAILING_TEXT: resolveCssColor(container, "--failing"),
     };
-    this.plot = new uPlot(this.options(), this.data(), box);
+    this.plot = new uPlot(this.buildOptions(), this.buildData(), container);
     this.observer = new ResizeObserver(() => {
-      const { width } = this.size();
-      if (width !== this.plot.width) this.plot.setSize(this.size());
+      const { width } = this.measureSize();
+      if (width !== this.plot.width) this.plot.setSize(this.measureSize());
     });
-    this.observer.observe(box);
+    this.observer.observe(container);
     document.fonts.ready.then(() => this.plot.redraw());
   }
 
@@ -117,82 +117,82 @@ class Drawn {
   }
 
   /** @param {ChartProps} props */
-  show(props) {
+  update(props) {
     this.props = props;
-    this.plot.setData(this.data());
+    this.plot.setData(this.buildData());
   }
 
-  size() {
-    return { width: Math.max(200, this.box.clientWidth), height: SIDES.top + HEIGHT + SIDES.bottom };
+  measureSize() {
+    return { width: Math.max(200, this.container.clientWidth), height: MARGINS_PX.top + HEIGHT_PX + MARGINS_PX.bottom };
   }
 
   /** @returns {uPlot.AlignedData} */
-  data() {
+  buildData() {
     const { lines = [], start, step } = this.props;
     // Draw the axes even if there are no lines.
     if (!lines[0]?.values.length) return [[Date.now() / 1000 - 3600, Date.now() / 1000], ...lines.map(() => [null, null])];
-    const times = Array.from(lines[0]?.values ?? [], (_, at) => start / 1000 + at * step);
+    const times = Array.from(lines[0]?.values ?? [], (_, index) => start / 1000 + index * step);
     return [times, ...lines.map(({ values }) => values.map((value) => (value < 0 ? null : value)))];
   }
 
   /** The end of the axis. It grows in steps, and rarely shrinks. */
-  highest() {
-    const most = Math.max(1, ...(this.props.lines ?? []).flatMap(({ values }) => values));
-    if (most > this.top || most < this.top / 10) {
-      const power = 10 ** Math.floor(Math.log10(most));
-      this.top = power * ([1, 2, 4, 8, 10].find((step) => step * power >= most * 1.05) ?? 20);
+  updateAxisMax() {
+    const maxValue = Math.max(1, ...(this.props.lines ?? []).flatMap(({ values }) => values));
+    if (maxValue > this.top || maxValue < this.top / 10) {
+      const power = 10 ** Math.floor(Math.log10(maxValue));
+      this.top = power * ([1, 2, 4, 8, 10].find((step) => step * power >= maxValue * 1.05) ?? 20);
     }
     return this.top;
   }
 
   /** @returns {uPlot.Options} */
-  options() {
+  buildOptions() {
     const { lines = [], of } = this.props;
     const font = "11px Inter";
-    const axis = { stroke: this.ink.quiet, font, ticks: { show: false } };
+    const axis = { stroke: this.colors.quiet, font, ticks: { show: false } };
     const isLog = of === "seconds";
     return {
-      ...this.size(),
-      padding: [SIDES.top, SIDES.right, 0, 0],
+      ...this.measureSize(),
+      padding: [MARGINS_PX.top, MARGINS_PX.right, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false } },
       scales: {
         x: { time: true },
-        y: isLog ? { distr: 3, range: [0.001, 10] } : { range: () => [0, this.highest()] },
+        y: isLog ? { distr: 3, range: [0.001, 10] } : { range: () => [0, this.updateAxisMax()] },
       },
       axes: [
         {
           ...axis,
-          size: SIDES.bottom,
+          size: MARGINS_PX.bottom,
           gap: 6,
           space: (_, __, ___, ____, width) => Math.max(44, width / 6),
           grid: { show: false },
           incrs: [60, 300, 900, 1800, 3600, 7200, 21600],
-          values: (_, times) => times.map((time) => minute(time * 1000)),
+          values: (_, times) => times.map((time) => formatHourMinute(time * 1000)),
         },
         {
           ...axis,
-          size: SIDES.left,
+          size: MARGINS_PX.left,
           gap: 7,
-          grid: { stroke: this.ink.rule, width: 1 },
-          splits: () => (isLog ? DECADES : [0, this.highest() / 2, this.highest()]),
+          grid: { stroke: this.colors.rule, width: 1 },
+          splits: () => (isLog ? DURATION_TICKS_SECONDS : [0, this.updateAxisMax() / 2, this.updateAxisMax()]),
           filter: (_, splits) => splits,
-          values: (_, splits) => splits.map((value) => (!lines.length && !isLog ? "" : of === "calls" ? count(value) : UNITS[of](value).replace(".0", ""))),
+          values: (_, splits) => splits.map((value) => (!lines.length && !isLog ? "" : of === "calls" ? formatCount(value) : FORMATTERS[of](value).replace(".0", ""))),
         },
       ],
-      series: [{}, ...lines.map((line) => ({ stroke: this.colour(line), width: line.is || line.isChosen ? 1.5 : 1.25, points: { show: true, size: 3, width: 0, fill: this.colour(line), filter: alone } }))],
-      hooks: { draw: [() => this.write()], setCursor: [(plot) => plot.redraw(false)] },
+      series: [{}, ...lines.map((line) => ({ stroke: this.getLineColor(line), width: line.severity || line.isSelected ? 1.5 : 1.25, points: { show: true, size: 3, width: 0, fill: this.getLineColor(line), filter: findIsolatedPoints } }))],
+      hooks: { draw: [() => this.drawLabels()], setCursor: [(plot) => plot.redraw(false)] },
     };
   }
 
   /** @param {ChartLine} line */
-  colour({ is, isChosen }) {
-    if (is === "WARNING" || is === "FAILING") return this.ink[is];
-    return isChosen ? this.ink.accent : this.ink.line;
+  getLineColor({ severity, isSelected }) {
+    if (severity === "WARNING" || severity === "FAILING") return this.colors[severity];
+    return isSelected ? this.colors.accent : this.colors.line;
   }
 
   /** Draw the notes, and label each line with its name and its value, either now or at the pointer. */
-  write() {
+  drawLabels() {
     const { plot, props } = this;
     const { ctx, bbox } = plot;
     const ratio = devicePixelRatio;
@@ -203,7 +203,7 @@ class Drawn {
       const x = Math.round(plot.valToPos(time / 1000, "x", true)) + 0.5;
       if (x < bbox.left || x > bbox.left + bbox.width) continue;
       const isLeft = x - bbox.left > ctx.measureText(text).width + 8 * ratio;
-      ctx.fillStyle = ctx.strokeStyle = this.ink.quiet;
+      ctx.fillStyle = ctx.strokeStyle = this.colors.quiet;
       ctx.lineWidth = ratio;
       ctx.setLineDash([2 * ratio, 3 * ratio]);
       ctx.beginPath();
@@ -214,40 +214,40 @@ class Drawn {
       ctx.fillText(text, x + (isLeft ? -5 : 5) * ratio, bbox.top + 5 * ratio);
     }
     ctx.textAlign = "left";
-    for (const { text, y, colour } of this.names()) {
-      ctx.fillStyle = colour;
+    for (const { text, y, color } of this.layOutLabels()) {
+      ctx.fillStyle = color;
       ctx.fillText(text, bbox.left + bbox.width + 6 * ratio, y * ratio + bbox.top);
     }
     ctx.restore();
   }
 
   /** Return the position of each label. Unmarked lines that end close together share one. */
-  names() {
+  layOutLabels() {
     const { lines = [], of } = this.props;
-    const at = this.plot.cursor.idx;
-    /** @type {{ names: string[], value: number, y: number, colour: string, isPlain: boolean }[]} */
-    const found = [];
+    const index = this.plot.cursor.idx;
+    /** @type {{ names: string[], value: number, y: number, color: string, isUnmarked: boolean }[]} */
+    const labels = [];
     for (const line of lines) {
-      const value = (at == null ? line.values.findLast((each) => each >= 0) : line.values[at]) ?? -1;
+      const value = (index == null ? line.values.findLast((item) => item >= 0) : line.values[index]) ?? -1;
       if (value < 0) continue;
       const y = this.plot.valToPos(of === "seconds" ? Math.max(value, 0.001) : value, "y");
-      const isPlain = !line.isChosen && (line.is ?? "SOUND") === "SOUND";
-      const near = found.find((each) => isPlain && each.isPlain && Math.abs(each.y - y) < APART);
+      const isUnmarked = !line.isSelected && (line.severity ?? "SOUND") === "SOUND";
+      const near = labels.find((item) => isUnmarked && item.isUnmarked && Math.abs(item.y - y) < MIN_LABEL_GAP_PX);
       if (near) {
         near.names.push(line.name);
         near.value = Math.max(near.value, value);
         continue;
       }
-      const colour = line.is === "WARNING" || line.is === "FAILING" ? this.ink[`${line.is}_TEXT`] : isPlain ? this.ink.quiet : this.ink.accent;
-      found.push({ names: [line.name], value, y, colour, isPlain });
+      const color = line.severity === "WARNING" || line.severity === "FAILING" ? this.colors[`${line.severity}_TEXT`] : isUnmarked ? this.colors.quiet : this.colors.accent;
+      labels.push({ names: [line.name], value, y, color, isUnmarked });
     }
-    found.sort((one, other) => one.y - other.y);
-    let last = -APART;
-    return found.map(({ names, value, y, colour }) => {
-      last = Math.max(y, last + APART);
+    labels.sort((a, b) => a.y - b.y);
+    let last = -MIN_LABEL_GAP_PX;
+    return labels.map(({ names, value, y, color }) => {
+      last = Math.max(y, last + MIN_LABEL_GAP_PX);
       const isAll = names.length === lines.length && names.length > 1;
       const name = isAll ? "all" : names.length > 2 ? `${names.length} others` : names.join(", ");
-      return { text: `${name} ${shown(of, value)}`, y: last, colour };
+      return { text: `${name} ${formatValue(of, value)}`, y: last, color };
     });
   }
 }
@@ -256,15 +256,15 @@ class Drawn {
  * Return single values between two gaps, which are drawn as points.
  * @param {uPlot} plot @param {number} series
  */
-function alone(plot, series) {
+function findIsolatedPoints(plot, series) {
   const values = plot.data[series] ?? [];
-  return Array.from(values, (_, at) => at).filter((at) => values[at] != null && values[at - 1] == null && values[at + 1] == null);
+  return Array.from(values, (_, index) => index).filter((index) => values[index] != null && values[index - 1] == null && values[index + 1] == null);
 }
 
-/** Convert a color of the style sheet for use in a canvas. @param {HTMLElement} box @param {string} name */
-function ink(box, name) {
-  box.style.color = `var(${name})`;
-  const { color } = getComputedStyle(box);
-  box.style.color = "";
+/** Convert a color of the style sheet for use in a canvas. @param {HTMLElement} container @param {string} name */
+function resolveCssColor(container, name) {
+  container.style.color = `var(${name})`;
+  const { color } = getComputedStyle(container);
+  container.style.color = "";
   return color;
 }

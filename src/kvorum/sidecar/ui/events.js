@@ -1,15 +1,15 @@
 // A list of events.
 
-import { Mark, Time, html } from "./kit.js";
-import { number } from "./words.js";
+import { SeverityIcon, Time, html } from "./components.js";
+import { toNumber } from "./format.js";
 
 /** @param {{ events?: pb.Event[] }} props undefined while loading */
-export function Events({ events }) {
+export function EventList({ events }) {
   return html`<ol class="events">
     ${events?.map(
-      ({ time, severity = "SOUND", text: what }) =>
+      ({ time, severity = "SOUND", text: description }) =>
         html`<li>
-          <${Time} at=${number(time)} />${severity === "SOUND" ? html`<span></span>` : html`<${Mark} is=${severity} />`}<span>${what}</span>
+          <${Time} at=${toNumber(time)} />${severity === "SOUND" ? html`<span></span>` : html`<${SeverityIcon} severity=${severity} />`}<span>${description}</span>
         </li>`,
     )}
     ${!events?.length && html`<li class="quiet nothing">${events ? "No changes." : "–"}</li>`}

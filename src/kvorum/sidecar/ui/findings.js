@@ -1,29 +1,29 @@
 // The findings of Diagnose, and which cells they highlight. Pages do not have thresholds of their own.
 
-import { useAnswer } from "./asking.js";
+import { useQuery } from "./queries.js";
 
-/** @typedef {import("./kit.js").Severity} Severity */
+/** @typedef {import("./components.js").Severity} Severity */
 
 /** Seconds between two diagnoses. */
-const EVERY = 3;
+const POLL_INTERVAL_SECONDS = 3;
 
 /** From the least to the most severe. */
-const ORDER = /** @type {const} */ (["SOUND", "LATER", "UNKNOWN", "WARNING", "FAILING"]);
+const SEVERITY_ORDER = /** @type {const} */ (["SOUND", "LATER", "UNKNOWN", "WARNING", "FAILING"]);
 
-/** Return the diagnosis, which includes the state of all members. @returns {import("./asking.js").State<"insight/diagnose">} */
+/** Return the diagnosis, which includes the state of all members. @returns {import("./queries.js").QueryState<"insight/diagnose">} */
 export function useDiagnosis() {
-  return useAnswer("insight/diagnose", {}, EVERY);
+  return useQuery("insight/diagnose", {}, POLL_INTERVAL_SECONDS);
 }
 
 /** Return the findings that have not been resolved. */
 export function useFindings() {
-  return (useDiagnosis().answer?.findings ?? []).filter(({ ended }) => !ended);
+  return (useDiagnosis().response?.findings ?? []).filter(({ ended }) => !ended);
 }
 
 /** Return the highest severity of some findings. @param {pb.Finding[]} findings @returns {Severity | undefined} */
-export function worst(findings) {
-  const ranks = findings.map(({ severity = "SOUND" }) => ORDER.indexOf(severity));
-  return ranks.length ? ORDER[Math.max(...ranks)] : undefined;
+export function getMaxSeverity(findings) {
+  const ranks = findings.map(({ severity = "SOUND" }) => SEVERITY_ORDER.indexOf(severity));
+  return ranks.length ? SEVERITY_ORDER[Math.max(...ranks)] : undefined;
 }
 
 /**
@@ -32,9 +32,9 @@ export function worst(findings) {
  * @param {pb.MemberReport} member
  * @param {(keyof pb.MemberReport)[]} fields
  */
-export function cellMark(findings, member, ...fields) {
-  return worst(
-    findings.filter((each) => each.member === member.name && fields.some((field) => field === each.column)),
+export function getCellSeverity(findings, member, ...fields) {
+  return getMaxSeverity(
+    findings.filter((item) => item.member === member.name && fields.some((field) => field === item.column)),
   );
 }
 
@@ -43,12 +43,12 @@ export function cellMark(findings, member, ...fields) {
  * @param {pb.Finding[]} findings
  * @param {Pick<pb.Load, "user" | "address" | "prefix">} load the row
  */
-export function loadMark(findings, load) {
+export function getLoadSeverity(findings, load) {
   const fields = /** @type {const} */ (["user", "address", "prefix"]);
-  return worst(
-    findings.filter((each) => {
-      const named = fields.filter((field) => each[field] && load[field]);
-      return named.length > 0 && named.every((field) => each[field] === load[field]);
+  return getMaxSeverity(
+    findings.filter((item) => {
+      const sharedFields = fields.filter((field) => item[field] && load[field]);
+      return sharedFields.length > 0 && sharedFields.every((field) => item[field] === load[field]);
     }),
   );
 }

@@ -2,12 +2,12 @@
 
 import { signal } from "@preact/signals";
 
-import { Dialog, html } from "./kit.js";
-import { remember, remembered } from "./look.js";
+import { Dialog, html } from "./components.js";
+import { loadSetting, saveSetting } from "./theme.js";
 
-const OFF = "letters-off";
+const SHORTCUTS_OFF_SETTING = "letters-off";
 
-const KEYS = [
+const SHORTCUTS = [
   ["Ctrl K", "find or run"],
   ["/", "search this page"],
   ["g", "then a page's first letter"],
@@ -19,25 +19,25 @@ const KEYS = [
   ["?", "show this list"],
 ];
 
-/** The list of shortcuts while it is open. @type {import("@preact/signals").Signal<import("./kit.js").Children>} */
-export const help = signal(undefined);
+/** The list of shortcuts while it is open. @type {import("@preact/signals").Signal<import("./components.js").Children>} */
+export const helpDialog = signal(undefined);
 
-export function lettersAreOn() {
-  return !remembered(OFF);
+export function hasLetterShortcuts() {
+  return !loadSetting(SHORTCUTS_OFF_SETTING);
 }
 
-export function switchLetters() {
-  remember(OFF, lettersAreOn() ? "yes" : "");
+export function toggleLetterShortcuts() {
+  saveSetting(SHORTCUTS_OFF_SETTING, hasLetterShortcuts() ? "yes" : "");
 }
 
-export function showKeys() {
+export function showShortcutHelp() {
   const close = () => {
-    help.value = undefined;
+    helpDialog.value = undefined;
   };
-  help.value = html`<${Dialog} label="Keyboard shortcuts" name="keys" onClose=${close}>
+  helpDialog.value = html`<${Dialog} label="Keyboard shortcuts" name="keys" onClose=${close}>
     <h2>Keyboard shortcuts</h2>
     <dl>
-      ${KEYS.map(([key, what]) => html`<div><dt><kbd>${key}</kbd></dt><dd>${what}</dd></div>`)}
+      ${SHORTCUTS.map(([key, description]) => html`<div><dt><kbd>${key}</kbd></dt><dd>${description}</dd></div>`)}
     </dl>
     <p class="quiet">To turn single-letter shortcuts off, press Ctrl K and type “shortcuts”.</p>
   <//>`;

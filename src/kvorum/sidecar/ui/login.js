@@ -2,33 +2,33 @@
 
 import { useState } from "preact/hooks";
 
-import { refresh } from "./asking.js";
-import { Refusal, here, logIn } from "./gateway.js";
-import { Mark, html } from "./kit.js";
+import { invalidateQueries } from "./queries.js";
+import { RpcError, logIn, serverInfo } from "./gateway.js";
+import { SeverityIcon, html } from "./components.js";
 
-export function Login() {
-  const [wrong, setWrong] = useState("");
-  const [isAsked, setIsAsked] = useState(false);
+export function LoginForm() {
+  const [errorMessage, setErrorMessage] = useState("");
+  const [isPending, setIsPending] = useState(false);
   /** @param {SubmitEvent} event */
   const submit = async (event) => {
     event.preventDefault();
     const form = /** @type {HTMLFormElement} */ (event.target);
-    const given = new FormData(form);
-    setIsAsked(true);
-    setWrong("");
+    const formData = new FormData(form);
+    setIsPending(true);
+    setErrorMessage("");
     try {
-      await logIn(String(given.get("user")), String(given.get("password")));
-      refresh();
+      await logIn(String(formData.get("user")), String(formData.get("password")));
+      invalidateQueries();
     } catch (error) {
-      setWrong(reason(error));
-      setIsAsked(false);
+      setErrorMessage(describeLoginError(error));
+      setIsPending(false);
       const field = /** @type {HTMLInputElement} */ (form.elements.namedItem("password"));
       field.focus();
       field.select();
     }
   };
   return html`<form class="login" onSubmit=${submit}>
-    <h1>Log in to ${here.cluster}</h1>
+    <h1>Log in to ${serverInfo.cluster}</h1>
     <label>User<input type="text" name="user" autocomplete="username" autocapitalize="none" spellcheck=${false} required autofocus /></label>
     <label
       >Password<input
@@ -38,15 +38,15 @@ export function Login() {
         required
         aria-describedby="wrong"
     /></label>
-    <p id="wrong" role="alert">${wrong && html`<span class="marked failing"><${Mark} is="FAILING" /> ${wrong}</span>`}</p>
-    <button type="submit" disabled=${isAsked}>${isAsked ? "Logging in" : "Log in"}</button>
+    <p id="wrong" role="alert">${errorMessage && html`<span class="marked failing"><${SeverityIcon} severity="FAILING" /> ${errorMessage}</span>`}</p>
+    <button type="submit" disabled=${isPending}>${isPending ? "Logging in" : "Log in"}</button>
     <p class="quiet">Your login is not stored. You need to log in again after you reload the page.</p>
   </form>`;
 }
 
 /** @param {unknown} error */
-function reason(error) {
-  if (!(error instanceof Refusal)) return `${here.member} is not responding.`;
+function describeLoginError(error) {
+  if (!(error instanceof RpcError)) return `${serverInfo.member} is not responding.`;
   if (/authentication failed/.test(error.message)) return "Wrong user name or password.";
-  return error.isLate ? "The cluster cannot check your password at the moment. Try again." : error.message;
+  return error.isTransient ? "The cluster cannot check your password at the moment. Try again." : error.message;
 }

@@ -1,52 +1,52 @@
 // How the overview and the page Members show members.
 
-import { cellMark } from "./findings.js";
-import { Meter, Spark, html } from "./kit.js";
-import { address } from "./route.js";
-import { age, count, duration, number, offset, rate, share, size } from "./words.js";
+import { getCellSeverity } from "./findings.js";
+import { Meter, Sparkline, html } from "./components.js";
+import { buildUrl } from "./route.js";
+import { formatAge, formatCount, formatDuration, formatOffset, formatPercent, formatRate, formatSize, toNumber } from "./format.js";
 
 /** @typedef {import("./table.js").Column<pb.MemberReport>} MemberColumn */
 
 /** @param {pb.MemberReport} member */
-export function isSilent({ state = "SILENT" }) {
+export function isOffline({ state = "SILENT" }) {
   return state === "SILENT";
 }
 
 /** A member's state in words. @param {pb.MemberReport} member */
-export function stateOf({ state = "SILENT" }) {
+export function formatState({ state = "SILENT" }) {
   return state === "SILENT" ? "offline" : state.toLowerCase();
 }
 
 /** @param {pb.MemberReport} member */
-export function memberAddress({ name = "" }) {
-  return address(["members", name]);
+export function buildMemberUrl({ name = "" }) {
+  return buildUrl(["members", name]);
 }
 
-/** Why a member is offline, and when it last responded. @param {pb.MemberReport} member @param {(time: number) => unknown} when */
-export function whySilent({ silence = "", last_heard: heard }, when) {
-  const why = silence && silence.charAt(0).toUpperCase() + silence.slice(1);
-  return html`${why}${heard && html`${why && ", "}last seen ${when(number(heard))}`}`;
+/** Why a member is offline, and when it last responded. @param {pb.MemberReport} member @param {(time: number) => unknown} formatTime */
+export function describeOffline({ silence = "", last_heard: lastSeen }, formatTime) {
+  const explanation = silence && silence.charAt(0).toUpperCase() + silence.slice(1);
+  return html`${explanation}${lastSeen && html`${explanation && ", "}last seen ${formatTime(toNumber(lastSeen))}`}`;
 }
 
 /**
  * Format a value that may be unknown.
  * @template V
  * @param {V | undefined} value
- * @param {(value: V) => string} shown
+ * @param {(value: V) => string} format
  */
-function known(value, shown) {
-  return value === undefined ? undefined : shown(value);
+function formatIfDefined(value, format) {
+  return value === undefined ? undefined : format(value);
 }
 
 /** When the first of a member's own certificates expires. @param {pb.MemberReport} member */
-export function firstEnd({ certificates = [] }) {
+export function getFirstCertExpiry({ certificates = [] }) {
   const own = certificates.filter(({ use = "" }) => !use.endsWith(" CA"));
-  return own.length ? Math.min(...own.map(({ ends }) => number(ends))) : undefined;
+  return own.length ? Math.min(...own.map(({ ends }) => toNumber(ends))) : undefined;
 }
 
 /** @param {pb.MemberReport} member */
-function used({ db_size: size, quota }) {
-  return quota === undefined || size === undefined ? undefined : number(size) / number(quota);
+function getQuotaUsage({ db_size: size, quota }) {
+  return quota === undefined || size === undefined ? undefined : toNumber(size) / toNumber(quota);
 }
 
 /**
@@ -55,49 +55,49 @@ function used({ db_size: size, quota }) {
  * @param {number} now
  * @returns {MemberColumn[]}
  */
-export function memberColumns(findings, now) {
-  /** @param {(keyof pb.MemberReport)[]} fields @returns {(member: pb.MemberReport) => import("./kit.js").Severity | undefined} */
-  const mark = (...fields) => (member) => cellMark(findings, member, ...fields);
+export function buildMemberColumns(findings, now) {
+  /** @param {(keyof pb.MemberReport)[]} fields @returns {(member: pb.MemberReport) => import("./components.js").Severity | undefined} */
+  const mark = (...fields) => (member) => getCellSeverity(findings, member, ...fields);
   return [
-    { head: "Member", width: 70, narrow: 60, cell: ({ name }) => html`<b>${name}</b>`, mark: mark("id", "name") },
-    { head: "State", width: 80, narrow: 70, cell: stateOf, mark: mark("state", "silence", "alarms") },
-    { head: "Behind", width: 68, narrow: 72, isFigure: true, cell: ({ behind }) => known(behind, count), mark: mark("behind", "applied") },
+    { header: "Member", width: 70, narrowWidth: 60, cell: ({ name }) => html`<b>${name}</b>`, mark: mark("id", "name") },
+    { header: "State", width: 80, narrowWidth: 70, cell: formatState, mark: mark("state", "silence", "alarms") },
+    { header: "Behind", width: 68, narrowWidth: 72, isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
     {
-      head: "Log sync p99",
+      header: "Log sync p99",
       width: 158,
-      narrow: 94,
-      isFigure: true,
-      cell: ({ sync_p99: seconds }) => known(seconds, duration),
+      narrowWidth: 94,
+      isNumeric: true,
+      cell: ({ sync_p99: seconds }) => formatIfDefined(seconds, formatDuration),
       mark: mark("sync_p99", "sync_p50", "sync_history"),
-      room: 77,
-      before: ({ sync_history: values }, is) => values && html`<${Spark} values=${values} is=${is} />`,
+      textWidthPx: 77,
+      before: ({ sync_history: values }, severity) => values && html`<${Sparkline} values=${values} severity=${severity} />`,
     },
-    { head: "Clock", width: 74, isFigure: true, isWide: true, cell: ({ clock_offset: seconds }) => known(seconds, offset), mark: mark("clock_offset") },
+    { header: "Clock", width: 74, isNumeric: true, isWideOnly: true, cell: ({ clock_offset: seconds }) => formatIfDefined(seconds, formatOffset), mark: mark("clock_offset") },
     {
-      head: "Database",
+      header: "Database",
       width: 130,
-      narrow: 62,
-      isFigure: true,
-      cell: (member) => known(used(member), (part) => share(part, 1)),
+      narrowWidth: 62,
+      isNumeric: true,
+      cell: (member) => formatIfDefined(getQuotaUsage(member), (part) => formatPercent(part, 1)),
       mark: mark("db_size", "db_size_in_use", "quota"),
-      room: 41,
-      before: (member, is) => known(used(member), (part) => /** @type {any} */ (html`<${Meter} part=${part} is=${is} />`)),
+      textWidthPx: 41,
+      before: (member, severity) => formatIfDefined(getQuotaUsage(member), (part) => /** @type {any} */ (html`<${Meter} part=${part} severity=${severity} />`)),
     },
-    { head: "Disk free", width: 82, isFigure: true, isWide: true, cell: ({ disk_free: free }) => known(free, size), mark: mark("disk_free", "disk_size") },
+    { header: "Disk free", width: 82, isNumeric: true, isWideOnly: true, cell: ({ disk_free: free }) => formatIfDefined(free, formatSize), mark: mark("disk_free", "disk_size") },
     {
-      head: "Certificate",
+      header: "Certificate",
       width: 90,
-      isFigure: true,
-      isWide: true,
-      cell: (member) => known(firstEnd(member), (end) => age((end - now) / 1000)),
+      isNumeric: true,
+      isWideOnly: true,
+      cell: (member) => formatIfDefined(getFirstCertExpiry(member), (end) => formatAge((end - now) / 1000)),
       mark: mark("certificates"),
     },
-    { head: "Requests/s", width: 92, isFigure: true, isWide: true, cell: ({ calls }) => known(calls, rate), mark: mark("calls", "call_p99") },
-    { head: "Version", width: 68, isFigure: true, isWide: true, cell: releaseOf, mark: mark("version", "release") },
+    { header: "Requests/s", width: 92, isNumeric: true, isWideOnly: true, cell: ({ calls }) => formatIfDefined(calls, formatRate), mark: mark("calls", "call_p99") },
+    { header: "Version", width: 68, isNumeric: true, isWideOnly: true, cell: formatRelease, mark: mark("version", "release") },
   ];
 }
 
 /** "0.9.2", or "etcd 3.5.9" for an etcd member. @param {pb.MemberReport} member */
-export function releaseOf({ release, version }) {
+export function formatRelease({ release, version }) {
   return release?.startsWith("kvorum ") ? release.slice(7) : release ? `${release} ${version ?? ""}` : version;
 }

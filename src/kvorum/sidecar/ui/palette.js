@@ -3,64 +3,64 @@
 import { signal } from "@preact/signals";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 
-import { FINDERS } from "./finders.js";
-import { Dialog, copy, html } from "./kit.js";
-import { go } from "./route.js";
+import { RESULT_PROVIDERS } from "./palette_providers.js";
+import { Dialog, copyToClipboard, html } from "./components.js";
+import { navigate } from "./route.js";
 
-/** @typedef {import("./finders.js").Found} Found */
+/** @typedef {import("./palette_providers.js").PaletteResult} PaletteResult */
 
 /** Maximum number of results. To see others, the user types more letters. */
-const MOST = 12;
+const MAX_RESULTS = 12;
 
 /** The initial text of the field, or undefined while it is closed. @type {import("@preact/signals").Signal<string | undefined>} */
-const opened = signal(undefined);
+const paletteText = signal(undefined);
 
 export function openPalette(text = "") {
-  opened.value = text;
+  paletteText.value = text;
 }
 
 export function Palette() {
-  return opened.value === undefined ? null : html`<${Opened} begin=${opened.value} />`;
+  return paletteText.value === undefined ? null : html`<${PaletteDialog} initialText=${paletteText.value} />`;
 }
 
 function close() {
-  opened.value = undefined;
+  paletteText.value = undefined;
 }
 
-/** @param {Found} found @param {boolean} [inTab] */
-function choose(found, inTab) {
+/** @param {PaletteResult} found @param {boolean} [inTab] */
+function activateResult(found, inTab) {
   if (found.to && inTab) {
     open(found.to, "_blank", "noopener");
     return;
   }
-  if (found.copy) copy(found.copy);
+  if (found.copy) copyToClipboard(found.copy);
   close();
-  if (found.to) go(found.to);
+  if (found.to) navigate(found.to);
   found.run?.();
 }
 
-/** @param {{ begin: string }} props */
-function Opened({ begin }) {
-  const [text, setText] = useState(begin);
-  const [at, setAt] = useState(0);
-  const found = useFound(text);
+/** @param {{ initialText: string }} props */
+function PaletteDialog({ initialText }) {
+  const [text, setText] = useState(initialText);
+  const [position, setPosition] = useState(0);
+  const found = useResults(text);
   const list = useRef(/** @type {HTMLElement | null} */ (null));
   useEffect(() => {
     list.current?.querySelector("[aria-selected=true]")?.scrollIntoView({ block: "nearest" });
-  }, [at]);
+  }, [position]);
 
   /** @param {string} value */
-  const type = (value) => {
+  const handleInput = (value) => {
     setText(value);
-    setAt(0);
+    setPosition(0);
   };
   /** @param {KeyboardEvent} event */
-  const press = (event) => {
-    const chosen = found[at];
+  const handleKeyDown = (event) => {
+    const selected = found[position];
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (step) setAt((at + step + found.length) % Math.max(1, found.length));
-    else if (event.key === "Tab" && chosen) type(chosen.text);
-    else if (event.key === "Enter" && chosen) choose(chosen, event.ctrlKey || event.metaKey);
+    if (step) setPosition((position + step + found.length) % Math.max(1, found.length));
+    else if (event.key === "Tab" && selected) handleInput(selected.text);
+    else if (event.key === "Enter" && selected) activateResult(selected, event.ctrlKey || event.metaKey);
     else return;
     event.preventDefault();
   };
@@ -71,22 +71,22 @@ function Opened({ begin }) {
       aria-label="Find or run"
       aria-expanded="true"
       aria-controls="found"
-      aria-activedescendant=${found.length ? `found-${at}` : undefined}
+      aria-activedescendant=${found.length ? `found-${position}` : undefined}
       autocomplete="off"
       autocapitalize="none"
       spellcheck=${false}
       autofocus
       value=${text}
-      onInput=${(/** @type {InputEvent} */ event) => type(/** @type {HTMLInputElement} */ (event.target).value)}
-      onKeyDown=${press}
+      onInput=${(/** @type {InputEvent} */ event) => handleInput(/** @type {HTMLInputElement} */ (event.target).value)}
+      onKeyDown=${handleKeyDown}
     />
     <div id="found" role="listbox" aria-label="Results" ref=${list}>
       ${found.map(
-        (each, index) => html`
-          ${each.group !== found[index - 1]?.group && html`<div class="group quiet" role="presentation">${each.group}</div>`}
-          <div id="found-${index}" role="option" aria-selected=${index === at} onClick=${() => choose(each)}>
-            <span class=${each.copy || each.text.startsWith("/") ? "key" : ""}>${emphasised(each.text, text)}</span>
-            <span class="quiet">${each.note}${index === at && html` <kbd>Enter</kbd>`}</span>
+        (item, index) => html`
+          ${item.group !== found[index - 1]?.group && html`<div class="group quiet" role="presentation">${item.group}</div>`}
+          <div id="found-${index}" role="option" aria-selected=${index === position} onClick=${() => activateResult(item)}>
+            <span class=${item.copy || item.text.startsWith("/") ? "key" : ""}>${highlightMatch(item.text, text)}</span>
+            <span class="quiet">${item.note}${index === position && html` <kbd>Enter</kbd>`}</span>
           </div>
         `,
       )}
@@ -97,26 +97,26 @@ function Opened({ begin }) {
 }
 
 /**
- * Return the results of all finders, in order. Results that take time are added when they arrive.
+ * Return the results of all providers, in order. Results that take time are added when they arrive.
  * @param {string} text
  */
-function useFound(text) {
-  const answers = useMemo(() => FINDERS.map((find) => find(text.trim())), [text]);
-  const [late, setLate] = useState(/** @type {Map<unknown, Found[]>} */ (new Map()));
+function useResults(text) {
+  const batches = useMemo(() => RESULT_PROVIDERS.map((find) => find(text.trim())), [text]);
+  const [resolved, setResolved] = useState(/** @type {Map<unknown, PaletteResult[]>} */ (new Map()));
   useEffect(() => {
-    for (const answer of answers) {
-      if (answer instanceof Promise) {
-        answer.then((found) => setLate((before) => new Map(before).set(answer, found)), () => {});
+    for (const batch of batches) {
+      if (batch instanceof Promise) {
+        batch.then((found) => setResolved((before) => new Map(before).set(batch, found)), () => {});
       }
     }
-  }, [answers]);
-  return answers.flatMap((answer) => (answer instanceof Promise ? (late.get(answer) ?? []) : answer)).slice(0, MOST);
+  }, [batches]);
+  return batches.flatMap((batch) => (batch instanceof Promise ? (resolved.get(batch) ?? []) : batch)).slice(0, MAX_RESULTS);
 }
 
 /** Highlight what was typed in a result. @param {string} text @param {string} typed */
-function emphasised(text, typed) {
-  const wanted = typed.trim();
-  const at = wanted ? text.toLowerCase().indexOf(wanted.toLowerCase()) : -1;
-  if (at < 0) return text;
-  return html`${text.slice(0, at)}<b>${text.slice(at, at + wanted.length)}</b>${text.slice(at + wanted.length)}`;
+function highlightMatch(text, typed) {
+  const searchText = typed.trim();
+  const position = searchText ? text.toLowerCase().indexOf(searchText.toLowerCase()) : -1;
+  if (position < 0) return text;
+  return html`${text.slice(0, position)}<b>${text.slice(position, position + searchText.length)}</b>${text.slice(position + searchText.length)}`;
 }

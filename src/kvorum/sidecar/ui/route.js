@@ -11,14 +11,14 @@ import { signal } from "@preact/signals";
  */
 
 /** @returns {Route} */
-function read() {
+function parseRoute() {
   const [path = "", query = ""] = location.hash.replace(/^#\/?/, "").split(/\?(.*)/s);
-  const [page = "", ...rest] = path.split("/").map(decoded);
+  const [page = "", ...rest] = path.split("/").map(decodeSegment);
   return { page, rest, params: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 /** @param {string} part */
-function decoded(part) {
+function decodeSegment(part) {
   try {
     return decodeURIComponent(part);
   } catch {
@@ -27,10 +27,10 @@ function decoded(part) {
 }
 
 /** The current view. */
-export const route = signal(read());
+export const route = signal(parseRoute());
 
 addEventListener("hashchange", () => {
-  route.value = read();
+  route.value = parseRoute();
 });
 
 /**
@@ -38,9 +38,9 @@ addEventListener("hashchange", () => {
  * @param {string | string[]} path such as "traffic", or ["members", "n2"]
  * @param {Record<string, string | number | undefined>} [params]
  */
-export function address(path, params = {}) {
-  const given = Object.entries(params).filter(([, value]) => value !== undefined && value !== "");
-  const query = new URLSearchParams(given.map(([name, value]) => [name, String(value)]));
+export function buildUrl(path, params = {}) {
+  const nonEmpty = Object.entries(params).filter(([, value]) => value !== undefined && value !== "");
+  const query = new URLSearchParams(nonEmpty.map(([name, value]) => [name, String(value)]));
   // Slashes do not need to be escaped, and keys often contain them.
   const text = query.toString().replaceAll("%2F", "/");
   const parts = [path].flat().map(encodeURIComponent).join("/");
@@ -49,11 +49,11 @@ export function address(path, params = {}) {
 
 /**
  * Return the address of the current view with some parameters changed.
- * @param {Record<string, string | number | undefined>} changed undefined removes a parameter
+ * @param {Record<string, string | number | undefined>} overrides undefined removes a parameter
  */
-export function changed(changed) {
+export function buildUrlWithParams(overrides) {
   const { page, rest, params } = route.value;
-  return address([page, ...rest], { ...params, ...changed });
+  return buildUrl([page, ...rest], { ...params, ...overrides });
 }
 
 /**
@@ -62,10 +62,10 @@ export function changed(changed) {
  * @param {string} to
  * @param {{ replace?: boolean }} [how]
  */
-export function go(to, { replace = false } = {}) {
+export function navigate(to, { replace = false } = {}) {
   if (replace) {
     history.replaceState(null, "", to);
-    route.value = read();
+    route.value = parseRoute();
   } else {
     location.hash = to;
   }

@@ -2,12 +2,12 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
-import { html } from "./kit.js";
+import { html } from "./components.js";
 
 /** Milliseconds without typing after which the search starts. */
-const PAUSE = 250;
+const DEBOUNCE_MS = 250;
 
-const GLASS = html`<svg class="icon" viewBox="0 0 14 14" width="14" height="14" aria-hidden="true"
+const SEARCH_ICON = html`<svg class="icon" viewBox="0 0 14 14" width="14" height="14" aria-hidden="true"
   ><circle cx="6" cy="6" r="4.6" /><path d="m9.5 9.5 3.7 3.7"
 /></svg>`;
 
@@ -21,37 +21,37 @@ const GLASS = html`<svg class="icon" viewBox="0 0 14 14" width="14" height="14" 
  */
 
 /** @param {SearchProps} props */
-export function Search({ label, hint = label, text, onText, onEnter }) {
+export function SearchField({ label, hint = label, text, onText, onEnter }) {
   const timer = useRef(0);
   const [typed, setTyped] = useState(text);
   // The text that was passed to `onText` comes back through the address. By then, the user may have typed more, which
   // must not be overwritten. Any other text belongs to another view.
-  const told = useRef(text);
+  const lastSubmitted = useRef(text);
   useEffect(() => {
-    if (text !== told.current) setTyped(text);
-    told.current = text;
+    if (text !== lastSubmitted.current) setTyped(text);
+    lastSubmitted.current = text;
   }, [text]);
   /** @param {string} value */
-  const tell = (value) => {
+  const submitText = (value) => {
     clearTimeout(timer.current);
-    told.current = value;
+    lastSubmitted.current = value;
     onText(value);
   };
   /** @param {InputEvent} event */
-  const type = ({ target }) => {
+  const handleInput = ({ target }) => {
     const { value } = /** @type {HTMLInputElement} */ (target);
     setTyped(value);
     clearTimeout(timer.current);
-    timer.current = setTimeout(() => tell(value), PAUSE);
+    timer.current = setTimeout(() => submitText(value), DEBOUNCE_MS);
   };
   /** @param {KeyboardEvent} event */
-  const press = (event) => {
+  const handleKeyDown = (event) => {
     if (event.key === "Escape") {
       setTyped("");
-      tell("");
+      submitText("");
     } else if (event.key === "Enter") {
       clearTimeout(timer.current);
-      (onEnter ?? tell)(typed);
+      (onEnter ?? submitText)(typed);
     } else if (event.key === "ArrowDown") {
       /** @type {HTMLElement | null} */ (document.querySelector("main table [data-row]"))?.focus();
     } else {
@@ -60,7 +60,7 @@ export function Search({ label, hint = label, text, onText, onEnter }) {
     event.preventDefault();
   };
   return html`<span class="search">
-    ${GLASS}
+    ${SEARCH_ICON}
     <input
       type="search"
       data-search
@@ -71,8 +71,8 @@ export function Search({ label, hint = label, text, onText, onEnter }) {
       autocapitalize="none"
       spellcheck=${false}
       value=${typed}
-      onInput=${type}
-      onKeyDown=${press}
+      onInput=${handleInput}
+      onKeyDown=${handleKeyDown}
     />
     <kbd aria-hidden="true">/</kbd>
   </span>`;

@@ -2,23 +2,23 @@
 
 import { Fragment } from "preact";
 
-import { Marked, html } from "./kit.js";
+import { SeverityText, html } from "./components.js";
 
-/** @typedef {import("./kit.js").Severity} Severity */
-/** @typedef {import("./kit.js").Children} Children */
+/** @typedef {import("./components.js").Severity} Severity */
+/** @typedef {import("./components.js").Children} Children */
 
 /**
  * @template T
  * @typedef {object} Column
- * @property {Children} head
+ * @property {Children} header
  * @property {(row: T) => Children} cell undefined if the value is unknown
  * @property {number} width in pixels, relative to the other columns
- * @property {number} [narrow] its width on narrow screens, out of 358 pixels
- * @property {boolean} [isFigure] whether to align it to the right
- * @property {boolean} [isWide] whether to hide it on narrow screens, unless one of its cells is marked
+ * @property {number} [narrowWidth] its width on narrow screens, out of 358 pixels
+ * @property {boolean} [isNumeric] whether to align it to the right
+ * @property {boolean} [isWideOnly] whether to hide it on narrow screens, unless one of its cells is marked
  * @property {(row: T) => Severity | undefined} [mark]
- * @property {(row: T, is: Severity | undefined) => Children} [before] a small picture
- * @property {number} [room] width of the text after the picture in pixels, so that all pictures are aligned
+ * @property {(row: T, severity: Severity | undefined) => Children} [before] a small picture
+ * @property {number} [textWidthPx] width of the text after the picture in pixels, so that all pictures are aligned
  */
 
 /**
@@ -28,73 +28,73 @@ import { Marked, html } from "./kit.js";
  * @property {Column<T>[]} columns the first one names the row
  * @property {T[]} [rows] undefined while loading
  * @property {(row: T) => string} id
- * @property {number} [expect] number of empty rows while loading
+ * @property {number} [placeholderRows] number of empty rows while loading
  * @property {(row: T) => string | undefined} [to] the address that a row links to
- * @property {(row: T) => boolean} [isChosen]
- * @property {(row: T) => boolean} [isOld]
- * @property {(row: T) => Children} [instead] what to show instead of all cells after the second
+ * @property {(row: T) => boolean} [isSelected]
+ * @property {(row: T) => boolean} [isStale]
+ * @property {(row: T) => Children} [mergedCell] what to show instead of all cells after the second
  * @property {Children} [empty] what to show if there are no rows
- * @property {boolean} [isPicked] whether rows can be selected, which extends them on both sides
+ * @property {boolean} [isSelectable] whether rows can be selected, which extends them on both sides
  */
 
 /** The width of a table on a screen with 390 pixels. */
-const NARROW = 358;
+const NARROW_WIDTH_PX = 358;
 
 /** @param {number} part between 0 and 1 */
-function percent(part) {
+function toCssPercent(part) {
   return `${(100 * part).toFixed(2)}%`;
 }
 
 /** @template T @param {TableProps<T>} props */
 export function Table(props) {
-  const { label, columns, rows, expect = 3, empty = "None.", isPicked } = props;
+  const { label, columns, rows, placeholderRows = 3, empty = "None.", isSelectable } = props;
   const hasMark = columns.map(({ mark }) => mark && rows?.some((row) => (mark(row) ?? "SOUND") !== "SOUND"));
-  const all = columns.reduce((sum, { width }) => sum + width, 0);
-  const kinds = columns.map(({ isFigure, isWide }, index) =>
-    [isFigure && "figure", isWide && !hasMark[index] && "wide"].filter(Boolean).join(" "),
+  const totalWidth = columns.reduce((sum, { width }) => sum + width, 0);
+  const columnClasses = columns.map(({ isNumeric, isWideOnly }, index) =>
+    [isNumeric && "figure", isWideOnly && !hasMark[index] && "wide"].filter(Boolean).join(" "),
   );
-  return html`<table class=${isPicked ? "picked" : ""} aria-label=${label}>
+  return html`<table class=${isSelectable ? "picked" : ""} aria-label=${label}>
     <thead>
       <tr>
         ${columns.map(
-          ({ head, width, narrow }, index) =>
-            html`<th scope="col" class=${kinds[index]} style=${{ "--share": percent(width / all), "--narrow": narrow && percent(narrow / NARROW) }}>${head}</th>`,
+          ({ header, width, narrowWidth }, index) =>
+            html`<th scope="col" class=${columnClasses[index]} style=${{ "--share": toCssPercent(width / totalWidth), "--narrow": narrowWidth && toCssPercent(narrowWidth / NARROW_WIDTH_PX) }}>${header}</th>`,
         )}
       </tr>
     </thead>
     <tbody>
-      ${rows?.map((row) => html`<${Row} key=${props.id(row)} row=${row} kinds=${kinds} table=${props} />`)}
+      ${rows?.map((row) => html`<${Row} key=${props.id(row)} row=${row} columnClasses=${columnClasses} table=${props} />`)}
       ${rows?.length === 0 && html`<tr><td colspan=${columns.length} class="quiet">${empty}</td></tr>`}
       ${!rows &&
-      Array.from({ length: expect }, (_, index) => html`<tr key=${index}>${kinds.map((kind) => html`<td class="${kind} quiet">–</td>`)}</tr>`)}
+      Array.from({ length: placeholderRows }, (_, index) => html`<tr key=${index}>${columnClasses.map((kind) => html`<td class="${kind} quiet">–</td>`)}</tr>`)}
     </tbody>
   </table>`;
 }
 
-/** @template T @param {{ row: T, kinds: string[], table: TableProps<T> }} props */
-function Row({ row, kinds, table }) {
-  const { columns, to, isChosen, isOld, instead } = table;
+/** @template T @param {{ row: T, columnClasses: string[], table: TableProps<T> }} props */
+function Row({ row, columnClasses, table }) {
+  const { columns, to, isSelected, isStale, mergedCell } = table;
   const link = to?.(row);
-  const other = instead?.(row);
-  const names = [isChosen?.(row) && "chosen", isOld?.(row) && "old", link && "leads"].filter(Boolean).join(" ");
-  return html`<tr class=${names} data-row=${link ? undefined : ""} tabindex=${link ? undefined : -1}>
-    ${columns.slice(0, other ? 2 : undefined).map((column, index) => {
-      const inside = html`<${Cell} row=${row} column=${column} />`;
+  const mergedContent = mergedCell?.(row);
+  const classNames = [isSelected?.(row) && "chosen", isStale?.(row) && "old", link && "leads"].filter(Boolean).join(" ");
+  return html`<tr class=${classNames} data-row=${link ? undefined : ""} tabindex=${link ? undefined : -1}>
+    ${columns.slice(0, mergedContent ? 2 : undefined).map((column, index) => {
+      const content = html`<${Cell} row=${row} column=${column} />`;
       return index
-        ? html`<td class=${kinds[index]}>${inside}</td>`
-        : html`<th scope="row" class=${kinds[index]}>
-            ${link ? html`<a href=${link} data-row aria-current=${isChosen?.(row) ? "true" : undefined}>${inside}</a>` : inside}
+        ? html`<td class=${columnClasses[index]}>${content}</td>`
+        : html`<th scope="row" class=${columnClasses[index]}>
+            ${link ? html`<a href=${link} data-row aria-current=${isSelected?.(row) ? "true" : undefined}>${content}</a>` : content}
           </th>`;
     })}
-    ${other && html`<td colspan=${columns.length - 2} class="quiet">${other}</td>`}
+    ${mergedContent && html`<td colspan=${columns.length - 2} class="quiet">${mergedContent}</td>`}
   </tr>`;
 }
 
 /** @template T @param {{ row: T, column: Column<T> }} props */
 function Cell({ row, column }) {
-  const is = column.mark?.(row);
+  const severity = column.mark?.(row);
   const value = column.cell(row) ?? html`<span class="quiet">–</span>`;
-  const text = html`<${Marked} is=${is} after=${!column.isFigure}>${value}<//>`;
+  const text = html`<${SeverityText} severity=${severity} after=${!column.isNumeric}>${value}<//>`;
   if (!column.before) return text;
-  return html`<${Fragment}>${column.before(row, is)}<span class="beside" style=${{ minWidth: `${column.room}px` }}>${text}</span><//>`;
+  return html`<${Fragment}>${column.before(row, severity)}<span class="beside" style=${{ minWidth: `${column.textWidthPx}px` }}>${text}</span><//>`;
 }

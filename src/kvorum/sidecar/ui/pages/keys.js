@@ -1,70 +1,70 @@
 // Keys: a tree on the left, and the selected key on the right.
 
-import { useAnswer } from "../asking.js";
+import { useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
-import { Choices, Command, Notice, html } from "../kit.js";
-import { changed, go, route } from "../route.js";
-import { Search } from "../search.js";
-import { bytes, count } from "../words.js";
-import { Key } from "./keys/key.js";
-import { NoRight } from "./keys/noright.js";
-import { LEVEL, Tree } from "./keys/tree.js";
+import { ChoiceLinks, Command, Notice, html } from "../components.js";
+import { buildUrlWithParams, navigate, route } from "../route.js";
+import { SearchField } from "../search.js";
+import { encodeKey, formatCount } from "../format.js";
+import { KeyDetails } from "./keys/key.js";
+import { PermissionDeniedNotice } from "./keys/permission_denied.js";
+import { INITIAL_NAME_COUNT, KeyTree } from "./keys/tree.js";
 
 /** @typedef {NonNullable<pb.TreeRequest["order"]>} Order */
 
 export function Page() {
   const { k: key, below = "", sort = "NAME" } = route.value.params;
   const order = /** @type {Order} */ (sort);
-  const root = useAnswer("insight/tree", { prefix: bytes(below), limit: LEVEL, order }, 10);
-  const { answer, refusal } = root;
-  if (refusal?.isDenied && key === undefined) return html`<${NoRight} prefix=${below} />`;
-  if (answer && !Number(answer.keys) && !below && key === undefined) return html`<${Nothing} />`;
+  const root = useQuery("insight/tree", { prefix: encodeKey(below), limit: INITIAL_NAME_COUNT, order }, 10);
+  const { response, rpcError } = root;
+  if (rpcError?.isDenied && key === undefined) return html`<${PermissionDeniedNotice} prefix=${below} />`;
+  if (response && !Number(response.keys) && !below && key === undefined) return html`<${NoKeysNotice} />`;
   return html`<div class="two keys-page ${key === undefined ? "" : "has-key"}">
     <div class="all-keys">
       <div class="tools">
-        <${Search}
+        <${SearchField}
           label="Key or prefix"
-          hint=${answer && !below ? `Key or prefix (${count(answer.keys ?? 0)} keys)` : undefined}
+          hint=${response && !below ? `Key or prefix (${formatCount(response.keys ?? 0)} keys)` : undefined}
           text=${below}
           onText=${search}
-          onEnter=${(/** @type {string} */ text) => (!text || text.endsWith("/") ? search(text) : go(changed({ k: text, v: undefined, vs: undefined, below: undefined })))}
+          onEnter=${(/** @type {string} */ text) => (!text || text.endsWith("/") ? search(text) : navigate(buildUrlWithParams({ k: text, v: undefined, vs: undefined, below: undefined })))}
         />
         <span class="quiet wide">Sort by</span>
-        <${Choices}
+        <${ChoiceLinks}
           label="Sort by"
           chosen=${order}
           choices=${[
-            { name: "NAME", text: "Name", to: changed({ sort: undefined }) },
-            { name: "SIZE", text: "Size", to: changed({ sort: "SIZE" }) },
-            { name: "GROWTH", text: "Growth", to: changed({ sort: "GROWTH" }) },
+            { name: "NAME", text: "Name", to: buildUrlWithParams({ sort: undefined }) },
+            { name: "SIZE", text: "Size", to: buildUrlWithParams({ sort: "SIZE" }) },
+            { name: "GROWTH", text: "Growth", to: buildUrlWithParams({ sort: "GROWTH" }) },
           ]}
         />
       </div>
-      ${refusal?.isDenied ? html`<p class="refused">You have permission to read this key, but not to list the keys next to it.</p>` : html`<${Tree} below=${below} order=${order} all=${answer ? sized(answer) : 0} />`}
+      ${rpcError?.isDenied ? html`<p class="refused">You have permission to read this key, but not to list the keys next to it.</p>` : html`<${KeyTree} below=${below} order=${order} all=${response ? sumSizes(response) : 0} />`}
     </div>
     <div class="one-key">
       ${key === undefined
         ? html`<p class="quiet choose">Select a key to see its value, its versions, and who wrote them.</p>`
-        : html`<${Key} key=${key} name=${key} />`}
+        : html`<${KeyDetails} key=${key} name=${key} />`}
     </div>
   </div>`;
 }
 
 /** Show the keys with a prefix. @param {string} text */
 function search(text) {
-  go(changed({ below: text, open: undefined, from: undefined }), { replace: true });
+  navigate(buildUrlWithParams({ below: text, open: undefined, from: undefined }), { replace: true });
 }
 
-/** The total size of all keys in bytes, as far as it is known. @param {pb.TreeResponse} answer */
-function sized({ nodes = [] }) {
+/** The total size of all keys in bytes, as far as it is known. @param {pb.TreeResponse} response */
+function sumSizes({ nodes = [] }) {
   return nodes.reduce((sum, { size }) => sum + Number(size?.live ?? 0) + Number(size?.history ?? 0), 0);
 }
 
-function Nothing() {
-  const members = useDiagnosis().answer?.members;
-  const isOpen = !useAnswer("auth/status", {}, 10).answer?.enabled;
+function NoKeysNotice() {
+  const members = useDiagnosis().response?.members;
+  const isAuthDisabled = !useQuery("auth/status", {}, 10).response?.enabled;
   const size = members && (members.length === 1 ? "one member" : `${members.length} members`);
-  return html`<${Notice} is="SOUND" title="No keys yet" why="The cluster is running${size ? `: ${size}${isOpen ? ", no users" : ""}` : ""}.">
+  return html`<${Notice} severity="SOUND" title="No keys yet" explanation="The cluster is running${size ? `: ${size}${isAuthDisabled ? ", no users" : ""}` : ""}.">
     <section class="part">
       <header><h2>Get started</h2></header>
       <ul class="steps columns">

@@ -1,55 +1,55 @@
 // A comparison of all members, with a column for each, so that differences stand out.
 
-import { silence } from "../asking.js";
+import { outage } from "../queries.js";
 import { Chart } from "../chart.js";
-import { cellMark, useDiagnosis, useFindings, worst } from "../findings.js";
-import { here } from "../gateway.js";
-import { Command, Mark, Notice, Part, Time, html } from "../kit.js";
-import { firstEnd, isSilent, memberAddress, releaseOf, stateOf, whySilent } from "../members.js";
-import { Refused } from "../refused.js";
+import { getCellSeverity, getMaxSeverity, useDiagnosis, useFindings } from "../findings.js";
+import { serverInfo } from "../gateway.js";
+import { Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
+import { buildMemberUrl, describeOffline, formatRelease, formatState, getFirstCertExpiry, isOffline } from "../members.js";
+import { QueryErrorBoundary } from "../error_boundary.js";
 import { route } from "../route.js";
 import { Table } from "../table.js";
-import { age, count, duration, number, offset, rate, second, share, size } from "../words.js";
+import { formatAge, formatCount, formatDuration, formatOffset, formatPercent, formatRate, formatSize, formatTimeOfDay, toNumber } from "../format.js";
 
-const MINUTES = 60;
+const HISTORY_MINUTES = 60;
 
 /**
- * @typedef {object} Line a line of the table, with one value for each member
- * @property {string} head
- * @property {(member: pb.MemberReport) => import("../kit.js").Children} cell undefined if the value is unknown
+ * @typedef {object} MetricRow a line of the table, with one value for each member
+ * @property {string} header
+ * @property {(member: pb.MemberReport) => import("../components.js").Children} cell undefined if the value is unknown
  * @property {(keyof pb.MemberReport)[]} fields the findings about these fields mark the cell
  */
 
 /**
  * @template V
  * @param {V | undefined} value
- * @param {(value: V) => import("../kit.js").Children} shown
+ * @param {(value: V) => import("../components.js").Children} format
  */
-function known(value, shown) {
-  return value === undefined ? undefined : shown(value);
+function formatIfDefined(value, format) {
+  return value === undefined ? undefined : format(value);
 }
 
-/** @param {number} now @returns {Line[]} */
-function lines(now) {
+/** @param {number} now @returns {MetricRow[]} */
+function buildMetricRows(now) {
   return [
-    { head: "State", cell: stateOf, fields: ["state", "silence"] },
-    { head: "Behind", cell: ({ behind }) => known(behind, count), fields: ["behind", "applied"] },
-    { head: "Log sync p50", cell: ({ sync_p50: seconds }) => known(seconds, duration), fields: ["sync_p50"] },
-    { head: "Log sync p99", cell: ({ sync_p99: seconds }) => known(seconds, duration), fields: ["sync_p99", "sync_history"] },
-    { head: "Request p99", cell: ({ call_p99: seconds }) => known(seconds, duration), fields: ["call_p99"] },
-    { head: "Requests/s", cell: ({ calls }) => known(calls, rate), fields: ["calls"] },
-    { head: "Clock", cell: ({ clock_offset: seconds }) => known(seconds, offset), fields: ["clock_offset"] },
-    { head: "Database", cell: ({ db_size: bytes }) => known(bytes, size), fields: ["db_size", "db_size_in_use"] },
-    { head: "Quota used", cell: ({ db_size: bytes, quota }) => known(quota, (all) => share(number(bytes), number(all))), fields: ["quota"] },
-    { head: "Disk free", cell: ({ disk_free: free }) => known(free, size), fields: ["disk_free", "disk_size"] },
-    { head: "Memory", cell: ({ memory }) => known(memory, size), fields: ["memory"] },
-    { head: "CPU", cell: ({ cpu }) => known(cpu, (part) => share(part, 1)), fields: ["cpu"] },
-    { head: "Certificate", cell: (member) => known(firstEnd(member), (end) => age((end - now) / 1000)), fields: ["certificates"] },
-    { head: "Alarms", cell: (member) => (isSilent(member) ? undefined : (member.alarms ?? []).join(", ") || "none"), fields: ["alarms"] },
-    { head: "Data last agreed", cell: ({ integrity }) => known(integrity?.agreed, (time) => html`<${Time} at=${number(time)} />`), fields: ["integrity"] },
-    { head: "Last scrub", cell: ({ integrity }) => known(integrity?.scrubbed, (time) => html`<${Time} at=${number(time)} />`), fields: ["integrity"] },
-    { head: "Version", cell: releaseOf, fields: ["version", "release"] },
-    { head: "Started", cell: ({ started }) => known(started, (time) => html`<${Time} at=${number(time)} />`), fields: ["started"] },
+    { header: "State", cell: formatState, fields: ["state", "silence"] },
+    { header: "Behind", cell: ({ behind }) => formatIfDefined(behind, formatCount), fields: ["behind", "applied"] },
+    { header: "Log sync p50", cell: ({ sync_p50: seconds }) => formatIfDefined(seconds, formatDuration), fields: ["sync_p50"] },
+    { header: "Log sync p99", cell: ({ sync_p99: seconds }) => formatIfDefined(seconds, formatDuration), fields: ["sync_p99", "sync_history"] },
+    { header: "Request p99", cell: ({ call_p99: seconds }) => formatIfDefined(seconds, formatDuration), fields: ["call_p99"] },
+    { header: "Requests/s", cell: ({ calls }) => formatIfDefined(calls, formatRate), fields: ["calls"] },
+    { header: "Clock", cell: ({ clock_offset: seconds }) => formatIfDefined(seconds, formatOffset), fields: ["clock_offset"] },
+    { header: "Database", cell: ({ db_size: bytes }) => formatIfDefined(bytes, formatSize), fields: ["db_size", "db_size_in_use"] },
+    { header: "Quota used", cell: ({ db_size: bytes, quota }) => formatIfDefined(quota, (all) => formatPercent(toNumber(bytes), toNumber(all))), fields: ["quota"] },
+    { header: "Disk free", cell: ({ disk_free: free }) => formatIfDefined(free, formatSize), fields: ["disk_free", "disk_size"] },
+    { header: "Memory", cell: ({ memory }) => formatIfDefined(memory, formatSize), fields: ["memory"] },
+    { header: "CPU", cell: ({ cpu }) => formatIfDefined(cpu, (part) => formatPercent(part, 1)), fields: ["cpu"] },
+    { header: "Certificate", cell: (member) => formatIfDefined(getFirstCertExpiry(member), (end) => formatAge((end - now) / 1000)), fields: ["certificates"] },
+    { header: "Alarms", cell: (member) => (isOffline(member) ? undefined : (member.alarms ?? []).join(", ") || "none"), fields: ["alarms"] },
+    { header: "Data last agreed", cell: ({ integrity }) => formatIfDefined(integrity?.agreed, (time) => html`<${Time} at=${toNumber(time)} />`), fields: ["integrity"] },
+    { header: "Last scrub", cell: ({ integrity }) => formatIfDefined(integrity?.scrubbed, (time) => html`<${Time} at=${toNumber(time)} />`), fields: ["integrity"] },
+    { header: "Version", cell: formatRelease, fields: ["version", "release"] },
+    { header: "Started", cell: ({ started }) => formatIfDefined(started, (time) => html`<${Time} at=${toNumber(time)} />`), fields: ["started"] },
   ];
 }
 
@@ -57,74 +57,74 @@ export function Page() {
   const state = useDiagnosis();
   const findings = useFindings();
   const chosen = route.value.rest[0] ?? "";
-  const members = state.answer?.members;
+  const members = state.response?.members;
   const member = members?.find(({ name }) => name === chosen);
   if (members && chosen && !member) {
-    return html`<${Notice} is="UNKNOWN" title="There is no member ${chosen}" why="It may have been removed.">
+    return html`<${Notice} severity="UNKNOWN" title="There is no member ${chosen}" explanation="It may have been removed.">
       <p class="part"><a href="#/members">Show all members</a></p>
     <//>`;
   }
-  return html`<${Refused} state=${state}>
-    <${Compared} members=${members} chosen=${member} findings=${findings} now=${state.at ?? 0} />
-    <${Syncs} members=${members ?? []} chosen=${chosen} findings=${findings} now=${state.at ?? 0} />
+  return html`<${QueryErrorBoundary} state=${state}>
+    <${MemberComparison} members=${members} chosen=${member} findings=${findings} now=${state.at ?? 0} />
+    <${LogSyncChart} members=${members ?? []} chosen=${chosen} findings=${findings} now=${state.at ?? 0} />
   <//>`;
 }
 
 /** @param {{ members?: pb.MemberReport[], chosen?: pb.MemberReport, findings: pb.Finding[], now: number }} props */
-function Compared({ members, chosen, findings, now }) {
-  /** @type {import("../table.js").Column<Line>[]} */
+function MemberComparison({ members, chosen, findings, now }) {
+  /** @type {import("../table.js").Column<MetricRow>[]} */
   const columns = [
-    { head: html`<span class="unseen">What</span>`, width: 180, narrow: 130, cell: ({ head }) => head },
+    { header: html`<span class="unseen">What</span>`, width: 180, narrowWidth: 130, cell: ({ header }) => header },
     ...(members ?? []).map((member) => ({
-      head: html`<a href=${memberAddress(member)} aria-current=${member === chosen ? "true" : undefined}>${member.name}</a>`,
+      header: html`<a href=${buildMemberUrl(member)} aria-current=${member === chosen ? "true" : undefined}>${member.name}</a>`,
       width: 160,
-      isFigure: true,
-      cell: (/** @type {Line} */ { cell }) => cell(member),
-      mark: (/** @type {Line} */ { fields }) => cellMark(findings, member, ...fields),
+      isNumeric: true,
+      cell: (/** @type {MetricRow} */ { cell }) => cell(member),
+      mark: (/** @type {MetricRow} */ { fields }) => getCellSeverity(findings, member, ...fields),
     })),
   ];
-  const own = findings.filter(({ member: name }) => name && (!chosen || name === chosen.name));
-  const silent = members?.filter(isSilent) ?? [];
-  const answering = members && `${members.length - silent.length} of ${members.length} responding`;
-  return html`<${Part}
+  const memberFindings = findings.filter(({ member: name }) => name && (!chosen || name === chosen.name));
+  const offlineMembers = members?.filter(isOffline) ?? [];
+  const respondingText = members && `${members.length - offlineMembers.length} of ${members.length} responding`;
+  return html`<${Section}
     title=${chosen ? `${chosen.name} compared to the others` : "Members"}
-    note=${chosen ? [...(chosen.client_urls ?? []), stateOf(chosen)].join(", ") : answering}
-    more=${chosen && chosen.name !== here.member && html`<${Elsewhere} member=${chosen} />`}
+    note=${chosen ? [...(chosen.client_urls ?? []), formatState(chosen)].join(", ") : respondingText}
+    more=${chosen && chosen.name !== serverInfo.member && html`<${MemberDashboardLink} member=${chosen} />`}
   >
-    <div class="sideways" style=${{ "--members": members?.length ?? 1 }}><${Table} label="Members" columns=${columns} rows=${members && lines(now)} expect=${15} id=${(/** @type {Line} */ { head }) => head} /></div>
-    ${silent.map((member) => html`<p class="quiet">${member.name} is not responding. ${whySilent(member, second)}</p>`)}
-    ${!silence.value && html`<ul class="steps">${own.map((each) => html`<${Advice} key=${`${each.rule} ${each.member}`} finding=${each} />`)}</ul>`}
+    <div class="sideways" style=${{ "--members": members?.length ?? 1 }}><${Table} label="Members" columns=${columns} rows=${members && buildMetricRows(now)} placeholderRows=${15} id=${(/** @type {MetricRow} */ { header }) => header} /></div>
+    ${offlineMembers.map((member) => html`<p class="quiet">${member.name} is not responding. ${describeOffline(member, formatTimeOfDay)}</p>`)}
+    ${!outage.value && html`<ul class="steps">${memberFindings.map((item) => html`<${Advice} key=${`${item.rule} ${item.member}`} finding=${item} />`)}</ul>`}
   <//>`;
 }
 
 /** @param {{ finding: pb.Finding }} props */
 function Advice({ finding: { severity, fault, figures, first, command, on } }) {
   return html`<li>
-    <span><${Mark} is=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}</span>
+    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}</span>
     ${command && html`<${Command} text=${command} on=${on} />`}
   </li>`;
 }
 
 /** A link to the same page on another member. @param {{ member: pb.MemberReport }} props */
-function Elsewhere({ member }) {
-  const url = member.client_urls?.find((each) => /^https?:\/\//.test(each));
+function MemberDashboardLink({ member }) {
+  const url = member.client_urls?.find((item) => /^https?:\/\//.test(item));
   return url ? html`<a href="${url.replace(/\/$/, "")}/ui/${location.hash}">Open ${member.name}</a>` : null;
 }
 
 /** @param {{ members: pb.MemberReport[], chosen: string, findings: pb.Finding[], now: number }} props */
-function Syncs({ members, chosen, findings, now }) {
-  const shown = members.filter(({ sync_history: values }) => values?.length);
-  if (!shown.length) return null;
+function LogSyncChart({ members, chosen, findings, now }) {
+  const visible = members.filter(({ sync_history: values }) => values?.length);
+  if (!visible.length) return null;
   const step = 60;
-  const longest = Math.max(...shown.map(({ sync_history: values = [] }) => values.length), 1);
-  const drawn = shown.map((member) => {
+  const longest = Math.max(...visible.map(({ sync_history: values = [] }) => values.length), 1);
+  const chartLines = visible.map((member) => {
     const { name = "", sync_history: values = [] } = member;
-    const is = worst(findings.filter((each) => each.member === name && each.column?.startsWith("sync")));
+    const severity = getMaxSeverity(findings.filter((item) => item.member === name && item.column?.startsWith("sync")));
     // Align the newest values, even if a member has run for only a few minutes.
-    return { name, is, isChosen: name === chosen, values: [...Array(longest - values.length).fill(-1), ...values] };
+    return { name, severity, isSelected: name === chosen, values: [...Array(longest - values.length).fill(-1), ...values] };
   });
-  const title = `Log sync p99, last ${longest < MINUTES ? age(longest * step) : "hour"}`;
-  return html`<${Part} title=${title}>
-    <${Chart} title=${title} of="seconds" lines=${drawn} start=${now - (longest - 1) * step * 1000} step=${step} />
+  const title = `Log sync p99, last ${longest < HISTORY_MINUTES ? formatAge(longest * step) : "hour"}`;
+  return html`<${Section} title=${title}>
+    <${Chart} title=${title} of="seconds" lines=${chartLines} start=${now - (longest - 1) * step * 1000} step=${step} />
   <//>`;
 }

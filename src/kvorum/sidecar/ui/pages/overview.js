@@ -2,52 +2,52 @@
 
 import { useEffect, useState } from "preact/hooks";
 
-import { clock, silence, useAnswer } from "../asking.js";
+import { clock, outage, useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
-import { Events } from "../events.js";
-import { loadMark, useDiagnosis, useFindings } from "../findings.js";
-import { Command, Mark, Marked, Meter, Part, Prefix, Time, html } from "../kit.js";
-import { isSilent, memberAddress, memberColumns, whySilent } from "../members.js";
-import { Refused } from "../refused.js";
-import { address, changed, route } from "../route.js";
+import { EventList } from "../events.js";
+import { getLoadSeverity, useDiagnosis, useFindings } from "../findings.js";
+import { Command, Meter, Prefix, Section, SeverityIcon, SeverityText, Time, html } from "../components.js";
+import { buildMemberColumns, buildMemberUrl, describeOffline, isOffline } from "../members.js";
+import { QueryErrorBoundary } from "../error_boundary.js";
+import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
-import { day, growth, isToday, minute, number, rate, second, share, size, text } from "../words.js";
-import { ExpiresNext } from "./expires.js";
+import { decodeKey, formatDate, formatGrowth, formatHourMinute, formatPercent, formatRate, formatSize, formatTimeOfDay, isToday, toNumber } from "../format.js";
+import { ExpiresNext } from "./expiry_table.js";
 
-/** @typedef {import("../kit.js").Severity} Severity */
+/** @typedef {import("../components.js").Severity} Severity */
 
-const HOUR = 3600 * 1000;
+const HOUR_MS = 3600 * 1000;
 /**
  * Seconds between two requests of a query. With four such queries, and the diagnosis every 3 s, the page makes one
  * request per second, and shows every change within 10 s.
  */
-const EVERY = 6;
+const POLL_INTERVAL_SECONDS = 6;
 /** Rows of "What to do", which always has the same height. */
-const FINDINGS = 3;
+const FINDING_ROWS = 3;
 /** Lines of "Last hour" and "Earlier today" together. */
-const EVENTS = 9;
-const ROWS = 5;
+const MAX_EVENTS = 9;
+const MAX_ROWS = 5;
 
 export function Page() {
   return html`
-    ${!silence.value && html`<${Facts} /><${DoNow} />`}
+    ${!outage.value && html`<${StatusSummary} /><${FindingList} />`}
     <div class="three overview">
-      <${Members} /><${Changes} /><${Requests} /><${Times} /><${Senders} /><${Growing} /><${ExpiresNext} rows=${ROWS} every=${EVERY} />
+      <${MemberTable} /><${RecentEvents} /><${RequestRateChart} /><${LatencyChart} /><${BusiestClients} /><${FastestGrowth} /><${ExpiresNext} rows=${MAX_ROWS} intervalSeconds=${POLL_INTERVAL_SECONDS} />
     </div>
   `;
 }
 
-function Facts() {
-  const { facts = [{}, {}, {}, {}] } = useDiagnosis().answer ?? {};
+function StatusSummary() {
+  const { facts = [{}, {}, {}, {}] } = useDiagnosis().response ?? {};
   return html`<ul class="facts">
-    ${facts.map(({ question = "WRITES", severity = "SOUND", answer, detail, detail_severity: also }, index) => {
-      const is = answer ? severity : "UNKNOWN";
+    ${facts.map(({ question = "WRITES", severity = "SOUND", answer, detail, detail_severity: detailSeverity }, index) => {
+      const displaySeverity = answer ? severity : "UNKNOWN";
       const Title = index ? "h2" : "h1";
-      return html`<li class="${answer ? question.toLowerCase() : ""} ${is.toLowerCase()}">
-        <${Mark} is=${is} large=${index === 0} />
+      return html`<li class="${answer ? question.toLowerCase() : ""} ${displaySeverity.toLowerCase()}">
+        <${SeverityIcon} severity=${displaySeverity} large=${index === 0} />
         <div>
           <${Title}>${answer ?? "–"}<//>
-          <p class="quiet"><${Marked} is=${also} after>${detail}<//></p>
+          <p class="quiet"><${SeverityText} severity=${detailSeverity} after>${detail}<//></p>
         </div>
       </li>`;
     })}
@@ -56,38 +56,38 @@ function Facts() {
 
 // ---- What to do ----
 
-function DoNow() {
-  const { answer, at = 0 } = useDiagnosis();
-  const { findings = [], next = [], checks } = answer ?? {};
+function FindingList() {
+  const { response, at = 0 } = useDiagnosis();
+  const { findings = [], next = [], checks } = response ?? {};
   const showsAll = route.value.params["findings"] === "all";
-  const shown = showsAll ? findings : findings.slice(0, FINDINGS);
-  const present = findings.filter(({ ended }) => !ended);
-  const more = findings.length - shown.length;
-  const spare = Math.max(0, FINDINGS - shown.length - (findings.length ? 0 : 1));
-  const later = next.slice(0, spare);
-  const empty = answer ? spare - later.length : FINDINGS;
-  return html`<${Part}
+  const visible = showsAll ? findings : findings.slice(0, FINDING_ROWS);
+  const unresolved = findings.filter(({ ended }) => !ended);
+  const more = findings.length - visible.length;
+  const freeRows = Math.max(0, FINDING_ROWS - visible.length - (findings.length ? 0 : 1));
+  const later = next.slice(0, freeRows);
+  const empty = response ? freeRows - later.length : FINDING_ROWS;
+  return html`<${Section}
     title="What to do"
     name="do-now"
-    note=${present.length || undefined}
-    more=${more > 0 && html`<a href=${changed({ findings: "all" })}>${more} more</a>`}
+    note=${unresolved.length || undefined}
+    more=${more > 0 && html`<a href=${buildUrlWithParams({ findings: "all" })}>${more} more</a>`}
   >
     <ul class="findings">
-      ${shown.map((each) => html`<${Found} key=${`${each.rule} ${each.member} ${each.user}`} finding=${each} />`)}
-      ${answer &&
+      ${visible.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member} ${item.user}`} finding=${item} />`)}
+      ${response &&
       !findings.length &&
       html`<li class="three">
-        <p class="both"><${Mark} is="SOUND" /><span><b>No problems found.</b> ${checks} checks passed.</span><span class="quiet when">at ${minute(at)}</span></p>
+        <p class="both"><${SeverityIcon} severity="SOUND" /><span><b>No problems found.</b> ${checks} checks passed.</span><span class="quiet when">at ${formatHourMinute(at)}</span></p>
       </li>`}
-      ${later.map((each) => html`<${Found} key=${`${each.rule} ${each.member}`} finding=${each} />`)}
-      ${Array.from({ length: empty }, () => html`<li class="three"><p class="both quiet">${!answer && "–"}</p></li>`)}
+      ${later.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member}`} finding=${item} />`)}
+      ${Array.from({ length: empty }, () => html`<li class="three"><p class="both quiet">${!response && "–"}</p></li>`)}
     </ul>
-    <${Announced} findings=${answer && present} />
+    <${FindingAnnouncer} findings=${response && unresolved} />
   <//>`;
 }
 
 /** The text of links to the evidence, by page. @type {Record<string, string>} */
-const LINKS = {
+const LINK_LABELS = {
   traffic: "Show traffic",
   space: "Show space",
   members: "Show members",
@@ -99,189 +99,189 @@ const LINKS = {
 };
 
 /** @param {{ finding: pb.Finding }} props */
-function Found({ finding }) {
+function FindingRow({ finding }) {
   const { severity = "SOUND", fault, figures, since, ended, first, command, on, link = "", column } = finding;
-  const is = ended ? "SOUND" : severity;
+  const displaySeverity = ended ? "SOUND" : severity;
   const page = /^#\/(\w+)/.exec(link)?.[1] ?? "";
-  const label = column === "certificates" ? "Show certificates" : (LINKS[page] ?? "Show details");
+  const label = column === "certificates" ? "Show certificates" : (LINK_LABELS[page] ?? "Show details");
   return html`<li class="three ${ended ? "quiet" : ""}">
     <p class="both">
-      <${Mark} is=${is} />
+      <${SeverityIcon} severity=${displaySeverity} />
       <span><b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}${ended && " This message will disappear in a minute."}</span>
-      ${since && html`<span class="quiet when"><${When} at=${number(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
+      ${since && html`<span class="quiet when"><${FindingTime} at=${toNumber(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
     </p>
     ${!ended && html`<p>${command ? html`<${Command} text=${command} on=${on} />` : link.startsWith("#/") && html`<a href=${link}>${label}</a>`}</p>`}
   </li>`;
 }
 
 /** "since 10:31", "on 30 Jan" for the future, or "10:49" for resolved findings. @param {{ at: number, hasEnded: boolean }} props */
-function When({ at, hasEnded }) {
+function FindingTime({ at, hasEnded }) {
   const now = clock.peek();
-  if (at > now) return html`${isToday(at, now) ? "at" : "on"} <${Time} at=${at} text=${isToday(at, now) ? minute(at) : day(at, now)} />`;
+  if (at > now) return html`${isToday(at, now) ? "at" : "on"} <${Time} at=${at} text=${isToday(at, now) ? formatHourMinute(at) : formatDate(at, now)} />`;
   return html`${!hasEnded && "since "}<${Time} at=${at} />`;
 }
 
 /** Announces new findings to screen readers. @param {{ findings?: pb.Finding[] }} props */
-function Announced({ findings }) {
+function FindingAnnouncer({ findings }) {
   const [seen, setSeen] = useState(/** @type {string[] | undefined} */ (undefined));
-  const [said, setSaid] = useState("");
+  const [message, setMessage] = useState("");
   const faults = findings?.map(({ fault = "" }) => fault);
   useEffect(() => {
     if (!faults) return;
     const fresh = seen ? faults.filter((fault) => !seen.includes(fault)) : [];
-    if (fresh.length) setSaid(fresh.join(" "));
+    if (fresh.length) setMessage(fresh.join(" "));
     setSeen(faults);
   }, [faults?.join()]);
-  return html`<p class="unseen" role="status">${said}</p>`;
+  return html`<p class="unseen" role="status">${message}</p>`;
 }
 
 // ---- The evidence ----
 
-function Members() {
+function MemberTable() {
   const state = useDiagnosis();
   const findings = useFindings();
-  const columns = memberColumns(findings, state.at ?? 0);
-  const members = state.answer?.members;
-  return html`<${Part} title="Members" name="both members">
-    <${Refused} state=${state}>
-      <div class="scrolls" tabindex=${(members?.length ?? 0) > ROWS ? 0 : undefined}>
+  const columns = buildMemberColumns(findings, state.at ?? 0);
+  const members = state.response?.members;
+  return html`<${Section} title="Members" name="both members">
+    <${QueryErrorBoundary} state=${state}>
+      <div class="scrolls" tabindex=${(members?.length ?? 0) > MAX_ROWS ? 0 : undefined}>
         <${Table}
           label="Members"
           columns=${columns}
           rows=${members}
           id=${(/** @type {pb.MemberReport} */ { id, name }) => id ?? name ?? ""}
-          to=${memberAddress}
-          instead=${(/** @type {pb.MemberReport} */ member) => isSilent(member) && whySilent(member, second)}
+          to=${buildMemberUrl}
+          mergedCell=${(/** @type {pb.MemberReport} */ member) => isOffline(member) && describeOffline(member, formatTimeOfDay)}
         />
       </div>
     <//>
   <//>`;
 }
 
-function Changes() {
-  const state = useAnswer("insight/events", { limit: "50" }, EVERY);
-  const events = state.answer && (state.answer.events ?? []);
+function RecentEvents() {
+  const state = useQuery("insight/events", { limit: "50" }, POLL_INTERVAL_SECONDS);
+  const events = state.response && (state.response.events ?? []);
   const now = state.at ?? 0;
-  const last = (events ?? []).filter(({ time }) => number(time) > now - HOUR);
-  const earlier = (events ?? []).filter(({ time }) => number(time) <= now - HOUR && isToday(number(time), now));
-  const shown = last.slice(0, EVENTS);
-  const rest = earlier.slice(0, Math.max(0, EVENTS - Math.max(1, shown.length)));
+  const last = (events ?? []).filter(({ time }) => toNumber(time) > now - HOUR_MS);
+  const earlier = (events ?? []).filter(({ time }) => toNumber(time) <= now - HOUR_MS && isToday(toNumber(time), now));
+  const visible = last.slice(0, MAX_EVENTS);
+  const rest = earlier.slice(0, Math.max(0, MAX_EVENTS - Math.max(1, visible.length)));
   return html`<div class="changes">
-    <${Part}
+    <${Section}
       title="Last hour"
       note=${events && `${last.length || "no"} change${last.length === 1 ? "" : "s"}`}
       more=${html`<a href="#/events">All events</a>`}
     >
-      <${Refused} state=${state}><${Events} events=${events && shown} /><//>
+      <${QueryErrorBoundary} state=${state}><${EventList} events=${events && visible} /><//>
     <//>
-    ${rest.length > 0 && html`<${Part} title="Earlier today" name="wide"><${Events} events=${rest} /><//>`}
+    ${rest.length > 0 && html`<${Section} title="Earlier today" name="wide"><${EventList} events=${rest} /><//>`}
   </div>`;
 }
 
 /** The time range of the charts in seconds. */
-const RANGE = "3600";
+const CHART_RANGE_SECONDS = "3600";
 /** The query without a filter. All components share it, so that it is sent only once. */
-const ALL = { range: RANGE };
+const UNFILTERED_REQUEST = { range: CHART_RANGE_SECONDS };
 
 /** The worst finding about a client's traffic, which gets its own line in the chart. */
-function useCulprit() {
+function useClientFinding() {
   return useFindings().find(({ user, address }) => user || address);
 }
 
-function Requests() {
-  const culprit = useCulprit();
-  const { user, address: from } = culprit ?? {};
-  const all = useAnswer("insight/traffic", ALL, EVERY);
-  const one = useAnswer("insight/traffic", culprit ? { ...ALL, user, address: from } : ALL, culprit ? 2 * EVERY : EVERY);
-  const { start, step = 1, lines } = one.answer ?? all.answer ?? {};
-  const shown = lines
+function RequestRateChart() {
+  const clientFinding = useClientFinding();
+  const { user, address: from } = clientFinding ?? {};
+  const all = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
+  const filtered = useQuery("insight/traffic", clientFinding ? { ...UNFILTERED_REQUEST, user, address: from } : UNFILTERED_REQUEST, clientFinding ? 2 * POLL_INTERVAL_SECONDS : POLL_INTERVAL_SECONDS);
+  const { start, step = 1, lines } = filtered.response ?? all.response ?? {};
+  const visible = lines
     ?.filter(({ quantity = "CALLS", member }) => quantity === "CALLS" && !member)
-    .map(({ chosen, values = [] }) => ({ name: chosen ? (user ?? from ?? "") : "all", values, is: chosen ? culprit?.severity : undefined }));
-  const notes = culprit?.since ? [{ time: number(culprit.since), text: brief(culprit) }] : [];
-  return html`<${Part} title="Requests per second">
-    <${Refused} state=${all}>
-      <${Chart} title="Requests per second" of="calls" lines=${shown} start=${number(start)} step=${step} notes=${notes} />
+    .map(({ chosen, values = [] }) => ({ name: chosen ? (user ?? from ?? "") : "all", values, severity: chosen ? clientFinding?.severity : undefined }));
+  const notes = clientFinding?.since ? [{ time: toNumber(clientFinding.since), text: formatChartNote(clientFinding) }] : [];
+  return html`<${Section} title="Requests per second">
+    <${QueryErrorBoundary} state=${all}>
+      <${Chart} title="Requests per second" of="calls" lines=${visible} start=${toNumber(start)} step=${step} notes=${notes} />
     <//>
   <//>`;
 }
 
-function Times() {
-  const state = useAnswer("insight/traffic", ALL, EVERY);
+function LatencyChart() {
+  const state = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
   const findings = useFindings();
-  const { start, step = 1, lines } = state.answer ?? {};
+  const { start, step = 1, lines } = state.response ?? {};
   const slow = findings.find(({ member, column = "" }) => member && /^(sync|call|behind|cpu|memory)/.test(column));
-  const shown = lines
+  const visible = lines
     ?.filter(({ quantity, member, chosen }) => quantity === "SECONDS" && member && !chosen)
-    .map(({ member = "", values = [] }) => ({ name: member, values, is: member === slow?.member ? slow.severity : undefined }));
-  const notes = slow?.since ? [{ time: number(slow.since), text: brief(slow) }] : [];
-  return html`<${Part} title="Request latency, p99">
-    <${Refused} state=${state}>
-      <${Chart} title="Request latency, p99" of="seconds" lines=${shown} start=${number(start)} step=${step} notes=${notes} />
+    .map(({ member = "", values = [] }) => ({ name: member, values, severity: member === slow?.member ? slow.severity : undefined }));
+  const notes = slow?.since ? [{ time: toNumber(slow.since), text: formatChartNote(slow) }] : [];
+  return html`<${Section} title="Request latency, p99">
+    <${QueryErrorBoundary} state=${state}>
+      <${Chart} title="Request latency, p99" of="seconds" lines=${visible} start=${toNumber(start)} step=${step} notes=${notes} />
     <//>
   <//>`;
 }
 
 /** A finding as a label in a chart. @param {pb.Finding} finding */
-function brief({ fault = "" }) {
+function formatChartNote({ fault = "" }) {
   return fault.replace(/^User |\.$/g, "");
 }
 
-function Senders() {
-  const state = useAnswer("insight/traffic", ALL, EVERY);
+function BusiestClients() {
+  const state = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
   const findings = useFindings();
-  const all = state.answer?.all?.bytes ?? 0;
+  const all = state.response?.all?.bytes ?? 0;
   /** @type {import("../table.js").Column<pb.Load>[]} */
   const columns = [
-    { head: "User", width: 70, narrow: 61, cell: ({ user }) => user || undefined, mark: (load) => loadMark(findings, load) },
-    { head: "From", width: 84, narrow: 80, cell: ({ address: from }) => from },
-    { head: "Prefix", width: 100, narrow: 94, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
-    { head: "Requests/s", width: 74, narrow: 72, isFigure: true, cell: ({ calls = 0 }) => rate(calls) },
+    { header: "User", width: 70, narrowWidth: 61, cell: ({ user }) => user || undefined, mark: (load) => getLoadSeverity(findings, load) },
+    { header: "From", width: 84, narrowWidth: 80, cell: ({ address: from }) => from },
+    { header: "Prefix", width: 100, narrowWidth: 94, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
+    { header: "Requests/s", width: 74, narrowWidth: 72, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
     {
-      head: "Bytes",
+      header: "Bytes",
       width: 110,
-      narrow: 51,
-      isFigure: true,
-      cell: ({ bytes = 0 }) => share(bytes, all),
-      room: 42,
-      before: (load) => html`<${Meter} part=${(load.bytes ?? 0) / (all || 1)} is=${loadMark(findings, load)} />`,
+      narrowWidth: 51,
+      isNumeric: true,
+      cell: ({ bytes = 0 }) => formatPercent(bytes, all),
+      textWidthPx: 42,
+      before: (load) => html`<${Meter} part=${(load.bytes ?? 0) / (all || 1)} severity=${getLoadSeverity(findings, load)} />`,
     },
   ];
-  return html`<${Part} title="Busiest clients" name="small" more=${html`<a href="#/traffic">All traffic</a>`}>
-    <${Refused} state=${state}>
+  return html`<${Section} title="Busiest clients" name="small" more=${html`<a href="#/traffic">All traffic</a>`}>
+    <${QueryErrorBoundary} state=${state}>
       <${Table}
         label="Busiest clients"
         columns=${columns}
-        rows=${state.answer && (state.answer.senders ?? []).slice(0, ROWS)}
-        expect=${ROWS}
+        rows=${state.response && (state.response.senders ?? []).slice(0, MAX_ROWS)}
+        placeholderRows=${MAX_ROWS}
         empty="No requests."
         id=${(/** @type {pb.Load} */ { user, address: from, prefix }) => `${user} ${from} ${prefix}`}
-        to=${(/** @type {pb.Load} */ { user, address: from, prefix }) => address("traffic", { user, address: from, prefix: text(prefix) })}
+        to=${(/** @type {pb.Load} */ { user, address: from, prefix }) => buildUrl("traffic", { user, address: from, prefix: decodeKey(prefix) })}
       />
     <//>
   <//>`;
 }
 
-function Growing() {
-  const state = useAnswer("insight/space", { limit: String(ROWS), by_growth: true }, EVERY);
+function FastestGrowth() {
+  const state = useQuery("insight/space", { limit: String(MAX_ROWS), by_growth: true }, POLL_INTERVAL_SECONDS);
   /** @param {pb.PrefixSize} prefix */
-  const whole = ({ live, history }) => number(live) + number(history);
+  const totalSize = ({ live, history }) => toNumber(live) + toNumber(history);
   /** @type {import("../table.js").Column<pb.PrefixSize>[]} */
   const columns = [
-    { head: "Prefix", width: 192, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
-    { head: "Size", width: 80, isFigure: true, cell: (row) => size(whole(row)) },
-    { head: "History", width: 77, isFigure: true, cell: (row) => share(number(row.history), whole(row)) },
-    { head: "Per day", width: 89, isFigure: true, cell: ({ growth: more }) => (more === undefined ? undefined : growth(more)) },
+    { header: "Prefix", width: 192, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
+    { header: "Size", width: 80, isNumeric: true, cell: (row) => formatSize(totalSize(row)) },
+    { header: "History", width: 77, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
+    { header: "Per day", width: 89, isNumeric: true, cell: ({ growth: more }) => (more === undefined ? undefined : formatGrowth(more)) },
   ];
-  return html`<${Part} title="Fastest growth" more=${html`<a href="#/space">All space</a>`}>
-    <${Refused} state=${state}>
+  return html`<${Section} title="Fastest growth" more=${html`<a href="#/space">All space</a>`}>
+    <${QueryErrorBoundary} state=${state}>
       <${Table}
         label="Fastest growth"
         columns=${columns}
-        rows=${state.answer && (state.answer.prefixes ?? []).slice(0, ROWS)}
-        expect=${ROWS}
-        empty=${state.answer?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
+        rows=${state.response && (state.response.prefixes ?? []).slice(0, MAX_ROWS)}
+        placeholderRows=${MAX_ROWS}
+        empty=${state.response?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
         id=${(/** @type {pb.PrefixSize} */ { prefix }) => prefix ?? ""}
-        to=${(/** @type {pb.PrefixSize} */ { prefix }) => address("keys", { below: text(prefix) })}
+        to=${(/** @type {pb.PrefixSize} */ { prefix }) => buildUrl("keys", { below: decodeKey(prefix) })}
       />
     <//>
   <//>`;

@@ -1,18 +1,18 @@
 // What fills the database, what grows, and how to free space.
 
-import { useAnswer } from "../asking.js";
+import { useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
-import { Bars, Choices, Command, Part, Prefix, html } from "../kit.js";
-import { Refused } from "../refused.js";
-import { address, changed, route } from "../route.js";
+import { ChoiceLinks, Command, GrowthBars, Prefix, Section, html } from "../components.js";
+import { QueryErrorBoundary } from "../error_boundary.js";
+import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
-import { age, count, growth, number, share, size, text } from "../words.js";
+import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../format.js";
 
-const EVERY = 30;
-const ROWS = "50";
+const POLL_INTERVAL_SECONDS = 30;
+const MAX_ROWS = "50";
 
 /**
- * @typedef {object} Filling
+ * @typedef {object} UsageCategory
  * @property {string} name
  * @property {string} kind a CSS class, for its color
  * @property {number} [bytes] undefined while the keys are counted for the first time
@@ -22,87 +22,87 @@ const ROWS = "50";
 
 export function Page() {
   const bySize = route.value.params["sort"] !== "growth";
-  const state = useAnswer("insight/space", { limit: ROWS, by_growth: !bySize }, EVERY);
-  const { answer } = state;
-  return html`<${Refused} state=${state}><${Filled} answer=${answer} /><${Prefixes} answer=${answer} bySize=${bySize} /><//>`;
+  const state = useQuery("insight/space", { limit: MAX_ROWS, by_growth: !bySize }, POLL_INTERVAL_SECONDS);
+  const { response } = state;
+  return html`<${QueryErrorBoundary} state=${state}><${SpaceUsage} response=${response} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
 }
 
-/** @param {{ answer?: pb.SpaceResponse }} props */
-function Filled({ answer = {} }) {
-  const verdict = useDiagnosis().answer?.facts?.find(({ question }) => question === "SPACE");
-  const { live, history, free, quota, growth: more, full_in: left } = answer;
-  const [alive, past, unused, all] = [live, history, free, quota].map(number);
-  const used = (alive ?? 0) + (past ?? 0) + (unused ?? 0);
-  const retention = answer.retentions?.[0];
+/** @param {{ response?: pb.SpaceResponse }} props */
+function SpaceUsage({ response = {} }) {
+  const spaceFact = useDiagnosis().response?.facts?.find(({ question }) => question === "SPACE");
+  const { live, history, free, quota, growth: dailyGrowth, full_in: secondsUntilFull } = response;
+  const [liveBytes, historyBytes, freeBytes, quotaBytes] = [live, history, free, quota].map(toNumber);
+  const used = (liveBytes ?? 0) + (historyBytes ?? 0) + (freeBytes ?? 0);
+  const retention = response.retentions?.[0];
   /** @param {number} [bytes] */
-  const counted = (bytes = 0) => (answer.counted === undefined ? undefined : bytes);
-  /** @type {Filling[]} */
+  const ifCounted = (bytes = 0) => (response.counted === undefined ? undefined : bytes);
+  /** @type {UsageCategory[]} */
   const parts = [
-    { name: "Live keys", kind: "live", bytes: counted(alive), how: "Delete keys" },
+    { name: "Live keys", kind: "live", bytes: ifCounted(liveBytes), how: "Delete keys" },
     {
       name: "History",
       kind: "history",
-      bytes: counted(past),
-      how: retention && `Keep ${age(number(retention.seconds))} (−${size(number(retention.freed))})`,
+      bytes: ifCounted(historyBytes),
+      how: retention && `Keep ${formatAge(toNumber(retention.seconds))} (−${formatSize(toNumber(retention.freed))})`,
       command: retention && `kvorumctl compaction ${retention.revision}`,
     },
-    { name: "Free pages", kind: "free", bytes: unused ?? 0, how: "Defragment", command: "kvorumctl defrag --cluster" },
-    { name: "Available", kind: "left", bytes: counted(Math.max(0, (all ?? 0) - used)) },
+    { name: "Free pages", kind: "free", bytes: freeBytes ?? 0, how: "Defragment", command: "kvorumctl defrag --cluster" },
+    { name: "Available", kind: "left", bytes: ifCounted(Math.max(0, (quotaBytes ?? 0) - used)) },
   ];
-  /** @type {import("../table.js").Column<Filling>[]} */
+  /** @type {import("../table.js").Column<UsageCategory>[]} */
   const columns = [
-    { head: "Part", width: 110, narrow: 110, cell: ({ name, kind }) => html`<span class="swatch ${kind}"></span>${name}` },
-    { head: "Size", width: 80, narrow: 80, isFigure: true, cell: ({ bytes }) => (bytes === undefined ? undefined : size(bytes)) },
-    { head: "How to free it", width: 220, narrow: 168, cell: ({ how }) => how ?? "" },
-    { head: html`<span class="unseen">Command</span>`, width: 502, isWide: true, cell: ({ command }) => (command ? html`<${Command} text=${command} />` : "") },
+    { header: "Part", width: 110, narrowWidth: 110, cell: ({ name, kind }) => html`<span class="swatch ${kind}"></span>${name}` },
+    { header: "Size", width: 80, narrowWidth: 80, isNumeric: true, cell: ({ bytes }) => (bytes === undefined ? undefined : formatSize(bytes)) },
+    { header: "How to free it", width: 220, narrowWidth: 168, cell: ({ how }) => how ?? "" },
+    { header: html`<span class="unseen">Command</span>`, width: 502, isWideOnly: true, cell: ({ command }) => (command ? html`<${Command} text=${command} />` : "") },
   ];
-  const title = verdict?.answer ?? (left === undefined ? "Space" : `Full in ${age(left)}`);
-  const note = quota && `${answer.counted ? `${size(used)} of ` : ""}${size(number(quota)).replace(".0", "")}${more === undefined ? "" : `, ${growth(more)} per day`}`;
-  return html`<${Part} title=${title} note=${note}>
+  const title = spaceFact?.answer ?? (secondsUntilFull === undefined ? "Space" : `Full in ${formatAge(secondsUntilFull)}`);
+  const note = quota && `${response.counted ? `${formatSize(used)} of ` : ""}${formatSize(toNumber(quota)).replace(".0", "")}${dailyGrowth === undefined ? "" : `, ${formatGrowth(dailyGrowth)} per day`}`;
+  return html`<${Section} title=${title} note=${note}>
     <div class="filling" aria-hidden="true">
-      ${parts.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / Math.max(1, all ?? 0, used)}%` }}></span>`)}
+      ${parts.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / Math.max(1, quotaBytes ?? 0, used)}%` }}></span>`)}
     </div>
-    <${Table} label="What fills the database" columns=${columns} rows=${quota ? parts : undefined} expect=${4} id=${(/** @type {Filling} */ { name }) => name} />
+    <${Table} label="What fills the database" columns=${columns} rows=${quota ? parts : undefined} placeholderRows=${4} id=${(/** @type {UsageCategory} */ { name }) => name} />
   <//>`;
 }
 
-/** @param {{ answer?: pb.SpaceResponse, bySize: boolean }} props */
-function Prefixes({ answer, bySize }) {
+/** @param {{ response?: pb.SpaceResponse, bySize: boolean }} props */
+function PrefixTable({ response, bySize }) {
   /** @param {pb.PrefixSize} prefix */
-  const whole = ({ live, history }) => number(live) + number(history);
+  const totalSize = ({ live, history }) => toNumber(live) + toNumber(history);
   /** @type {import("../table.js").Column<pb.PrefixSize>[]} */
   const columns = [
-    { head: "Prefix", width: 420, narrow: 150, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
-    { head: "Keys", width: 110, isFigure: true, isWide: true, cell: ({ keys }) => count(number(keys)) },
-    { head: "Size", width: 110, narrow: 70, isFigure: true, cell: (row) => size(whole(row)) },
-    { head: "History", width: 110, narrow: 58, isFigure: true, cell: (row) => share(number(row.history), whole(row)) },
+    { header: "Prefix", width: 420, narrowWidth: 150, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
+    { header: "Keys", width: 110, isNumeric: true, isWideOnly: true, cell: ({ keys }) => formatCount(toNumber(keys)) },
+    { header: "Size", width: 110, narrowWidth: 70, isNumeric: true, cell: (row) => formatSize(totalSize(row)) },
+    { header: "History", width: 110, narrowWidth: 58, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
     {
-      head: "Per day",
+      header: "Per day",
       width: 162,
-      narrow: 80,
-      isFigure: true,
-      cell: ({ growth: more }) => (more === undefined ? undefined : growth(more)),
-      before: ({ growth_history: hours }) => hours && html`<${Bars} values=${hours} />`,
-      room: 62,
+      narrowWidth: 80,
+      isNumeric: true,
+      cell: ({ growth: dailyGrowth }) => (dailyGrowth === undefined ? undefined : formatGrowth(dailyGrowth)),
+      before: ({ growth_history: hours }) => hours && html`<${GrowthBars} values=${hours} />`,
+      textWidthPx: 62,
     },
   ];
-  const sorts = html`<${Choices}
+  const sorts = html`<${ChoiceLinks}
     label="Sort by"
     chosen=${bySize ? "size" : "growth"}
     choices=${[
-      { name: "size", text: "Size", to: changed({ sort: "" }) },
-      { name: "growth", text: "Growth", to: changed({ sort: "growth" }) },
+      { name: "size", text: "Size", to: buildUrlWithParams({ sort: "" }) },
+      { name: "growth", text: "Growth", to: buildUrlWithParams({ sort: "growth" }) },
     ]}
   />`;
-  return html`<${Part} title="By prefix" more=${sorts}>
+  return html`<${Section} title="By prefix" more=${sorts}>
     <${Table}
       label="By prefix"
       columns=${columns}
-      rows=${answer && (answer.prefixes ?? [])}
-      expect=${8}
-      empty=${answer?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
+      rows=${response && (response.prefixes ?? [])}
+      placeholderRows=${8}
+      empty=${response?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
       id=${(/** @type {pb.PrefixSize} */ { prefix }) => prefix ?? ""}
-      to=${(/** @type {pb.PrefixSize} */ { prefix }) => address("keys", { below: text(prefix) })}
+      to=${(/** @type {pb.PrefixSize} */ { prefix }) => buildUrl("keys", { below: decodeKey(prefix) })}
     />
   <//>`;
 }

@@ -1,68 +1,68 @@
 // Traffic by user, address, method and prefix, and the slowest requests.
 
-import { useAnswer } from "../asking.js";
+import { useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
-import { loadMark, useFindings } from "../findings.js";
-import { Part, html } from "../kit.js";
-import { Refused } from "../refused.js";
-import { changed, go, route } from "../route.js";
-import { SpanChoice, chosenSpan } from "../span.js";
+import { getLoadSeverity, useFindings } from "../findings.js";
+import { Section, html } from "../components.js";
+import { QueryErrorBoundary } from "../error_boundary.js";
+import { buildUrlWithParams, navigate, route } from "../route.js";
+import { TimeRangePicker, getSelectedTimeRange } from "../time_range.js";
 import { Table } from "../table.js";
-import { bytes as inBase64, duration, number, rate, second, text, traffic } from "../words.js";
+import { decodeKey, encodeKey, formatDuration, formatRate, formatTimeOfDay, formatTraffic, toNumber } from "../format.js";
 
 /** Seconds between two requests. */
-const EVERY = 5;
-const ROWS = 10;
+const POLL_INTERVAL_SECONDS = 5;
+const MAX_ROWS = 10;
 
-/** @typedef {"user" | "address" | "method" | "prefix"} Kind */
-/** @type {{ kind: Kind, head: string, list: "users" | "addresses" | "methods" | "prefixes" }[]} */
-const KINDS = [
-  { kind: "user", head: "User", list: "users" },
-  { kind: "address", head: "Address", list: "addresses" },
-  { kind: "method", head: "Method", list: "methods" },
-  { kind: "prefix", head: "Prefix", list: "prefixes" },
+/** @typedef {"user" | "address" | "method" | "prefix"} FilterKind */
+/** @type {{ kind: FilterKind, header: string, list: "users" | "addresses" | "methods" | "prefixes" }[]} */
+const FILTER_KINDS = [
+  { kind: "user", header: "User", list: "users" },
+  { kind: "address", header: "Address", list: "addresses" },
+  { kind: "method", header: "Method", list: "methods" },
+  { kind: "prefix", header: "Prefix", list: "prefixes" },
 ];
 
 export function Page() {
-  const { seconds, until } = chosenSpan("range", "1h");
+  const { seconds, until } = getSelectedTimeRange("range", "1h");
   const { params } = route.value;
-  const filters = KINDS.filter(({ kind }) => params[kind]);
+  const filters = FILTER_KINDS.filter(({ kind }) => params[kind]);
   const chosen = Object.fromEntries(
-    filters.map(({ kind }) => [kind, kind === "prefix" ? inBase64(params[kind] ?? "") : params[kind]]),
+    filters.map(({ kind }) => [kind, kind === "prefix" ? encodeKey(params[kind] ?? "") : params[kind]]),
   );
-  const request = { range: String(seconds), limit: String(ROWS), ...(until && { until: String(until) }), ...chosen };
-  const state = useAnswer("insight/traffic", request, until ? Infinity : EVERY);
+  const request = { range: String(seconds), limit: String(MAX_ROWS), ...(until && { until: String(until) }), ...chosen };
+  const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS);
   const name = filters.map(({ kind }) => params[kind]).join(", ");
   return html`
     <div class="tools">
       ${filters.map(
-        ({ kind, head }) =>
-          html`<a class="chip" href=${changed({ [kind]: "" })} aria-label="${head} ${params[kind]}: remove this filter">${head} ${params[kind]} <span aria-hidden="true">×</span></a>`,
+        ({ kind, header }) =>
+          html`<a class="chip" href=${buildUrlWithParams({ [kind]: "" })} aria-label="${header} ${params[kind]}: remove this filter">${header} ${params[kind]} <span aria-hidden="true">×</span></a>`,
       )}
-      <${NewFilter} answer=${state.answer} />
-      <${Sum} answer=${state.answer} isFiltered=${filters.length > 0} />
-      <${SpanChoice} parameter="range" usual="1h" names=${["15m", "1h", "6h"]} />
+      <${FilterForm} response=${state.response} />
+      <${RateSummary} response=${state.response} isFiltered=${filters.length > 0} />
+      <${TimeRangePicker} parameter="range" defaultRange="1h" names=${["15m", "1h", "6h"]} />
     </div>
-    <${Refused} state=${state}>
+    <${QueryErrorBoundary} state=${state}>
       <div class="two">
-        <${Quantity} title="Requests per second" of="calls" answer=${state.answer} name=${name} />
-        <${Quantity} title="Bytes per second" of="bytes" answer=${state.answer} name=${name} />
+        <${TrafficChart} title="Requests per second" of="calls" response=${state.response} name=${name} />
+        <${TrafficChart} title="Bytes per second" of="bytes" response=${state.response} name=${name} />
       </div>
-      <div class="four">${KINDS.map((each) => html`<${Loads} key=${each.kind} of=${each} answer=${state.answer} />`)}</div>
-      <${Slowest} answer=${state.answer} name=${name} />
+      <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${state.response} />`)}</div>
+      <${SlowestRequests} response=${state.response} name=${name} />
     <//>
   `;
 }
 
-/** "2,512 of 3,160 requests per second" @param {{ answer?: pb.TrafficResponse, isFiltered: boolean }} props */
-function Sum({ answer, isFiltered }) {
+/** "2,512 of 3,160 requests per second" @param {{ response?: pb.TrafficResponse, isFiltered: boolean }} props */
+function RateSummary({ response, isFiltered }) {
   /** @param {boolean} chosen */
   const last = (chosen) =>
-    answer?.lines?.find((line) => isCalls(line) && Boolean(line.chosen) === chosen)?.values?.findLast((value) => value >= 0);
+    response?.lines?.find((line) => isCalls(line) && Boolean(line.chosen) === chosen)?.values?.findLast((value) => value >= 0);
   const all = last(false);
   const part = last(true);
   if (all === undefined) return null;
-  return html`<span class="quiet">${isFiltered && part !== undefined && `${rate(part)} of `}${rate(all)} requests per second</span>`;
+  return html`<span class="quiet">${isFiltered && part !== undefined && `${formatRate(part)} of `}${formatRate(all)} requests per second</span>`;
 }
 
 /** @param {pb.Line} line */
@@ -72,10 +72,10 @@ function isCalls({ quantity = "CALLS", member }) {
 
 /**
  * One field for all filters. It detects the kind of filter from the text.
- * @param {{ answer?: pb.TrafficResponse }} props
+ * @param {{ response?: pb.TrafficResponse }} props
  */
-function NewFilter({ answer = {} }) {
-  const known = KINDS.flatMap(({ kind, list }) => (answer[list] ?? []).map((load) => ({ kind, value: nameOf(load, kind) })));
+function FilterForm({ response = {} }) {
+  const suggestions = FILTER_KINDS.flatMap(({ kind, list }) => (response[list] ?? []).map((load) => ({ kind, value: getLoadName(load, kind) })));
   /** @param {SubmitEvent} event */
   const add = (event) => {
     event.preventDefault();
@@ -84,90 +84,90 @@ function NewFilter({ answer = {} }) {
     if (!value) return;
     form.reset();
     const isAddress = /^[\da-f]*[.:][\da-f.:]+$/i.test(value);
-    const kind = known.find((each) => each.value === value)?.kind ?? (value.startsWith("/") ? "prefix" : isAddress ? "address" : "user");
-    go(changed({ [kind]: value }));
+    const kind = suggestions.find((item) => item.value === value)?.kind ?? (value.startsWith("/") ? "prefix" : isAddress ? "address" : "user");
+    navigate(buildUrlWithParams({ [kind]: value }));
   };
   return html`<form onSubmit=${add}>
     <input type="search" name="filter" data-search list="known" placeholder="Add a filter" aria-label="Add a filter: a user, an address, a method or a prefix" autocomplete="off" spellcheck=${false} />
-    <datalist id="known">${known.map(({ value }) => html`<option value=${value}></option>`)}</datalist>
+    <datalist id="known">${suggestions.map(({ value }) => html`<option value=${value}></option>`)}</datalist>
   </form>`;
 }
 
-/** @param {pb.Load} load @param {Kind} kind */
-function nameOf(load, kind) {
-  return kind === "prefix" ? text(load.prefix) : (load[kind] ?? "");
+/** @param {pb.Load} load @param {FilterKind} kind */
+function getLoadName(load, kind) {
+  return kind === "prefix" ? decodeKey(load.prefix) : (load[kind] ?? "");
 }
 
-/** @param {{ title: string, of: "calls" | "bytes", answer?: pb.TrafficResponse, name: string }} props */
-function Quantity({ title, of, answer, name }) {
+/** @param {{ title: string, of: "calls" | "bytes", response?: pb.TrafficResponse, name: string }} props */
+function TrafficChart({ title, of, response, name }) {
   const findings = useFindings().filter(({ user, address, prefix }) => user || address || prefix);
-  const notes = findings.slice(0, 1).map(({ since, fault = "" }) => ({ time: number(since), text: fault.replace(/^User |\.$/g, "") }));
-  const lines = answer?.lines
+  const notes = findings.slice(0, 1).map(({ since, fault = "" }) => ({ time: toNumber(since), text: fault.replace(/^User |\.$/g, "") }));
+  const lines = response?.lines
     ?.filter((line) => (of === "calls" ? isCalls(line) : line.quantity === "BYTES" && !line.member))
-    .map(({ chosen, values = [] }) => ({ name: chosen ? name : "all", values, isChosen: Boolean(chosen) }));
-  return html`<${Part} title=${title}>
-    <${Chart} title=${title} of=${of} lines=${lines} start=${number(answer?.start)} step=${answer?.step ?? 1} notes=${notes} />
+    .map(({ chosen, values = [] }) => ({ name: chosen ? name : "all", values, isSelected: Boolean(chosen) }));
+  return html`<${Section} title=${title}>
+    <${Chart} title=${title} of=${of} lines=${lines} start=${toNumber(response?.start)} step=${response?.step ?? 1} notes=${notes} />
   <//>`;
 }
 
-/** @param {{ of: typeof KINDS[number], answer?: pb.TrafficResponse }} props */
-function Loads({ of: { kind, head, list }, answer }) {
+/** @param {{ of: typeof FILTER_KINDS[number], response?: pb.TrafficResponse }} props */
+function LoadTable({ of: { kind, header, list }, response }) {
   const findings = useFindings();
   /** @param {number} [value] */
-  const errors = (value = 0) => (value ? html`<b>${rate(value)}</b>` : html`<span class="quiet">0</span>`);
+  const errors = (value = 0) => (value ? html`<b>${formatRate(value)}</b>` : html`<span class="quiet">0</span>`);
   /** @type {import("../table.js").Column<pb.Load>[]} */
   const columns = [
     {
-      head,
+      header,
       width: 119,
-      cell: (load) => html`<span class=${kind === "prefix" ? "key" : ""}>${nameOf(load, kind) || (kind === "prefix" ? "all keys" : "(none)")}</span>`,
-      mark: (load) => loadMark(findings, load),
+      cell: (load) => html`<span class=${kind === "prefix" ? "key" : ""}>${getLoadName(load, kind) || (kind === "prefix" ? "all keys" : "(none)")}</span>`,
+      mark: (load) => getLoadSeverity(findings, load),
     },
-    { head: "Requests/s", width: 74, isFigure: true, cell: ({ calls = 0 }) => rate(calls) },
-    { head: "Bytes/s", width: 67, isFigure: true, cell: ({ bytes = 0 }) => traffic(bytes) },
-    { head: "Errors/s", width: 60, isFigure: true, cell: (load) => errors(load.errors) },
+    { header: "Requests/s", width: 74, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
+    { header: "Bytes/s", width: 67, isNumeric: true, cell: ({ bytes = 0 }) => formatTraffic(bytes) },
+    { header: "Errors/s", width: 60, isNumeric: true, cell: (load) => errors(load.errors) },
   ];
   /** @param {pb.Load} load */
-  const isChosen = (load) => Boolean(nameOf(load, kind)) && route.value.params[kind] === nameOf(load, kind);
+  const isSelected = (load) => Boolean(getLoadName(load, kind)) && route.value.params[kind] === getLoadName(load, kind);
   return html`<${Table}
-    label="By ${head.toLowerCase()}"
+    label="By ${header.toLowerCase()}"
     columns=${columns}
-    rows=${answer && (answer[list] ?? [])}
+    rows=${response && (response[list] ?? [])}
     empty="No requests."
-    id=${(/** @type {pb.Load} */ load) => nameOf(load, kind)}
-    to=${(/** @type {pb.Load} */ load) => nameOf(load, kind) && changed({ [kind]: isChosen(load) ? "" : nameOf(load, kind) })}
-    isChosen=${isChosen}
-    isPicked
+    id=${(/** @type {pb.Load} */ load) => getLoadName(load, kind)}
+    to=${(/** @type {pb.Load} */ load) => getLoadName(load, kind) && buildUrlWithParams({ [kind]: isSelected(load) ? "" : getLoadName(load, kind) })}
+    isSelected=${isSelected}
+    isSelectable
   />`;
 }
 
-/** @param {{ answer?: pb.TrafficResponse, name: string }} props */
-function Slowest({ answer, name }) {
-  const calls = answer && (answer.slowest ?? []);
+/** @param {{ response?: pb.TrafficResponse, name: string }} props */
+function SlowestRequests({ response, name }) {
+  const calls = response && (response.slowest ?? []);
   const longest = Math.max(0.001, ...(calls ?? []).map(({ seconds = 0 }) => seconds));
   /** @type {import("../table.js").Column<pb.SlowCall>[]} */
   const columns = [
-    { head: "At", width: 90, narrow: 66, cell: ({ time }) => second(number(time)) },
-    { head: "Address", width: 84, isWide: true, cell: ({ address }) => address },
-    { head: "Method", width: 73, isWide: true, cell: ({ method }) => method },
+    { header: "At", width: 90, narrowWidth: 66, cell: ({ time }) => formatTimeOfDay(toNumber(time)) },
+    { header: "Address", width: 84, isWideOnly: true, cell: ({ address }) => address },
+    { header: "Method", width: 73, isWideOnly: true, cell: ({ method }) => method },
     {
-      head: "Key",
+      header: "Key",
       width: 224,
-      narrow: 150,
-      cell: ({ key, is_range: isRange }) => (key ? html`<span class="key">${text(key)}${isRange && " (range)"}</span>` : undefined),
+      narrowWidth: 150,
+      cell: ({ key, is_range: isRange }) => (key ? html`<span class="key">${decodeKey(key)}${isRange && " (range)"}</span>` : undefined),
     },
-    { head: "Member", width: 75, isWide: true, cell: ({ member }) => member },
-    { head: "Duration", width: 82, narrow: 66, isFigure: true, cell: ({ seconds = 0 }) => duration(seconds) },
+    { header: "Member", width: 75, isWideOnly: true, cell: ({ member }) => member },
+    { header: "Duration", width: 82, narrowWidth: 66, isNumeric: true, cell: ({ seconds = 0 }) => formatDuration(seconds) },
     {
-      head: html`<span class="ends"><span>Steps, from 0</span><span>to ${duration(longest)}</span></span>`,
+      header: html`<span class="ends"><span>Steps, from 0</span><span>to ${formatDuration(longest)}</span></span>`,
       width: 324,
-      isWide: true,
+      isWideOnly: true,
       cell: ({ steps = [] }) => html`<span class="steps-bar" aria-hidden="true">${steps.map(({ seconds = 0 }) => html`<span style=${{ width: `${(100 * seconds) / longest}%` }}></span>`)}</span>`,
     },
-    { head: "Longest step", width: 310, isWide: true, cell: longestStep },
-    { head: "Result", width: 98, narrow: 76, isFigure: true, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result}</b>`) },
+    { header: "Longest step", width: 310, isWideOnly: true, cell: formatLongestStep },
+    { header: "Result", width: 98, narrowWidth: 76, isNumeric: true, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result}</b>`) },
   ];
-  return html`<${Part} title="Slowest requests" note=${name && `filtered by ${name}`}>
+  return html`<${Section} title="Slowest requests" note=${name && `filtered by ${name}`}>
     <${Table}
       label="Slowest requests"
       columns=${columns}
@@ -179,8 +179,8 @@ function Slowest({ answer, name }) {
 }
 
 /** @param {pb.SlowCall} call */
-function longestStep({ steps = [] }) {
-  const longest = steps.toSorted((one, other) => (other.seconds ?? 0) - (one.seconds ?? 0))[0];
+function formatLongestStep({ steps = [] }) {
+  const longest = steps.toSorted((a, b) => (b.seconds ?? 0) - (a.seconds ?? 0))[0];
   const { name = "", seconds = 0 } = longest ?? {};
-  return longest && `${name.charAt(0).toUpperCase()}${name.slice(1)}, ${duration(seconds)}`;
+  return longest && `${name.charAt(0).toUpperCase()}${name.slice(1)}, ${formatDuration(seconds)}`;
 }

@@ -4,47 +4,47 @@
 import { Fragment } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 
-import { useAnswer } from "../../asking.js";
-import { Bars, Meter, html } from "../../kit.js";
-import { changed, go, route } from "../../route.js";
-import { bytes, count, growth, number, share, size, text } from "../../words.js";
+import { useQuery } from "../../queries.js";
+import { GrowthBars, Meter, html } from "../../components.js";
+import { buildUrlWithParams, navigate, route } from "../../route.js";
+import { decodeKey, encodeKey, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../../format.js";
 
 /** @typedef {import("../keys.js").Order} Order */
 
 /** Number of names to request at first. */
-export const LEVEL = "100";
+export const INITIAL_NAME_COUNT = "100";
 /** The same for an inner level. It is smaller, so that the outer level stays visible. */
-const INNER = 20;
+const INITIAL_NESTED_NAME_COUNT = 20;
 /** Maximum number of names to show at once. The rest is on further pages. */
-const MOST = 1000;
+const MAX_NAMES = 1000;
 /** Minimum share of the total size for which to show a meter. */
-const LARGE = 0.01;
+const MIN_METER_FRACTION = 0.01;
 /** Seconds between two requests for a level. */
-const EVERY = 15;
+const POLL_INTERVAL_SECONDS = 15;
 /** In the address: no level is open, not even the one with the selected key. */
-const NONE = "-";
+const ALL_COLLAPSED = "-";
 
 /** The prefixes of the open levels. The address lists only the innermost ones. @returns {string[]} */
-function opened() {
+function getOpenPrefixes() {
   const { open, k: key } = route.value.params;
-  if (open === NONE) return [];
+  if (open === ALL_COLLAPSED) return [];
   if (open !== undefined) return open.split("\n");
   const end = key?.lastIndexOf("/") ?? -1;
   return key && end > 0 ? [key.slice(0, end + 1)] : [];
 }
 
 /** The address with a level opened or closed. @param {string} name @param {string} parent */
-function toggled(name, parent) {
-  const open = opened();
-  const isOpen = open.some((each) => each.startsWith(name));
-  const kept = isOpen ? open.filter((each) => !each.startsWith(name)) : open.filter((each) => !name.startsWith(each));
+function buildToggleUrl(name, parent) {
+  const open = getOpenPrefixes();
+  const isOpen = open.some((item) => item.startsWith(name));
+  const kept = isOpen ? open.filter((item) => !item.startsWith(name)) : open.filter((item) => !name.startsWith(item));
   const added = isOpen ? parent : name;
-  const all = added && !kept.some((each) => each.startsWith(added)) ? [...kept, added] : kept;
-  return changed({ open: all.join("\n") || NONE });
+  const all = added && !kept.some((item) => item.startsWith(added)) ? [...kept, added] : kept;
+  return buildUrlWithParams({ open: all.join("\n") || ALL_COLLAPSED });
 }
 
 /** @param {{ below: string, order: Order, all: number }} props `all` is the total size */
-export function Tree({ below, order, all }) {
+export function KeyTree({ below, order, all }) {
   const { from } = route.value.params;
   return html`<table class="picked tree" aria-label="Keys">
     <thead>
@@ -56,30 +56,30 @@ export function Tree({ below, order, all }) {
         <th scope="col" class="figure wide" style=${{ "--share": "19%" }}>Per day</th>
       </tr>
     </thead>
-    <tbody onKeyDown=${press}>
-      ${from && html`<tr><td colspan="5"><a data-row href=${changed({ from: undefined })}>Before ${from}</a></td></tr>`}
-      <${Level} key=${`${below}\n${from}\n${order}`} prefix=${below} from=${from} parent="" depth=${0} order=${order} all=${all} />
+    <tbody onKeyDown=${handleKeyDown}>
+      ${from && html`<tr><td colspan="5"><a data-row href=${buildUrlWithParams({ from: undefined })}>Before ${from}</a></td></tr>`}
+      <${TreeLevel} key=${`${below}\n${from}\n${order}`} prefix=${below} from=${from} parent="" depth=${0} order=${order} all=${all} />
     </tbody>
   </table>`;
 }
 
 /** The left and right arrows collapse and expand a level. @param {KeyboardEvent} event */
-function press(event) {
+function handleKeyDown(event) {
   const row = /** @type {HTMLElement} */ (event.target);
   const isOpen = row.getAttribute("aria-expanded");
-  const wanted = { ArrowRight: "false", ArrowLeft: "true" }[event.key];
-  if (!wanted || event.altKey || event.ctrlKey || event.metaKey) return;
-  if (isOpen === wanted) row.click();
-  else if (event.key === "ArrowLeft") parentOf(row)?.focus();
+  const requiredState = { ArrowRight: "false", ArrowLeft: "true" }[event.key];
+  if (!requiredState || event.altKey || event.ctrlKey || event.metaKey) return;
+  if (isOpen === requiredState) row.click();
+  else if (event.key === "ArrowLeft") findParentRow(row)?.focus();
   else return;
   event.preventDefault();
 }
 
 /** @param {HTMLElement} row */
-function parentOf(row) {
+function findParentRow(row) {
   const all = /** @type {HTMLElement[]} */ ([...document.querySelectorAll(".tree [data-depth]")]);
   const depth = Number(row.dataset["depth"]);
-  return all.slice(0, all.indexOf(row)).findLast((each) => Number(each.dataset["depth"]) < depth);
+  return all.slice(0, all.indexOf(row)).findLast((item) => Number(item.dataset["depth"]) < depth);
 }
 
 /**
@@ -93,74 +93,74 @@ function parentOf(row) {
  */
 
 /** @param {LevelProps} props */
-function Level({ prefix, parent, from, depth, order, all }) {
+function TreeLevel({ prefix, parent, from, depth, order, all }) {
   const key = route.value.params["k"] ?? "";
-  const hasChosen = key.slice(0, key.lastIndexOf("/") + 1) === prefix;
-  const [limit, setLimit] = useState(depth && !hasChosen ? INNER : Number(LEVEL));
-  const request = { prefix: bytes(prefix), limit: String(limit), order, ...(from && { after: bytes(from) }) };
-  const { answer, refusal } = useAnswer("insight/tree", request, depth ? EVERY : 10);
-  const last = useRef(answer);
+  const hasSelectedKey = key.slice(0, key.lastIndexOf("/") + 1) === prefix;
+  const [limit, setLimit] = useState(depth && !hasSelectedKey ? INITIAL_NESTED_NAME_COUNT : Number(INITIAL_NAME_COUNT));
+  const request = { prefix: encodeKey(prefix), limit: String(limit), order, ...(from && { after: encodeKey(from) }) };
+  const { response, rpcError } = useQuery("insight/tree", request, depth ? POLL_INTERVAL_SECONDS : 10);
+  const last = useRef(response);
   // Keep showing the old names while more are loading.
-  if (answer) last.current = answer;
+  if (response) last.current = response;
   const { nodes = [], more, keys } = last.current ?? {};
-  if (refusal) return html`<${Said} depth=${depth}>${refusal.isDenied ? "You do not have permission to see these keys." : sentence(refusal.message)}<//>`;
-  if (!last.current) return html`<${Said} depth=${depth}>–<//>`;
-  const rest = number(keys) - nodes.reduce((sum, node) => sum + number(node.keys), 0);
+  if (rpcError) return html`<${MessageRow} depth=${depth}>${rpcError.isDenied ? "You do not have permission to see these keys." : formatSentence(rpcError.message)}<//>`;
+  if (!last.current) return html`<${MessageRow} depth=${depth}>–<//>`;
+  const rest = toNumber(keys) - nodes.reduce((sum, node) => sum + toNumber(node.keys), 0);
   return html`<${Fragment}>
-    ${nodes.map((node) => html`<${Node} key=${node.name} node=${node} prefix=${prefix} parent=${parent} depth=${depth} order=${order} all=${all} />`)}
-    ${!nodes.length && html`<${Said} depth=${depth}>No keys have this prefix.<//>`}
+    ${nodes.map((node) => html`<${TreeNode} key=${node.name} node=${node} prefix=${prefix} parent=${parent} depth=${depth} order=${order} all=${all} />`)}
+    ${!nodes.length && html`<${MessageRow} depth=${depth}>No keys have this prefix.<//>`}
     ${more &&
-    html`<${More}
+    html`<${LoadMoreRow}
       key=${limit}
       depth=${depth}
-      text=${from ? "More" : `${count(rest)} more`}
-      isWaited=${limit > INNER && Boolean(answer)}
-      to=${limit >= MOST && answer ? changed({ below: prefix, from: text(nodes.at(-1)?.name), open: undefined }) : undefined}
-      onMore=${() => setLimit(limit < 100 ? 100 : Math.min(MOST, 3 * limit))}
+      text=${from ? "More" : `${formatCount(rest)} more`}
+      loadsOnScroll=${limit > INITIAL_NESTED_NAME_COUNT && Boolean(response)}
+      to=${limit >= MAX_NAMES && response ? buildUrlWithParams({ below: prefix, from: decodeKey(nodes.at(-1)?.name), open: undefined }) : undefined}
+      onMore=${() => setLimit(limit < 100 ? 100 : Math.min(MAX_NAMES, 3 * limit))}
     />`}
   <//>`;
 }
 
 /** A message from the member, as a sentence. @param {string} message */
-function sentence(message) {
+function formatSentence(message) {
   const text = message.replace("kvorum: ", "");
   return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 }
 
-/** @param {{ depth: number, children?: import("../../kit.js").Children }} props */
-function Said({ depth, children }) {
+/** @param {{ depth: number, children?: import("../../components.js").Children }} props */
+function MessageRow({ depth, children }) {
   return html`<tr><td colspan="5" class="quiet" style=${{ "--depth": depth }}>${children}</td></tr>`;
 }
 
 /**
  * The button for the rest of a level. After the first click, scrolling loads more names.
- * @param {{ depth: number, text: string, isWaited: boolean, to?: string, onMore: () => void }} props
+ * @param {{ depth: number, text: string, loadsOnScroll: boolean, to?: string, onMore: () => void }} props
  */
-function More({ depth, text, isWaited, to, onMore }) {
+function LoadMoreRow({ depth, text, loadsOnScroll, to, onMore }) {
   const row = useRef(/** @type {HTMLElement | null} */ (null));
   useEffect(() => {
-    if (to || !isWaited || !row.current) return undefined;
-    const seen = new IntersectionObserver(([entry]) => entry?.isIntersecting && onMore(), { rootMargin: "200px" });
-    seen.observe(row.current);
-    return () => seen.disconnect();
-  }, [isWaited, to]);
-  const inside = to
+    if (to || !loadsOnScroll || !row.current) return undefined;
+    const observer = new IntersectionObserver(([entry]) => entry?.isIntersecting && onMore(), { rootMargin: "200px" });
+    observer.observe(row.current);
+    return () => observer.disconnect();
+  }, [loadsOnScroll, to]);
+  const content = to
     ? html`<a data-row data-depth=${depth} href=${to}>${text}</a>`
     : html`<button type="button" data-row data-depth=${depth} onClick=${onMore}>${text}</button>`;
-  return html`<tr ref=${row}><td colspan="5" class="more" style=${{ "--depth": depth }}>${inside}</td></tr>`;
+  return html`<tr ref=${row}><td colspan="5" class="more" style=${{ "--depth": depth }}>${content}</td></tr>`;
 }
 
-const CHEVRON = html`<svg class="icon" viewBox="0 0 14 14" width="12" height="12" aria-hidden="true"><path d="m5 3 4 4-4 4" /></svg>`;
+const CHEVRON_ICON = html`<svg class="icon" viewBox="0 0 14 14" width="12" height="12" aria-hidden="true"><path d="m5 3 4 4-4 4" /></svg>`;
 
 /** @param {Omit<LevelProps, "from"> & { node: pb.TreeNode }} props */
-function Node({ node, prefix, parent, depth, order, all }) {
-  const name = text(node.name);
-  const label = name.slice(levelOf(prefix).length) || name;
-  const isOpen = !node.is_key && opened().some((each) => each.startsWith(name));
-  const isChosen = node.is_key && route.value.params["k"] === name;
-  const to = node.is_key ? changed({ k: name, v: undefined, vs: undefined, edit: undefined }) : toggled(name, parent);
+function TreeNode({ node, prefix, parent, depth, order, all }) {
+  const name = decodeKey(node.name);
+  const label = name.slice(getLevelPrefix(prefix).length) || name;
+  const isOpen = !node.is_key && getOpenPrefixes().some((item) => item.startsWith(name));
+  const isSelected = node.is_key && route.value.params["k"] === name;
+  const to = node.is_key ? buildUrlWithParams({ k: name, v: undefined, vs: undefined, edit: undefined }) : buildToggleUrl(name, parent);
   return html`<${Fragment}>
-    <tr class="leads ${isChosen ? "chosen" : ""}">
+    <tr class="leads ${isSelected ? "chosen" : ""}">
       <th scope="row" style=${{ "--depth": depth }}>
         <a
           href=${to}
@@ -169,15 +169,15 @@ function Node({ node, prefix, parent, depth, order, all }) {
           data-depth=${depth}
           title=${name}
           aria-expanded=${node.is_key ? undefined : String(isOpen)}
-          aria-current=${isChosen ? "true" : undefined}
-          onClick=${(/** @type {MouseEvent} */ event) => open(event, to)}
-          >${!node.is_key && CHEVRON}${label}</a
+          aria-current=${isSelected ? "true" : undefined}
+          onClick=${(/** @type {MouseEvent} */ event) => handleLinkClick(event, to)}
+          >${!node.is_key && CHEVRON_ICON}${label}</a
         >
       </th>
-      <td class="figure">${!node.is_key && count(node.keys ?? 0)}</td>
-      <${Sizes} node=${node} all=${all} />
+      <td class="figure">${!node.is_key && formatCount(node.keys ?? 0)}</td>
+      <${SizeCells} node=${node} all=${all} />
     </tr>
-    ${isOpen && html`<${Level} prefix=${name} parent=${name} depth=${depth + 1} order=${order} all=${all} />`}
+    ${isOpen && html`<${TreeLevel} prefix=${name} parent=${name} depth=${depth + 1} order=${order} all=${all} />`}
   <//>`;
 }
 
@@ -185,32 +185,32 @@ function Node({ node, prefix, parent, depth, order, all }) {
  * The common prefix of a level's names, which is not repeated. After a search for "/app/ses", the name is "sessions/".
  * @param {string} prefix
  */
-function levelOf(prefix) {
+function getLevelPrefix(prefix) {
   return prefix.slice(0, prefix.includes("/") ? prefix.lastIndexOf("/") + 1 : prefix.search(/[^:.|]*$/));
 }
 
 /** Open the link without scrolling to the top. @param {MouseEvent} event @param {string} to */
-function open(event, to) {
+function handleLinkClick(event, to) {
   if (event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
-  go(to);
+  navigate(to);
 }
 
 /** @param {{ node: pb.TreeNode, all: number }} props */
-function Sizes({ node, all }) {
+function SizeCells({ node, all }) {
   const { live, history, growth: more, growth_history: hours } = node.size ?? {};
-  const whole = number(live) + number(history);
-  const bytes = node.is_key ? number(node.value_size) : node.size && whole;
+  const totalSize = toNumber(live) + toNumber(history);
+  const bytes = node.is_key ? toNumber(node.value_size) : node.size && totalSize;
   return html`<${Fragment}>
     <td class="figure">
-      ${whole >= LARGE * all && all > 0 && html`<${Meter} part=${whole / all} />`}
-      <span class="beside">${bytes === undefined ? html`<span class="quiet">–</span>` : size(bytes)}</span>
+      ${totalSize >= MIN_METER_FRACTION * all && all > 0 && html`<${Meter} part=${totalSize / all} />`}
+      <span class="beside">${bytes === undefined ? html`<span class="quiet">–</span>` : formatSize(bytes)}</span>
     </td>
     <td class="figure wide">
-      ${node.is_key ? html`<span class="quiet">version ${count(node.version ?? 0)}</span>` : node.size ? share(number(history), whole) : html`<span class="quiet">–</span>`}
+      ${node.is_key ? html`<span class="quiet">version ${formatCount(node.version ?? 0)}</span>` : node.size ? formatPercent(toNumber(history), totalSize) : html`<span class="quiet">–</span>`}
     </td>
     <td class="figure wide">
-      ${hours?.some((value) => value > 0) && html`<${Bars} values=${hours} />`}${more === undefined ? html`<span class="quiet">–</span>` : growth(more)}
+      ${hours?.some((value) => value > 0) && html`<${GrowthBars} values=${hours} />`}${more === undefined ? html`<span class="quiet">–</span>` : formatGrowth(more)}
     </td>
   <//>`;
 }

@@ -1,6 +1,6 @@
 // Detects whether a value is JSON, YAML, text or bytes, and splits it into lines to show and compare.
 
-import { octets } from "../../words.js";
+import { decodeBase64 } from "../../format.js";
 
 /**
  * @typedef {object} Value
@@ -9,22 +9,22 @@ import { octets } from "../../words.js";
  * @property {string[]} lines the lines to show
  */
 
-const ROW = 16;
+const HEX_ROW_BYTES = 16;
 
 /** @param {string | undefined} base64 @param {string} key @returns {Value} */
-export function valueOf(base64, key) {
-  const found = octets(base64);
-  if (!found.length) return { kind: "empty", text: "", lines: [] };
-  const text = textOf(found);
-  if (text === undefined) return { kind: "bytes", text, lines: dumped(found) };
-  if (isJson(text)) return { kind: "JSON", text, lines: (text.trim().includes("\n") ? text : indented(text)).split("\n") };
+export function parseValue(base64, key) {
+  const data = decodeBase64(base64);
+  if (!data.length) return { kind: "empty", text: "", lines: [] };
+  const text = decodeText(data);
+  if (text === undefined) return { kind: "bytes", text, lines: formatHexDump(data) };
+  if (isJson(text)) return { kind: "JSON", text, lines: (text.trim().includes("\n") ? text : indentJson(text)).split("\n") };
   return { kind: isYaml(text, key) ? "YAML" : "text", text, lines: text.split("\n") };
 }
 
-/** @param {Uint8Array} found */
-function textOf(found) {
+/** @param {Uint8Array} data */
+function decodeText(data) {
   try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(found);
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data);
     return /[\0-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text) ? undefined : text;
   } catch {
     return undefined;
@@ -53,28 +53,28 @@ function isYaml(text, key) {
  * Indent JSON that is on a single line. It is not parsed, because that would change large numbers.
  * @param {string} text
  */
-export function indented(text) {
+export function indentJson(text) {
   let depth = 0;
   const line = () => `\n${"  ".repeat(depth)}`;
-  return text.replace(/"(?:[^"\\]|\\.)*"|[{[]\s*[}\]]|[{}[\]:,]|\s+/g, (sign) => {
-    if (/^\s/.test(sign)) return "";
-    if (sign.length > 1) return sign.startsWith('"') ? sign : sign.replace(/\s/g, "");
-    if (sign === ":") return ": ";
-    if (sign === ",") return `,${line()}`;
-    if (sign === '"') return sign;
-    depth += /[{[]/.test(sign) ? 1 : -1;
-    return /[{[]/.test(sign) ? sign + line() : line() + sign;
+  return text.replace(/"(?:[^"\\]|\\.)*"|[{[]\s*[}\]]|[{}[\]:,]|\s+/g, (token) => {
+    if (/^\s/.test(token)) return "";
+    if (token.length > 1) return token.startsWith('"') ? token : token.replace(/\s/g, "");
+    if (token === ":") return ": ";
+    if (token === ",") return `,${line()}`;
+    if (token === '"') return token;
+    depth += /[{[]/.test(token) ? 1 : -1;
+    return /[{[]/.test(token) ? token + line() : line() + token;
   });
 }
 
-/** A hex dump, with the printable characters beside it. @param {Uint8Array} found */
-function dumped(found) {
+/** A hex dump, with the printable characters beside it. @param {Uint8Array} data */
+function formatHexDump(data) {
   const lines = [];
-  for (let at = 0; at < found.length; at += ROW) {
-    const row = [...found.subarray(at, at + ROW)];
+  for (let offset = 0; offset < data.length; offset += HEX_ROW_BYTES) {
+    const row = [...data.subarray(offset, offset + HEX_ROW_BYTES)];
     const digits = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-    const read = row.map((byte) => (byte < 32 || byte > 126 ? "·" : String.fromCharCode(byte))).join("");
-    lines.push(`${at.toString(16).padStart(6, "0")}  ${digits.padEnd(3 * ROW)} ${read}`);
+    const printable = row.map((byte) => (byte < 32 || byte > 126 ? "·" : String.fromCharCode(byte))).join("");
+    lines.push(`${offset.toString(16).padStart(6, "0")}  ${digits.padEnd(3 * HEX_ROW_BYTES)} ${printable}`);
   }
   return lines;
 }

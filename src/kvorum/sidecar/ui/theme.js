@@ -4,10 +4,10 @@
 import { signal } from "@preact/signals";
 
 /** Changes when the colors change, for components that are not drawn by CSS. */
-export const colours = signal(0);
+export const themeVersion = signal(0);
 
 /** @param {string} name */
-export function remembered(name) {
+export function loadSetting(name) {
   try {
     return localStorage.getItem(name) ?? "";
   } catch {
@@ -16,7 +16,7 @@ export function remembered(name) {
 }
 
 /** @param {string} name @param {string} value */
-export function remember(name, value) {
+export function saveSetting(name, value) {
   try {
     if (value) localStorage.setItem(name, value);
     else localStorage.removeItem(name);
@@ -25,12 +25,12 @@ export function remember(name, value) {
   }
 }
 
-/** @param {string} [theme] light, dark, or or empty to follow the system */
-export function applyTheme(theme = remembered("theme")) {
+/** @param {string} [theme] light, dark, or empty to follow the system */
+export function applyTheme(theme = loadSetting("theme")) {
   document.documentElement.dataset.theme = theme;
-  colours.value += 1;
+  themeVersion.value += 1;
 }
 
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => {
-  colours.value += 1;
+  themeVersion.value += 1;
 });

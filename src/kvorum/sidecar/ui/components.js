@@ -5,8 +5,8 @@ import htm from "htm";
 import { h } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 
-import { clock } from "./asking.js";
-import { exactly, moment, text } from "./words.js";
+import { clock } from "./queries.js";
+import { decodeKey, formatShortTime, formatTimestamp } from "./format.js";
 
 export const html = htm.bind(h);
 
@@ -15,10 +15,10 @@ export const html = htm.bind(h);
 
 /** A prefix of keys, given in base64. The empty prefix has a name, because a blank looks like an error. @param {{ of?: string }} props */
 export function Prefix({ of }) {
-  return of ? html`<span class="key">${text(of)}</span>` : html`<span class="quiet">all keys</span>`;
+  return of ? html`<span class="key">${decodeKey(of)}</span>` : html`<span class="quiet">all keys</span>`;
 }
 
-// ---- Marks ----
+// ---- Severity icons ----
 
 const CIRCLE = html`<circle cx="7" cy="7" r="6" />`;
 const SHAPES = {
@@ -33,7 +33,7 @@ const SHAPES = {
   LOCK: html`<rect x="2.2" y="6.2" width="9.6" height="7" rx="1" /><path d="M4.3 6V4a2.7 2.7 0 0 1 5.4 0v2" />`,
 };
 /** What screen readers say for a shape. */
-const SPOKEN = {
+const SCREEN_READER_LABELS = {
   SOUND: "",
   LATER: "Later:",
   WARNING: "Warning:",
@@ -44,32 +44,32 @@ const SPOKEN = {
 
 /**
  * A shape, a color and a word that indicate severity. Only the findings of Diagnose decide the severity.
- * @param {{ is: Severity | "LOCK", large?: boolean }} props
+ * @param {{ severity: Severity | "LOCK", large?: boolean }} props
  */
-export function Mark({ is, large }) {
+export function SeverityIcon({ severity, large }) {
   const side = large ? 18 : 14;
-  return html`<span class="mark ${is.toLowerCase()}"
-    ><svg viewBox="0 0 14 14" width=${side} height=${side} aria-hidden="true">${SHAPES[is]}</svg
-    >${SPOKEN[is] && html`<span class="unseen">${SPOKEN[is]} </span>`}</span
+  return html`<span class="mark ${severity.toLowerCase()}"
+    ><svg viewBox="0 0 14 14" width=${side} height=${side} aria-hidden="true">${SHAPES[severity]}</svg
+    >${SCREEN_READER_LABELS[severity] && html`<span class="unseen">${SCREEN_READER_LABELS[severity]} </span>`}</span
   >`;
 }
 
 /**
- * A text with a mark, which is on the ragged side, so that numbers and names stay aligned.
- * @param {{ is?: Severity, after?: boolean, children?: Children }} props
+ * A text with a severity icon, which is on the ragged side, so that numbers and names stay aligned.
+ * @param {{ severity?: Severity, after?: boolean, children?: Children }} props
  */
-export function Marked({ is, after, children }) {
-  if (!is || is === "SOUND") return children;
-  const mark = html`<${Mark} is=${is} />`;
-  return html`<span class="marked ${is.toLowerCase()}">${after ? [children, " ", mark] : [mark, " ", children]}</span>`;
+export function SeverityText({ severity, after, children }) {
+  if (!severity || severity === "SOUND") return children;
+  const mark = html`<${SeverityIcon} severity=${severity} />`;
+  return html`<span class="marked ${severity.toLowerCase()}">${after ? [children, " ", mark] : [mark, " ", children]}</span>`;
 }
 
 // ---- Times ----
 
 /** A time, with the full date and time as a tooltip. @param {{ at: number, text?: string }} props */
 export function Time({ at, text }) {
-  return html`<time dateTime=${new Date(at).toISOString()} title=${exactly(at)}
-    >${text ?? moment(at, clock.peek())}</time
+  return html`<time dateTime=${new Date(at).toISOString()} title=${formatTimestamp(at)}
+    >${text ?? formatShortTime(at, clock.peek())}</time
   >`;
 }
 
@@ -80,7 +80,7 @@ export function Time({ at, text }) {
  * @param {{ title: Children, note?: Children, more?: Children, name?: string, children?: Children }} props
  *   `more` is at the end of the heading's line, `name` is a CSS class
  */
-export function Part({ title, note, more, name = "", children }) {
+export function Section({ title, note, more, name = "", children }) {
   return html`<section class="part ${name}">
     <header>
       <h2>${title}</h2>
@@ -92,15 +92,15 @@ export function Part({ title, note, more, name = "", children }) {
 
 /**
  * What a page shows instead of its content, or before it: the state, the reason, and below that what to do.
- * @param {{ is: Severity | "LOCK", title: Children, why?: Children, children?: Children }} props
+ * @param {{ severity: Severity | "LOCK", title: Children, explanation?: Children, children?: Children }} props
  */
-export function Notice({ is, title, why, children }) {
+export function Notice({ severity, title, explanation, children }) {
   return html`<section class="notice">
-    <div class="verdict ${is.toLowerCase()}">
-      <${Mark} is=${is} large />
+    <div class="verdict ${severity.toLowerCase()}">
+      <${SeverityIcon} severity=${severity} large />
       <div>
         <h1>${title}</h1>
-        <p class="quiet">${why}</p>
+        <p class="quiet">${explanation}</p>
       </div>
     </div>
     ${children}
@@ -110,61 +110,61 @@ export function Notice({ is, title, why, children }) {
 // ---- Commands ----
 
 /** The text that was copied last, while its button says "Copied". */
-const copied = signal("");
+const copiedText = signal("");
 
 /** @param {string} text */
-export async function copy(text) {
+export async function copyToClipboard(text) {
   try {
     await navigator.clipboard.writeText(text);
   } catch {
     // Without TLS, browsers do not provide the clipboard API, but the old way still works.
     const field = document.createElement("textarea");
     field.value = text;
-    const place = document.querySelector("dialog[open]") ?? document.body;
-    place.append(field);
+    const container = document.querySelector("dialog[open]") ?? document.body;
+    container.append(field);
     field.select();
     document.execCommand("copy");
     field.remove();
   }
-  copied.value = text;
+  copiedText.value = text;
   setTimeout(() => {
-    if (copied.peek() === text) copied.value = "";
+    if (copiedText.peek() === text) copiedText.value = "";
   }, 2000);
 }
 
 /** Length of a command that fits on a narrow screen. Longer commands scroll, and can be focused for that. */
-const FITS = 40;
+const MAX_UNSCROLLED_CHARS = 40;
 
 /**
  * A command with a button to copy it. `on` is the machine on which to run it.
  * @param {{ text: string, on?: string }} props
  */
 export function Command({ text, on }) {
-  const isCopied = copied.value === text;
+  const isCopied = copiedText.value === text;
   return html`<span class="command">
-    <code tabIndex=${text.length > FITS ? 0 : undefined}>${on && html`<span class="quiet">on ${on}</span>${"  "}`}${text}</code>
-    <button type="button" data-copy onClick=${() => copy(text)}>
+    <code tabIndex=${text.length > MAX_UNSCROLLED_CHARS ? 0 : undefined}>${on && html`<span class="quiet">on ${on}</span>${"  "}`}${text}</code>
+    <button type="button" data-copy onClick=${() => copyToClipboard(text)}>
       ${isCopied ? "Copied" : "Copy"}<span class="unseen"> ${text}</span>
     </button>
   </span>`;
 }
 
-// ---- Small pictures ----
+// ---- Inline charts ----
 
-/** How much of something is used. @param {{ part: number, is?: Severity }} props `part` is between 0 and 1 */
-export function Meter({ part, is = "SOUND" }) {
+/** How much of something is used. @param {{ part: number, severity?: Severity }} props `part` is between 0 and 1 */
+export function Meter({ part, severity = "SOUND" }) {
   const width = `${Math.min(100, Math.max(0, 100 * part))}%`;
-  return html`<span class="meter ${is.toLowerCase()}" aria-hidden="true"><span style=${{ width }}></span></span>`;
+  return html`<span class="meter ${severity.toLowerCase()}" aria-hidden="true"><span style=${{ width }}></span></span>`;
 }
 
-const SPARK = { width: 62, height: 16, low: 0.001, high: 1 };
+const SPARKLINE = { width: 62, height: 16, low: 0.001, high: 1 };
 
 /**
  * A chart as small as a word, for values from 1 ms to 1 s. It has gaps where values are unknown (-1).
- * @param {{ values?: number[], is?: Severity }} props
+ * @param {{ values?: number[], severity?: Severity }} props
  */
-export function Spark({ values = [], is = "SOUND" }) {
-  const { width, height, low, high } = SPARK;
+export function Sparkline({ values = [], severity = "SOUND" }) {
+  const { width, height, low, high } = SPARKLINE;
   const span = Math.log(high / low);
   let path = "";
   let isDrawn = false;
@@ -176,13 +176,13 @@ export function Spark({ values = [], is = "SOUND" }) {
     }
     isDrawn = value >= 0;
   });
-  return html`<svg class="spark ${is.toLowerCase()}" viewBox="0 0 ${width} ${height}" width=${width} height=${height} aria-hidden="true"
+  return html`<svg class="spark ${severity.toLowerCase()}" viewBox="0 0 ${width} ${height}" width=${width} height=${height} aria-hidden="true"
     ><path d=${path}
   /></svg>`;
 }
 
 /** Growth per hour. @param {{ values?: number[] }} props */
-export function Bars({ values = [] }) {
+export function GrowthBars({ values = [] }) {
   const last = values.slice(-7);
   const top = Math.max(...last, 1);
   return html`<svg class="bars" viewBox="0 0 35 13" width="35" height="13" aria-hidden="true">
@@ -199,7 +199,7 @@ export function Bars({ values = [] }) {
  * A choice between a few options. Each is a link, so that it can be shared, and undone with Back.
  * @param {{ label: string, chosen: string, choices: { name: string, text: string, to: string }[] }} props
  */
-export function Choices({ label, chosen, choices }) {
+export function ChoiceLinks({ label, chosen, choices }) {
   return html`<nav class="choices" aria-label=${label}>
     ${choices.map(
       ({ name, text, to }) =>
@@ -216,15 +216,15 @@ export function Dialog({ label, name = "", onClose, children }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
   // Open it immediately, because the next keystrokes are meant for it.
   useLayoutEffect(() => {
-    const before = document.activeElement;
+    const previousFocus = document.activeElement;
     dialog.current?.showModal();
     return () => {
-      if (before instanceof HTMLElement) before.focus();
+      if (previousFocus instanceof HTMLElement) previousFocus.focus();
     };
   }, []);
   /** @param {MouseEvent} event */
-  const leave = (event) => event.target === dialog.current && onClose();
-  return html`<dialog ref=${dialog} class=${name} aria-label=${label} onClose=${onClose} onClick=${leave}>
+  const handleBackdropClick = (event) => event.target === dialog.current && onClose();
+  return html`<dialog ref=${dialog} class=${name} aria-label=${label} onClose=${onClose} onClick=${handleBackdropClick}>
     ${children}
   </dialog>`;
 }

@@ -4,20 +4,20 @@
 
 {
   /** Number of automatic reloads. */
-  const MOST = 5;
-  const tried = history.state?.tried ?? 0;
+  const MAX_RELOADS = 5;
+  const reloadCount = history.state?.tried ?? 0;
 
-  const again = () => {
-    if (tried === MOST) {
+  const scheduleReload = () => {
+    if (reloadCount === MAX_RELOADS) {
       document.body.textContent = "Part of this page failed to load. Check that the member is running, then reload the page.";
       return;
     }
-    history.replaceState({ tried: tried + 1 }, "");
+    history.replaceState({ tried: reloadCount + 1 }, "");
     setTimeout(() => location.reload(), 1000);
   };
 
   // Error events of elements do not bubble, so capture them.
-  addEventListener("error", ({ target }) => target instanceof HTMLScriptElement && again(), true);
+  addEventListener("error", ({ target }) => target instanceof HTMLScriptElement && scheduleReload(), true);
   // From `app.js`, for a module that is only loaded when it is needed.
-  addEventListener("incomplete", again);
+  addEventListener("incomplete", scheduleReload);
 }

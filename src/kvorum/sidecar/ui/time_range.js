@@ -1,0 +1,47 @@
+// The time range that a page shows. It is part of the page's address, so that links keep it.
+
+import { clock } from "./queries.js";
+import { ChoiceLinks, html } from "./components.js";
+import { buildUrlWithParams, route } from "./route.js";
+import { formatShortTime } from "./format.js";
+
+/** @typedef {{ name: string, text: string, seconds: number }} TimeRange */
+
+/** @type {Record<string, TimeRange>} */
+const TIME_RANGES = {
+  "15m": { name: "15m", text: "15 min", seconds: 900 },
+  "1h": { name: "1h", text: "1 h", seconds: 3600 },
+  "3h": { name: "3h", text: "3 h", seconds: 3 * 3600 },
+  "6h": { name: "6h", text: "6 h", seconds: 6 * 3600 },
+  "24h": { name: "24h", text: "24 h", seconds: 24 * 3600 },
+};
+
+/**
+ * Return the time range in the address.
+ * @param {string} parameter `range` or `since`
+ * @param {string} defaultRange a name of TIME_RANGES
+ * @returns {TimeRange & { until?: number }} `until` is in milliseconds, and absent if the range ends now
+ */
+export function getSelectedTimeRange(parameter, defaultRange) {
+  const { [parameter]: name = defaultRange, until } = route.value.params;
+  const range = TIME_RANGES[name] ?? /** @type {TimeRange} */ (TIME_RANGES[defaultRange]);
+  return { ...range, until: Number(until) || undefined };
+}
+
+/**
+ * Lets the user choose a time range, and pause updates.
+ * @param {{ parameter: string, defaultRange: string, names: string[] }} props
+ */
+export function TimeRangePicker({ parameter, defaultRange, names }) {
+  const { name, until } = getSelectedTimeRange(parameter, defaultRange);
+  const choices = names.flatMap((item) => {
+    const range = TIME_RANGES[item];
+    return range ? [{ ...range, to: buildUrlWithParams({ [parameter]: item === defaultRange ? "" : item }) }] : [];
+  });
+  return html`<span class="span">
+    ${until
+      ? html`<a class="chip" href=${buildUrlWithParams({ until: "" })} aria-label="Until ${formatShortTime(until, clock.peek())}: resume updates">Until ${formatShortTime(until, clock.peek())} <span aria-hidden="true">×</span></a>`
+      : html`<a class="button" href=${buildUrlWithParams({ until: Math.floor(clock.value / 1000) * 1000 })} title="Stop updating the page, so that you can examine or share this moment">Pause</a>`}
+    <${ChoiceLinks} label="Time range" chosen=${name} choices=${choices} />
+  </span>`;
+}
