@@ -87,7 +87,7 @@ class LeaseGrantOp:
 
 @dataclass(slots=True)
 class WatchHistory:
-    """A watch on [``start``, ``finish``) that is resumed after every disconnect.
+    """A watch on [``start``, ``range_end``) that is resumed after every disconnect.
 
     ``events`` holds the events from all of its streams. The next stream starts at
     ``next_revision``.
@@ -95,12 +95,12 @@ class WatchHistory:
 
     name: str
     start: bytes
-    finish: bytes
+    range_end: bytes
     next_revision: int
     events: list[StoreEvent] = field(default_factory=list)
 
     def covers_key(self, key: bytes) -> bool:
-        return self.start <= key < self.finish
+        return self.start <= key < self.range_end
 
 
 class HistoryRecorder:

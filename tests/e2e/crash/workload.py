@@ -309,7 +309,7 @@ class WatchRecorder:
         self._stream = self._client.open_stream(WATCH_PATH)
         self._stream.start(self._on_message, self._on_end)
         create = pb.WatchCreateRequest(
-            key=history.start, range_end=history.finish, start_revision=history.next_revision
+            key=history.start, range_end=history.range_end, start_revision=history.next_revision
         )
         self._stream.send(pb.WatchRequest(create_request=create).SerializeToString())
 

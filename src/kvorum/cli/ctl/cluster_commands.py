@@ -1,4 +1,4 @@
-"""Commands for the cluster as a whole: ``alarm``, ``run_downgrade`` and ``move-leader``."""
+"""Commands for the cluster as a whole: ``alarm``, ``downgrade`` and ``move-leader``."""
 
 from __future__ import annotations
 
@@ -45,8 +45,7 @@ def run_alarm_disarm(invocation: Invocation) -> int:
 
 
 def run_downgrade(invocation: Invocation) -> int:
-    """Run any subcommand of ``run_downgrade``. Its name is also the name of the request's
-    action."""
+    """Run any subcommand of ``downgrade``. Its name is also the name of the request's action."""
     name, version = invocation.command.name, ""
     if name != "cancel":
         if not invocation.args:

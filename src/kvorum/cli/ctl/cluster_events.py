@@ -1,4 +1,4 @@
-"""``run_events``: show what has changed in the cluster."""
+"""``events``: show what has changed in the cluster."""
 
 from __future__ import annotations
 

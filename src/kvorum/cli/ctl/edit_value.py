@@ -1,4 +1,4 @@
-"""``run_edit``, which opens a value in an editor, and writes it back unless another client has
+"""``edit``, which opens a value in an editor, and writes it back unless another client has
 changed it in the meantime."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Commands that contact each member separately: ``endpoint`` and ``run_defrag``."""
+"""Commands that contact each member separately: ``endpoint`` and ``defrag``."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The output format ``format_as_fields``: one line for each field of a response, with the field's
-name."""
+"""The output format ``fields``: one line for each field of a response, with the field's name."""
 
 from __future__ import annotations
 

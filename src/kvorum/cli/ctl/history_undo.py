@@ -1,4 +1,4 @@
-"""``run_history`` and ``run_undo``: show who changed keys, and return keys to an earlier state."""
+"""``history`` and ``undo``: show who changed keys, and return keys to an earlier state."""
 
 from __future__ import annotations
 

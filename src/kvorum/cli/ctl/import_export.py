@@ -1,4 +1,4 @@
-"""``run_export`` and ``import``, which use JSON or YAML files that people can read and edit.
+"""``export`` and ``import``, which use JSON or YAML files that people can read and edit.
 
 `kvorum.cli.framework.key_export` writes these files.
 """

@@ -1,4 +1,4 @@
-"""``run_tree``, which shows keys as a tree, split at slashes."""
+"""``tree``, which shows keys as a tree, split at slashes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands ``run_get``, ``run_put``, ``del`` and ``compaction``."""
+"""The commands ``get``, ``put``, ``del`` and ``compaction``."""
 
 from __future__ import annotations
 

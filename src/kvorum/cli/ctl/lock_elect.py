@@ -1,5 +1,4 @@
-"""``run_lock`` and ``run_elect``. The first client holds the lock, or leads, as long as it is
-running."""
+"""``lock`` and ``elect``. The first client holds the lock, or leads, as long as it is running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``run_top``: show on one page how busy a cluster is, and with what.
+"""``top``: show on one page how busy a cluster is, and with what.
 
 Rates and latencies come from the members' metrics, and the busiest keys from a watch on all keys.
 """

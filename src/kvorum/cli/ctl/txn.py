@@ -1,4 +1,4 @@
-"""``run_txn``, which runs a transaction from standard input. The input contains the conditions, the
+"""``txn``, which runs a transaction from standard input. The input contains the conditions, the
 requests to run if all of them are true, and the requests to run otherwise. Each part ends with an
 empty line."""
 

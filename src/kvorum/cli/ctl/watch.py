@@ -1,4 +1,4 @@
-"""``run_watch``, which prints changes to keys as they happen, or runs a command for each."""
+"""``watch``, which prints changes to keys as they happen, or runs a command for each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``migrate_storage_schema``, which prepares a data directory for another release, or for etcd."""
+"""``migrate``, which prepares a data directory for another release, or for etcd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``restore_data_dir``, which creates the data directory for a member of a new cluster from a
+"""``restore``, which creates the data directory for a member of a new cluster from a
 backup archive."""
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         if not background.is_running:
             return  # in a fork it belongs to the parent; otherwise it was released with the client
         try:
-            # The block has ended, so there is nothing left to cancel. `check` reports a loss.
+            # The block has ended, so nothing is left to cancel. `raise_if_lost` reports a loss.
             handle.set_on_lost(None)
             if await scope.exit(exc_type, error, traceback):
                 exc_type = None

@@ -639,7 +639,7 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
             del self._lingering[next(iter(self._lingering))]
 
     def reset_stream(self, sid: int, code: ErrorCode) -> None:
-        """Send RST_STREAM. If the stream is still open, remove it and call its ``reset``."""
+        """Send RST_STREAM. If the stream is still open, remove it and call its ``on_reset``."""
         stream = self.streams.get(sid)
         self.queue_frames(frames.encode_rst_stream(sid, code))
         if stream is None:

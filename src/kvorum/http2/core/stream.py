@@ -220,7 +220,7 @@ class Stream:
             conn.wake()
 
     def drop_backlog(self) -> None:
-        """Drop the unsent DATA, and the ``tail`` that would follow it."""
+        """Drop the unsent DATA, and the ``final_frames`` that would follow it."""
         if self.backlog:
             conn = self.conn
             assert conn.backlog >= self.backlog, (conn.backlog, self.backlog)

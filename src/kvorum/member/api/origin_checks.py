@@ -69,7 +69,7 @@ class CookieOriginPolicy:
         self._allowed = frozenset(map(strip_default_port, filter(None, allowed))) - {"*"}
 
     def get_cookie_token(self, request: HttpRequest) -> str:
-        """Return the token from the cookie ``get_cookie_token``, which etcd also accepts; empty if
+        """Return the token from the cookie ``token``, which etcd also accepts; empty if
         there is none."""
         for part in request.header("cookie").split(";"):
             name, _, value = part.strip().partition("=")

@@ -217,8 +217,8 @@ class Committer:
         """Take the pending writes of the backend."""
         assert not self._batches, "writes of an earlier commit are not on disk"
         self._batches = self._backend.take_pending_writes()
-        # Cancel the timer after `take`, not before. The writes of the pre-commit hook start it
-        # again, which would make an idle member commit forever.
+        # Cancel the timer after `take_pending_writes`, not before. The writes of the pre-commit
+        # hook start it again, which would make an idle member commit forever.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

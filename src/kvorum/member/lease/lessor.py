@@ -152,8 +152,7 @@ class Lessor:
         self._should_persist = persist
         self._leases: dict[LeaseID, Lease] = {}
         self._lease_by_key: dict[bytes, Lease] = {}
-        """The lease of each attached key. Invariant: the key is in the ``iter_key_batches`` of that
-        lease."""
+        """The lease of each attached key. Invariant: the key is in the ``keys`` of that lease."""
         self._key_loader: LeaseKeyLoader = lambda lease: ()
         self._expiries = LeaseDeadlineQueue()
         self._checkpoint_times = LeaseDeadlineQueue()

@@ -79,7 +79,7 @@ class Server:
         Args:
             make_transport: creates the connection to the other members.
             http: sends HTTP requests to other members.
-            chance: the source of random election timeouts.
+            rng: the source of random election timeouts.
             unix_time: returns the seconds since 1970.
 
         Raises:

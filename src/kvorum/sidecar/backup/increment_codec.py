@@ -43,7 +43,7 @@ class ChangeBatch(NamedTuple):
     """Everything written after revision ``after``, up to ``last``. ``revision_crc`` is the checksum
     of revision ``last``.
 
-    ``iter_records`` are the records, in lists. If leases were not tracked continuously, ``leases``
+    ``records`` are the records, in lists. If leases were not tracked continuously, ``leases``
     starts with a complete list, as of revision ``leases_at``. ``users`` has the buckets of users
     and roles if they changed, as of revision ``users_at``. ``has_more`` is set if further changes
     are ready to be taken.
@@ -52,7 +52,7 @@ class ChangeBatch(NamedTuple):
     after: int
     last: int
     revision_crc: int
-    iter_records: Iterable[list[KeyValuePair]]
+    records: Iterable[list[KeyValuePair]]
     writings: Sequence[pb.Writing] = ()
     leases: Iterable[pb.LeaseChange] = ()
     leases_at: int = 0
@@ -86,7 +86,7 @@ def write_increment(path: Path, cluster: int, batch: ChangeBatch) -> None:
         leases = iter(batch.leases)
         while chunk := list(islice(leases, LEASES_PER_PART)):
             file.write(pb.Increment(leases=chunk).SerializeToString())
-        for part in _split_records_into_messages(batch.iter_records):
+        for part in _split_records_into_messages(batch.records):
             file.write(part.SerializeToString())
 
 

@@ -155,7 +155,7 @@ async def test_source_catches_up_on_large_backlog(
     revisions = [
         main_revision(item[0])
         for later_batch in batches
-        for items in later_batch.iter_records
+        for items in later_batch.records
         for item in items
     ]
     assert revisions == list(range(batch.last + 1, batch.last + 1 + count))

@@ -1,4 +1,4 @@
-"""``run_doctor``: report what is wrong with a cluster, and what to do about it.
+"""``doctor``: report what is wrong with a cluster, and what to do about it.
 
 `diagnosis_collector` gets the diagnosis, and this module prints it.
 """

@@ -17,7 +17,7 @@ meta     ``state``                       what the index covers
          ``owner``                       the ID of the database (``file_identity.py``)
 =======  ==============================  =======================================================
 
-``find_previous_entry`` grows only at its end, whatever keys are written.
+``older`` grows only at its end, whatever keys are written.
 
 Fences are used to count the keys in a range. There are three levels. The fences of the first level
 are between the live keys, those of the second level are between the fences of the first, and so on.

@@ -180,7 +180,7 @@ class Proposer:
             kind: the name of the request's field in InternalRaftRequest, such as ``put``.
             request: the message, a `SimplePutRequest`, or for a transaction, its steps.
             caller: receives the reply or the error, now or later.
-            leaders_own: if this member stops leading before Raft has received the request, the
+            leader_only: if this member stops leading before Raft has received the request, the
                 request fails instead of being forwarded to the next leader.
         """
         pending = self.pending

@@ -75,8 +75,8 @@ class AioFileSyncer:
         self._on_done = on_done
 
     def wait(self) -> None:
-        """Block until the current sync has finished and its ``done`` was called. Return immediately
-        if there is none."""
+        """Block until the current sync has finished and its ``on_done`` was called. Return
+        immediately if there is none."""
         poller = select.poll()
         poller.register(self._fileno, select.POLLIN)
         while self._operation is not None:

@@ -67,8 +67,8 @@ class WriteLatencyRecorder:
 
 
 class ReadLatencyRecorder:
-    """Measures ranges, and transactions that only read. ``waited`` is the time that a range waited
-    before it was executed, for example for a ReadIndex, in seconds."""
+    """Measures ranges, and transactions that only read. ``wait_seconds`` is the time that a range
+    waited before it was executed, for example for a ReadIndex, in seconds."""
 
     def __init__(self, metrics: ServerMetrics) -> None:
         self._requests = metrics.request_seconds

@@ -184,7 +184,7 @@ class SubprocessBoltSource:
             source = cls(backend, await _start_export_process(backend))
             try:
                 # The process sends an empty line once it has opened its view. Until then, the
-                # database file must stay where it is, which `staying` guarantees.
+                # database file must stay where it is, which `prevent_file_replacement` guarantees.
                 await backend.run_in_thread(source._read_line)
             except BaseException:
                 await source.close()

@@ -21,7 +21,7 @@ _SUPERVISOR_COMMANDS: Final = {
     pb.Launch.DOCKER: "docker",
     pb.Launch.PODMAN: "podman",
 }
-"""The programs that have the subcommands ``build_start_command`` and ``restart``."""
+"""The programs that have the subcommands ``start`` and ``restart``."""
 _CONTAINER_RUNTIMES: Final = (pb.Launch.DOCKER, pb.Launch.PODMAN)
 NEVER_STARTED: Final = "it was never started"
 """The ``silence`` of a member that was added to the cluster, but has not joined it yet."""
