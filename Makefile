@@ -46,6 +46,10 @@ fix: $(VENV)/.ready ## Format the code, and fix what ruff can fix
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
+conformance: setup ## Run etcd's own test suites against Kvorum (needs Go; ARGS=--help)
+	$(BIN)/python -m tests.conformance $(ARGS)
+kubernetes: setup ## Run a Kubernetes control plane on Kvorum while leaders are killed (ARGS=--help)
+	$(BIN)/python -m tests.kubernetes $(ARGS)
 crash: setup ## Kill a member at random moments and at failpoints (CYCLES=)
 	$(PYTEST_COMPILED) tests/e2e/crash --long --crash-cycles $(or $(CYCLES),50)
 corruption: setup etcd37 ## Corrupt members' files in about 160 ways, and check each repair (ARGS="--seed n RUN")

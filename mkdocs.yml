@@ -46,6 +46,7 @@ nav:
       - http.md
       - proxies.md
       - support.md
+      - differences.md
   - Developing:
       - adding.md
   - Reference:

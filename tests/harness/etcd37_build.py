@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from pathlib import Path
 
-from tests.harness.build_cache import get_cache_dir, lock_directory
+from tests.harness.go_build import GoError, build_go_binary, get_go_build_dir
 from tests.harness.server_binaries import EtcdBinaries
 from tests.harness.user_project import ROOT
 
 SOURCE_DIR = ROOT / "tests/interop/etcd37"
-BUILD_TIMEOUT_SECONDS = 900.0
 PREBUILT_ENV_VAR = "KVORUM_ETCD37"
 """Points to a prebuilt etcd binary. etcdctl and etcdutl must be in the same directory."""
 GO_PACKAGES = {
@@ -34,6 +32,10 @@ def can_build_etcd37() -> bool:
 def is_etcd37_built() -> bool:
     """Return whether etcd 3.7 has already been built. Building it takes minutes."""
     return bool(os.environ.get(PREBUILT_ENV_VAR)) or (_get_build_dir() / "etcd").exists()
+    """Return whether etcd 3.7 is available without a build, which takes minutes."""
+    return (
+        bool(os.environ.get(PREBUILT_ENV_VAR)) or (get_go_build_dir(SOURCE_DIR) / "etcd").exists()
+    )
 
 
 def ensure_etcd37() -> tuple[Path | None, str]:
@@ -41,20 +43,13 @@ def ensure_etcd37() -> tuple[Path | None, str]:
     prebuilt = os.environ.get(PREBUILT_ENV_VAR)
     if prebuilt:
         return Path(prebuilt), ""
-    go = shutil.which("go")
-    if go is None:
-        return None, "Go toolchain not found"
-    directory = _get_build_dir()
-    with lock_directory(directory):
-        for name, package in GO_PACKAGES.items():
-            error = (
-                ""
-                if (directory / name).exists()
-                else _build_go_binary(go, package, directory / name)
-            )
-            if error:
-                return None, error
-    return directory / "etcd", ""
+    try:
+        binaries = {
+            name: build_go_binary(SOURCE_DIR, name, path) for name, path in GO_PACKAGES.items()
+        }
+    except GoError as error:
+        return None, str(error)
+    return binaries["etcd"], ""
 
 
 def ensure_etcd37_binaries() -> tuple[EtcdBinaries | None, str]:
@@ -66,31 +61,6 @@ def ensure_etcd37_binaries() -> tuple[EtcdBinaries | None, str]:
     if not (binaries.etcdctl.exists() and binaries.etcdutl.exists()):
         return None, f"etcdctl or etcdutl not found next to {binary}"
     return binaries, ""
-
-
-def _build_go_binary(go: str, package: str, binary: Path) -> str:
-    temp_path = binary.with_suffix(".new")
-    no_debug_info = ["-gcflags=all=-dwarf=false", "-ldflags=-w"]  # builds faster
-    command = [go, "build", "-trimpath", *no_debug_info, "-o", str(temp_path), package]
-    try:
-        result = subprocess.run(
-            command,
-            cwd=SOURCE_DIR,
-            capture_output=True,
-            text=True,
-            timeout=BUILD_TIMEOUT_SECONDS,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        return f"go build took more than {BUILD_TIMEOUT_SECONDS:g} s"
-    if result.returncode != 0:
-        return f"go build failed: {result.stderr.strip()[-500:]}"
-    temp_path.rename(binary)
-    return ""
-
-
-def _get_build_dir() -> Path:
-    return get_cache_dir("etcd37", SOURCE_DIR.iterdir())
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
-// A real etcd 3.7, for tests that mix its members with Kvorum's. Only the pinned module is ours to
-// choose; everything that runs is etcd's. Its tools, etcdctl and etcdutl, are built from go.mod too.
+// An unmodified etcd 3.7, for the tests that compare Kvorum with it or mix their members.
 package main
 
 import (

@@ -1,0 +1,1 @@
+"""Runs etcd's own test suites, unmodified, against Kvorum: ``make conformance``."""

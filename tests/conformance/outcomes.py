@@ -1,0 +1,106 @@
+"""Parses the output of a Go test, and compares it with ``expected_failures.toml``."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+EXPECTED_FAILURES_PATH: Final = Path(__file__).with_name("expected_failures.toml")
+_STATUS_LINE: Final = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTILINE)
+_LEAK_AFTER_PASS: Final = "\nPASS\nUnexpected goroutines running after all test(s)"
+"""Some tests do not wait for their server to exit. When such a test runs alone, the suite's final
+leak check finds the goroutine that reads the server's output."""
+
+
+class ExpectedFailure(NamedTuple):
+    """An entry of ``expected_failures.toml``, which explains the fields."""
+
+    tests: list[str]
+    output: str
+    reason: str
+    link: str
+    servers: tuple[str, ...] = ("kvorum",)
+
+
+class Outcome(NamedTuple):
+    """The result of a job. It is as expected if there are no ``problems``.
+
+    ``statuses`` maps the names of the test and its subtests to PASS, FAIL or SKIP.
+    """
+
+    test: str
+    statuses: dict[str, str]
+    problems: list[str]
+
+    @property
+    def result(self) -> str:
+        if self.problems:
+            return "failed"
+        if "FAIL" in self.statuses.values():
+            return "expected failure"
+        has_passed = any(self.statuses[test] == "PASS" for test in find_leaves(self.statuses))
+        return "passed" if has_passed else "skipped"
+
+
+def load_expected_failures(server: str) -> list[ExpectedFailure]:
+    """Return the entries for "kvorum" or "etcd"."""
+    entries = tomllib.loads(EXPECTED_FAILURES_PATH.read_text())["failure"]
+    failures = (ExpectedFailure(**entry) for entry in entries)
+    return [failure for failure in failures if server in failure.servers]
+
+
+def is_within(test: str, parent: str) -> bool:
+    """Return whether ``test`` is ``parent`` or one of its subtests."""
+    return f"{test}/".startswith(f"{parent}/")
+
+
+def find_leaves(tests: Iterable[str]) -> list[str]:
+    """Return those tests that have no subtest among ``tests``."""
+    names = list(tests)
+    return [name for name in names if not any(other.startswith(f"{name}/") for other in names)]
+
+
+def evaluate_output(
+    test: str, output: str, exit_code: int, expected: list[ExpectedFailure]
+) -> Outcome:
+    """Return the outcome of a test, given the output of ``go test -v``."""
+    suite = test.partition("/")[0]
+    statuses = {f"{suite}/{name}": status for status, name in _STATUS_LINE.findall(output)}
+    failed = find_leaves(name for name, status in statuses.items() if status == "FAIL")
+    reasons = {name: failure for failure in expected for name in failure.tests}
+    problems = []
+    for name in failed:
+        failure = next((reasons[parent] for parent in reasons if is_within(name, parent)), None)
+        if failure is None:
+            problems.append(f"{name} failed")
+        elif not re.search(failure.output, output):
+            problems.append(f"{name} failed, but its output lacks {failure.output!r}")
+    problems += [
+        f"{name} is listed as an expected failure, but did not fail"
+        for name in reasons
+        if is_within(name, test) and statuses.get(name) != "FAIL"
+    ]
+    if not any(is_within(name, test) for name in statuses):
+        problems.append(f"{test} does not exist or did not finish")
+    elif exit_code and not failed and _LEAK_AFTER_PASS not in output:
+        problems.append(f"{test} exited with code {exit_code}")
+    return Outcome(test, statuses, problems)
+
+
+def count_results(outcomes: Iterable[Outcome]) -> dict[str, Counter[str]]:
+    """Count top-level tests by suite. For ``robustness``, count the runs of its scenarios."""
+    counts: dict[str, Counter[str]] = {}
+    for outcome in outcomes:
+        suite = outcome.test.partition("/")[0]
+        results = [outcome.result]
+        if suite == "robustness":
+            names = {"PASS": "passed", "SKIP": "skipped", "FAIL": outcome.result}
+            results = [names[outcome.statuses[test]] for test in find_leaves(outcome.statuses)]
+            if outcome.problems and "failed" not in results:
+                results.append("failed")
+        counts.setdefault(suite, Counter()).update(results)
+    return counts

@@ -1,0 +1,73 @@
+"""Runs jobs in parallel, prints their progress, and resumes interrupted runs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.conformance.outcomes import ExpectedFailure, Outcome, evaluate_output
+from tests.conformance.sandbox import run_in_sandbox
+from tests.conformance.suites import Job
+
+
+class ConformanceRun:
+    """A list of jobs, with their logs and progress in ``directory``.
+
+    If a run was interrupted in that directory, its finished jobs are not repeated, even those that
+    failed. Otherwise, the directory is emptied.
+    """
+
+    def __init__(self, directory: Path, jobs: list[Job], expected: list[ExpectedFailure]) -> None:
+        self.outcomes: dict[str, Outcome] = {}
+        self._directory = directory
+        self._jobs = jobs
+        self._expected = expected
+        self._progress_path = directory / "progress.json"
+        if self._progress_path.exists():
+            saved = json.loads(self._progress_path.read_text())
+            self.outcomes = {name: Outcome(*fields) for name, fields in saved.items()}
+            print(f"Resuming after {len(saved)} tests. To start over, delete {directory}.")
+        else:
+            shutil.rmtree(directory, ignore_errors=True)
+            directory.mkdir(parents=True)
+
+    def get_log_path(self, job_name: str) -> Path:
+        return self._directory / f"{job_name.replace('/', '-')}.log"
+
+    async def execute(self, bin_dir: Path, workers: int, *, fail_fast: bool) -> None:
+        """Run the remaining jobs. ``bin_dir`` has a directory of programs for each suite."""
+
+        async def work(queue: Iterator[Job]) -> None:
+            for job in queue:
+                if fail_fast and any(outcome.problems for outcome in self.outcomes.values()):
+                    return
+                await self._run_job(job, bin_dir / job.suite)
+
+        remaining = [job for job in self._jobs if job.name not in self.outcomes]
+        await work(job for job in remaining if job.is_timing_sensitive)
+        shared_queue = (job for job in remaining if not job.is_timing_sensitive)
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(workers):
+                tasks.create_task(work(shared_queue))
+        self._progress_path.unlink()
+
+    async def _run_job(self, job: Job, bin_dir: Path) -> None:
+        started_at = time.monotonic()
+        log_path = self.get_log_path(job.name)
+        exit_code = await run_in_sandbox(job, bin_dir, log_path)
+        output = log_path.read_text(errors="replace")
+        outcome = evaluate_output(job.test, output, exit_code, self._expected)
+        self.outcomes[job.name] = outcome
+        self._save_progress()
+        position = f"{len(self.outcomes):3}/{len(self._jobs)}"
+        seconds = time.monotonic() - started_at
+        print(f"{position} {outcome.result:16} {seconds:4.0f} s  {job.name}", flush=True)
+
+    def _save_progress(self) -> None:
+        partial = self._progress_path.with_suffix(".new")
+        partial.write_text(json.dumps(self.outcomes))
+        partial.replace(self._progress_path)

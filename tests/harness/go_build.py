@@ -1,0 +1,55 @@
+"""Builds programs from the Go modules in ``tests/interop``, and keeps them in the user's cache."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from tests.harness.build_cache import get_cache_dir, lock_directory
+
+GO_TIMEOUT_SECONDS: Final = 900.0
+_BUILD_FLAGS: Final = ("-trimpath", "-gcflags=all=-dwarf=false", "-ldflags=-w")
+"""Omit debug information, which makes builds faster."""
+
+
+class GoError(Exception):
+    """Raised when Go is not installed or a Go command fails."""
+
+
+def run_go(directory: Path, *arguments: str) -> str:
+    """Run a Go command in a directory, and return its output. Raises GoError."""
+    if shutil.which("go") is None:
+        raise GoError("Go toolchain not found")
+    try:
+        return subprocess.check_output(
+            ["go", *arguments],
+            cwd=directory,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=GO_TIMEOUT_SECONDS,
+        )
+    except subprocess.TimeoutExpired:
+        raise GoError(f"go {arguments[0]} took more than {GO_TIMEOUT_SECONDS:g} s") from None
+    except subprocess.CalledProcessError as error:
+        details = (error.stderr or error.stdout).strip()[-500:]
+        raise GoError(f"go {arguments[0]} failed: {details}") from None
+
+
+def get_go_build_dir(module_dir: Path) -> Path:
+    """Return the directory for a module's binaries. It changes whenever the module's files do."""
+    return get_cache_dir(module_dir.name, module_dir.iterdir())
+
+
+def build_go_binary(
+    module_dir: Path, name: str, package: str = ".", *, command: tuple[str, ...] = ("build",)
+) -> Path:
+    """Build a package unless it is cached, and return the binary's path. Raises GoError."""
+    binary = get_go_build_dir(module_dir) / name
+    with lock_directory(binary.parent):
+        if not binary.exists():
+            partial = binary.with_suffix(".new")
+            run_go(module_dir, *command, *_BUILD_FLAGS, "-o", str(partial), package)
+            partial.rename(binary)
+    return binary

@@ -1,0 +1,76 @@
+"""Runs Kvorum with a bug, to show that ``make conformance`` and ``make kubernetes`` can fail.
+
+Usage: ``python -m tests.harness.injected_bugs BUG [FLAGS]``, with ``KVORUM_NO_EXTENSIONS=1``.
+"""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.entry_points import kvorum
+
+BUG_INTERVAL: Final = 50
+"""One in this many revisions or log entries is affected."""
+
+
+def _inject_stale_reads() -> None:
+    """Serve linearizable reads from local state, without asking the leader."""
+    from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+
+    assert LinearizableReadQueue.read
+    LinearizableReadQueue.read = lambda self, handler, request, caller: handler(request, caller)
+
+
+def _inject_dropped_events() -> None:
+    """Hide some revisions from the watchers that are up to date."""
+    from kvorum.member.mvcc.watch.hub import WatchHub
+
+    notify = WatchHub._notify_synced
+
+    def notify_some(self: WatchHub, changes: Any, last: Any) -> None:
+        kept = [change for change in changes if int.from_bytes(change[0][:8]) % BUG_INTERVAL]
+        notify(self, kept, last)
+
+    WatchHub._notify_synced = notify_some
+
+
+def _inject_unlogged_writes() -> None:
+    """Apply and acknowledge every write, but log an empty entry for some of them."""
+    from kvorum.member.raft.types import Entry
+    from kvorum.member.wal.log import WAL
+
+    encode = WAL.encode
+
+    def encode_some(self: WAL, hard_state: Any, entries: Any) -> Any:
+        logged = [
+            entry if entry.index % BUG_INTERVAL else Entry(entry.term, entry.index)
+            for entry in entries
+        ]
+        return encode(self, hard_state, logged)
+
+    WAL.encode = encode_some
+
+
+BUGS: Final = {
+    "stale-read": _inject_stale_reads,
+    "dropped-event": _inject_dropped_events,
+    "unlogged-write": _inject_unlogged_writes,
+}
+
+
+def write_buggy_server(path: Path, bug: str) -> Path:
+    """Create an executable at ``path`` that runs Kvorum with one of `BUGS`, and return the path."""
+    # Compiled modules cannot be patched.
+    environment = ["KVORUM_NO_EXTENSIONS=1", f"PYTHONPATH={Path(__file__).parents[2]}"]
+    command = ["/usr/bin/env", *environment, sys.executable, "-m", __name__, bug]
+    path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    path.chmod(0o755)
+    return path
+
+
+if __name__ == "__main__":
+    BUGS[sys.argv.pop(1)]()
+    sys.exit(kvorum())
