@@ -136,7 +136,6 @@ async def restart_from_data_dir(
         manifest.update(
             member_id=cluster.local,
             cluster_id=cluster.id,
-            converted=(directories.snap / BOLT_FILE_NAME).exists(),
             # --force-new-cluster accepts the loss of log entries.
             fault=StorageFault.NONE,
             was_forced=is_forced or manifest.data.was_forced,
@@ -180,8 +179,9 @@ async def _open_data_dir(
     """Open the log and the database. If there is only an etcd database, convert it."""
     snapshots, no_fsync = SnapshotFiles(directories.snap), config.unsafe_no_fsync
     database, bolt_database = directories.snap / DB_FILE_NAME, directories.snap / BOLT_FILE_NAME
+    # Once Kvorum has run here, a bbolt file is either out of date, or an empty one from etcdutl.
     needs_conversion = (
-        not database.exists() and bolt_database.exists() and not manifest.data.converted
+        not database.exists() and bolt_database.exists() and not manifest.data.member_id
     )
     if needs_conversion:
         # The log comes first, because etcd locks it.

@@ -31,6 +31,7 @@ from kvorum.member.server.errors import (
     BadInitialClusterError,
     UnusableDatabaseError,
 )
+from kvorum.member.snap.bolt_writer import write_bolt_file
 from kvorum.member.wal.errors import SegmentLockedError, WALError
 from kvorum.member.wal.log import WAL, open_log
 from kvorum.member.wal.reader import read_log
@@ -334,6 +335,24 @@ def test_lost_database_with_purged_wal_is_rejected(config: ServerConfig) -> None
     message = expect_boot_error(config, BadDataDirectoryError)
     assert "is empty, and cannot be rebuilt from the log" in message
     assert "the oldest one starts at 12" in message
+
+
+def test_stray_bolt_file_is_ignored(config: ServerConfig) -> None:
+    """etcdutl creates an empty database if it finds none."""
+    create_data_dir(config)
+    write_bolt_file(get_snap_dir(config) / "db", {})
+    with boot_member(config) as booted:
+        assert (booted.applied, booted.was_converted) == (20, False)
+
+
+@pytest.mark.parametrize("buckets", [{}, {b"key": [], b"meta": []}])
+def test_stray_bolt_file_does_not_replace_lost_database(config: ServerConfig, buckets: Any) -> None:
+    create_data_dir(config)
+    with boot_member(config) as booted:
+        booted.manifest.mark_copied_from_peer()  # so the log alone may not yield the data
+    write_bolt_file(get_snap_dir(config) / "db", buckets)
+    (get_snap_dir(config) / DB_FILE_NAME).unlink()
+    assert "kvorum.mdb is missing" in expect_boot_error(config, UnusableDatabaseError)
 
 
 def test_wal_behind_database_is_rejected(config: ServerConfig) -> None:

@@ -83,8 +83,6 @@ class ManifestData(NamedTuple):
     """All values of ``--max-learners`` that the member has run with."""
     can_undo_rebuild: bool = False
     """Whether the last rebuild quarantined a database, as opposed to finding none."""
-    converted: bool = False
-    """Whether etcd's ``db`` has been converted. It is out of date from then on."""
     fault: str = StorageFault.NONE
     """What the next start has to repair."""
     last_fault: str = StorageFault.NONE
