@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.cli.utl.database_io import open_database_readonly
+from kvorum.member.backend.bucket import Bucket
+from kvorum.member.membership import ClusterMember
 from tests.harness.grpc_client import PUT, RANGE, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.process_cluster import (
@@ -235,3 +238,26 @@ def test_force_new_cluster_promotes_surviving_learner(
     assert get_learner_flags(survivor) == {"k": False}
     put_keys(survivor, 1, prefix="alone")
     assert get_value(survivor, "k0009") == b"v"
+
+
+def read_stored_member_names(member: MemberProcess) -> list[str]:
+    with open_database_readonly(member.database_path(), timeout=5) as database:
+        chunks = database.view.chunks(Bucket.MEMBERS, 10)
+        return [ClusterMember.from_json(value).name for chunk in chunks for _, value in chunk]
+
+
+def test_force_new_cluster_removes_promoted_members_from_database(
+    new_member: NamedMemberFactory, kvorum: Path
+) -> None:
+    """etcd's TestForceNewCluster_MemberCount checks this too, but cannot read our database."""
+    survivor = new_member("a", kvorum).start()
+    cluster = [survivor]
+    for name in "bc":
+        cluster.append(join_cluster(new_member(name, kvorum), cluster, is_learner=True))
+        promote_learner(cluster[-1], survivor)
+    for member in cluster:
+        member.kill()
+    survivor.flags.append("--force-new-cluster")
+    assert get_learner_flags(survivor.start()) == {"a": False}
+    survivor.stop()
+    assert read_stored_member_names(survivor) == ["a"]

@@ -213,6 +213,17 @@ def test_interrupted_forced_start_resumes(tmp_path: Path, force: bool) -> None:
     assert len(read_log(get_wal_dir(config)).entries) == 22
 
 
+@pytest.mark.parametrize("applied", [21, 25])
+def test_flag_is_rejected_if_database_is_ahead_of_wal(tmp_path: Path, applied: int) -> None:
+    """The removals would get indexes that count as applied, so they would never take effect."""
+    config = create_three_member_data_dir(tmp_path)
+    with boot_member(config) as booted:
+        write_consistent_index(booted.backend, Index(applied), Term(1))
+    message = expect_boot_error(make_member_config(tmp_path, force_new_cluster=True), LogLossError)
+    assert message.startswith("the log ends at entry 20, but the database contains")
+    assert len(read_log(get_wal_dir(config)).entries) == 20
+
+
 def test_removed_member_fails_to_start_with_flag(tmp_path: Path) -> None:
     config = create_three_member_data_dir(tmp_path)
     with boot_member(config) as booted:
