@@ -14,6 +14,9 @@ _STATUS_LINE: Final = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTIL
 _LEAK_AFTER_PASS: Final = "\nPASS\nUnexpected goroutines running after all test(s)"
 """Some tests do not wait for their server to exit. When such a test runs alone, the suite's final
 leak check finds the goroutine that reads the server's output."""
+_PANIC_LINE: Final = re.compile(r"^panic: ", re.MULTILINE)
+_LATE_FAILURE_LINE: Final = re.compile(r"^panic: Fail in goroutine after (\w+)", re.MULTILINE)
+"""If an assertion fails after its subtest has timed out, Go panics without printing any status."""
 
 
 class ExpectedFailure(NamedTuple):
@@ -64,12 +67,16 @@ def find_leaves(tests: Iterable[str]) -> list[str]:
     return [name for name in names if not any(other.startswith(f"{name}/") for other in names)]
 
 
+def _parse_statuses(suite: str, output: str) -> dict[str, str]:
+    statuses = {f"{suite}/{name}": status for status, name in _STATUS_LINE.findall(output)}
+    return statuses | {f"{suite}/{name}": "FAIL" for name in _LATE_FAILURE_LINE.findall(output)}
+
+
 def evaluate_output(
     test: str, output: str, exit_code: int, expected: list[ExpectedFailure]
 ) -> Outcome:
     """Return the outcome of a test, given the output of ``go test -v``."""
-    suite = test.partition("/")[0]
-    statuses = {f"{suite}/{name}": status for status, name in _STATUS_LINE.findall(output)}
+    statuses = _parse_statuses(test.partition("/")[0], output)
     failed = find_leaves(name for name, status in statuses.items() if status == "FAIL")
     reasons = {name: failure for failure in expected for name in failure.tests}
     problems = []
@@ -88,6 +95,8 @@ def evaluate_output(
         problems.append(f"{test} does not exist or did not finish")
     elif exit_code and not failed and _LEAK_AFTER_PASS not in output:
         problems.append(f"{test} exited with code {exit_code}")
+    elif failed and _PANIC_LINE.search(output) and not any(is_within(test, n) for n in reasons):
+        problems.append(f"{test} panicked, so some subtests may not have run")
     return Outcome(test, statuses, problems)
 
 

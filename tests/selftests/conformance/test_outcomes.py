@@ -1,0 +1,74 @@
+"""Tests that only the listed failures of etcd's tests are accepted."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.conformance.outcomes import ExpectedFailure, Outcome, count_results, evaluate_output
+
+CAUSE = "no bbolt file\n"
+LATE_PANIC = "panic: Fail in goroutine after TestA/x has completed\n"
+
+
+def format_statuses(parent: str, **subtests: str) -> str:
+    lines = [f"    --- {status}: TestA/{name} (0.1s)\n" for name, status in subtests.items()]
+    return f"--- {parent}: TestA (0.1s)\n" + "".join(lines)
+
+
+def evaluate(output: str, exit_code: int, *listed: str) -> Outcome:
+    failure = ExpectedFailure([f"e2e/{name}" for name in listed], CAUSE, "", "")
+    return evaluate_output("e2e/TestA", output, exit_code, [failure])
+
+
+def test_parent_is_skipped_if_all_subtests_are() -> None:
+    assert evaluate(format_statuses("PASS", x="SKIP", y="PASS"), 0).result == "passed"
+    assert evaluate(format_statuses("PASS", x="SKIP"), 0).result == "skipped"
+
+
+@pytest.mark.parametrize("listed", ["TestA", "TestA/x"])
+def test_listed_failure_needs_its_cause(listed: str) -> None:
+    output = format_statuses("FAIL", x="FAIL")
+    assert evaluate(CAUSE + output, 1, listed).result == "expected failure"
+    assert evaluate(output, 1, listed).result == "failed"
+
+
+def test_entry_does_not_cover_longer_names() -> None:
+    output = CAUSE + format_statuses("FAIL", x="FAIL", xy="FAIL")
+    assert evaluate(output, 1, "TestA/x", "TestAB").problems == ["e2e/TestA/xy failed"]
+
+
+@pytest.mark.parametrize("subtests", [{"x": "PASS"}, {"x": "SKIP"}, {}])
+def test_listed_test_must_fail(subtests: dict[str, str]) -> None:
+    [problem] = evaluate(format_statuses("PASS", **subtests), 0, "TestA/x").problems
+    assert "did not fail" in problem
+
+
+def test_missing_subtest_is_reported() -> None:
+    assert evaluate_output("e2e/TestA/typo", format_statuses("PASS"), 0, []).result == "failed"
+
+
+def test_timeout_is_never_expected() -> None:
+    assert evaluate(CAUSE + "panic: test timed out after 20m0s\n", 2, "TestA").result == "failed"
+
+
+def test_only_leak_check_may_fail_after_pass() -> None:
+    output = format_statuses("PASS") + "PASS\n"
+    assert evaluate(output, 1).result == "failed"
+    assert (
+        evaluate(output + "Unexpected goroutines running after all test(s).", 1).result == "passed"
+    )
+
+
+@pytest.mark.parametrize("panic", [LATE_PANIC, format_statuses("FAIL", x="FAIL") + "panic: nil\n"])
+def test_panic_is_expected_only_if_whole_test_is_listed(panic: str) -> None:
+    assert evaluate(CAUSE + panic, 2, "TestA").result == "expected failure"
+    assert evaluate(CAUSE + panic, 2, "TestA/x").result == "failed"
+
+
+def test_only_robustness_is_counted_by_scenario() -> None:
+    output = format_statuses("FAIL", x="PASS", y="FAIL", z="SKIP")
+    runs = [("e2e/TestA", output), ("robustness/TestA", output), ("robustness/TestKilled", "")]
+    assert count_results(evaluate_output(test, text, 1, []) for test, text in runs) == {
+        "e2e": {"failed": 1},
+        "robustness": {"passed": 1, "failed": 2, "skipped": 1},
+    }
