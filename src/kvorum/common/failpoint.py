@@ -71,6 +71,8 @@ NAMES: Final = frozenset(
         "compactAfterCommitScheduledCompact",
         "beforeApplyOneConfChange",
         "beforeApplyOneEntryNormal",
+        "snapDBRenameBeforeDirSync",
+        "snapDBDirSyncError",
         "applyBeforeOpenSnapshot",
         "applyAfterOpenSnapshot",
         "beforePublishing",
@@ -243,6 +245,12 @@ def disable_all() -> None:
     with _lock:
         _enabled.clear()
         active = False
+
+
+def is_enabled(name: str) -> bool:
+    """Whether a failpoint is enabled. This does not execute it."""
+    with _lock:
+        return name in _enabled
 
 
 def get_failpoint_status(name: str) -> tuple[str, int]:

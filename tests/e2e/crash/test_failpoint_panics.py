@@ -70,6 +70,8 @@ EXCLUDED_FAILPOINTS = {
     "raftDropHeartbeat",
     "raftBeforeApplySnap",
     "raftAfterApplySnap",
+    "snapDBRenameBeforeDirSync",
+    "snapDBDirSyncError",
     "applyBeforeOpenSnapshot",
     "applyAfterOpenSnapshot",
     "afterIsMemberExist",

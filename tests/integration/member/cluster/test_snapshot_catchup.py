@@ -475,6 +475,7 @@ def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -
     async def hit_async(name: str) -> None:
         hit_if_target_member(name)
 
-    return SimpleNamespace(
-        active=True, hit=hit_if_target_member, evaluate=hit_if_target_member, hit_async=hit_async
-    )
+    def hit(name: str) -> None:
+        hit_if_target_member(name)
+
+    return SimpleNamespace(active=True, hit=hit, evaluate=hit_if_target_member, hit_async=hit_async)

@@ -143,6 +143,8 @@ FAILPOINTS_TESTED_ELSEWHERE = {
     "raftBeforeFollowerSend": "multi-member tests",
     "raftBeforeApplySnap": "multi-member tests",
     "raftAfterApplySnap": "multi-member tests",
+    "snapDBRenameBeforeDirSync": "snapshot installation tests",
+    "snapDBDirSyncError": "snapshot installation tests",
     "applyBeforeOpenSnapshot": "multi-member tests",
     "applyAfterOpenSnapshot": "multi-member tests",
     "beforeLookupWhenForwardLeaseTimeToLive": "multi-member tests",

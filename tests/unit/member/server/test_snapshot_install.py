@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.common import failpoint
 from kvorum.common.types import Index
 from kvorum.member.server.snapshots import install
 from kvorum.member.snap.bolt_writer import write_bolt_file
@@ -40,6 +41,23 @@ def test_failed_directory_sync_is_retried_when_database_is_resent(
     install._verify_and_save_database(tmp_path / "second", target, SNAPSHOT_INDEX, threading.Lock())
     assert synced == [tmp_path, tmp_path]
     assert [path.name for path in tmp_path.iterdir()] == [target.name]
+
+
+def test_directory_sync_failpoints_follow_the_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(install, "_check_received_database", lambda *_: None)
+    received, target = tmp_path / "received", tmp_path / "7.snap.db"
+    received.write_bytes(b"database")
+    failpoint.enable("snapDBRenameBeforeDirSync", "sleep(0)")
+    failpoint.enable("snapDBDirSyncError", 'return("broken disk")')
+    try:
+        with pytest.raises(SnapError, match="broken disk"):
+            install._verify_and_save_database(received, target, SNAPSHOT_INDEX, threading.Lock())
+        assert failpoint.get_failpoint_status("snapDBRenameBeforeDirSync")[1] == 1
+    finally:
+        failpoint.disable_all()
+    assert target.exists()
 
 
 def test_concurrently_received_database_does_not_replace_existing_file(

@@ -193,6 +193,9 @@ def _verify_and_save_database(
                 database.unlink()
             else:
                 database.rename(target)
+        failpoint.hit("snapDBRenameBeforeDirSync")
+        if (injected_error := failpoint.hit("snapDBDirSyncError")) is not None:
+            raise OSError(injected_error)
         # Even if the file already existed, because its sync may have failed.
         fsync_directory(target.parent)
     except OSError as error:
