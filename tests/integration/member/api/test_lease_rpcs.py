@@ -254,11 +254,25 @@ async def test_no_checkpoint_is_written_without_feature_gate(tmp_path: Path) -> 
     async with run_embedded_member(tmp_path, **FAST_ELECTION_SETTINGS) as (member, client):
         await client.call(LEASE_GRANT, ID=7, TTL=500)
         before = member.server.consensus.applier.index
+        await send_keep_alive(await client.open_stream(KEEP_ALIVE_PATH), 7)
+        assert member.server.consensus.applier.index == before
+
+
+@async_test
+async def test_renewal_fails_if_lease_is_revoked_while_it_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_embedded_member(tmp_path, **FAST_ELECTION_SETTINGS) as (_, client):
+
+        async def revoke_at_failpoint(name: str) -> None:
+            if name == "beforeCheckpointInLeaseRenew":
+                await client.call(LEASE_REVOKE, ID=7)
+
+        await client.call(LEASE_GRANT, ID=7, TTL=500)
+        stream = await client.open_stream(KEEP_ALIVE_PATH)
+        monkeypatch.setattr(failpoint, "hit_async", revoke_at_failpoint)
         failpoint.enable("beforeCheckpointInLeaseRenew", "sleep(0)")
         try:
-            stream = await client.open_stream(KEEP_ALIVE_PATH)
-            await send_keep_alive(stream, 7)
-            assert failpoint.get_failpoint_status("beforeCheckpointInLeaseRenew")[1] == 0
+            assert (await send_keep_alive(stream, 7)).TTL == 0
         finally:
             failpoint.disable("beforeCheckpointInLeaseRenew")
-        assert member.server.consensus.applier.index == before

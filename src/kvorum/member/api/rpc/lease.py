@@ -80,8 +80,11 @@ class LeaseService:
         """Renew the lease immediately if possible. This requires that this member is certainly the
         leader."""
         now = self._loop.time()
-        if self._leadership.can_skip_quorum_check(now) and (
-            self._fast_keep_alive or self._apply_wait.is_caught_up()
+        if (
+            self._leadership.can_skip_quorum_check(now)
+            and (self._fast_keep_alive or self._apply_wait.is_caught_up())
+            # Only the slow path can wait at the failpoint.
+            and not (failpoint.active and failpoint.is_enabled("beforeCheckpointInLeaseRenew"))
         ):
             # As in etcd, with FastLeaseKeepAlive the permissions are checked only for keys that are
             # already attached to the lease on this member.

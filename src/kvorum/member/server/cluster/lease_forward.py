@@ -80,6 +80,8 @@ class LeaseForwarder:
         """
         if not self.leadership.raft.is_leader:
             raise NotPrimaryError
+        # This precedes the quorum check, whose result would be stale after a delay.
+        await failpoint.hit_async("beforeCheckpointInLeaseRenew")
         # Read this before contacting the quorum, because the response may end the term.
         transferring = self.leadership.raft.is_transferring_leadership
         if not await self.leadership.ensure_leadership():
@@ -104,7 +106,6 @@ class LeaseForwarder:
             except LeaseExpiredError:
                 raise await self._wait_for_revocation(lease) from None
             except CheckpointResetRequiredError:
-                await failpoint.hit_async("beforeCheckpointInLeaseRenew")
                 # The lease may have expired in the meantime, so the loop starts again.
                 await self._clear_checkpoint(lease)
 
