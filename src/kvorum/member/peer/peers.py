@@ -87,6 +87,8 @@ class Peer:
         writer.attach(response)
         self._dialer.reset()
         self.state.backoff.reset()
+        for reader in self._readers:
+            reader.hedge_pending_dial()
 
     def _can_request_reverse_dial(self) -> bool:
         """Whether the peer can be asked to connect to this member. An etcd member would not

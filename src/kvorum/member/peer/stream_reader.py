@@ -15,6 +15,7 @@ from kvorum.member.peer.handshake import (
     SERVER_VERSION_HEADER,
     StreamKind,
 )
+from kvorum.member.peer.hedged_dial import HedgedDial
 from kvorum.member.peer.http_connection import HttpConnection, encode_request_headers
 from kvorum.member.peer.message_codec import MessageDecoder
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
@@ -57,6 +58,7 @@ class StreamReader:
             "remote_peer_id": peer_state.id_hex,
         }
         self._stream: _IncomingStream | None = None
+        self._latest_dial: HedgedDial | None = None
         self._task = ctx.spawn_task(self._run())
 
     def has_received_since(self, timestamp: float) -> bool:
@@ -65,6 +67,11 @@ class StreamReader:
 
     def stop(self) -> None:
         self._task.cancel()
+
+    def hedge_pending_dial(self) -> None:
+        """Call this when the peer has shown that it is running."""
+        if self._latest_dial is not None:
+            self._latest_dial.hedge()
 
     def reopen_if_idle(self) -> None:
         """Reopen the stream, unless it has received data recently (`TransportTiming.silence`)."""
@@ -126,8 +133,8 @@ class StreamReader:
         )
         stream: _IncomingStream | None = None
         try:
-            async with asyncio.timeout(ctx.timing.dial):
-                conn = await dialer.connect(url, lambda: HttpConnection(ctx.loop))
+            self._latest_dial = HedgedDial(ctx, dialer, url)
+            conn = await self._latest_dial.connect()
             stream = _IncomingStream(ctx, peer_state, conn, self._create_decoder())
             headers = ctx.identity.build_stream_headers(peer_state.member).items()
             conn.start_request(stream, encode_request_headers("GET", url, path, headers, 0))
