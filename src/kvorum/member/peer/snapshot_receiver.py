@@ -181,7 +181,10 @@ class _IncomingSnapshot:
         """Pass a complete file to the host."""
         try:
             await receive(self.message, path)
-        except (RemovedMemberError, WrongRecipientError, SnapError, OSError) as error:
+        except (SnapError, OSError) as error:
+            _delete_file(path)
+            return self.report_save_error(error)
+        except (RemovedMemberError, WrongRecipientError) as error:
             _delete_file(path)
             return self.report_processing_error(str(error) or type(error).__name__)
         return HttpResponse(204)

@@ -185,7 +185,10 @@ async def test_snapshot_rejected_by_host_fails_and_is_deleted(tmp_path: Path, er
         await poll_until(lambda: node1.host.snapshot_reports)
         assert node1.host.snapshot_reports == [(2, False)]
         assert list_snapshot_files(node2) == []
-        assert "failed to process Raft message" in node2.log.get_messages()
+        if isinstance(error, SnapError | OSError):
+            assert "failed to save incoming database snapshot" in node2.log.get_messages()
+        else:
+            assert "failed to process Raft message" in node2.log.get_messages()
 
 
 # --- raw copies of Kvorum's database files
