@@ -47,6 +47,7 @@ nav:
       - proxies.md
       - support.md
       - differences.md
+      - how-kvorum-is-tested.md
   - Developing:
       - adding.md
   - Reference:

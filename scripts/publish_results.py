@@ -1,0 +1,177 @@
+"""Copy the latest results to ``docs/results``, and update the page "How Kvorum is tested".
+
+Only the text between ``<!-- begin NAME -->`` and ``<!-- end NAME -->`` is generated.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import tomllib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+PAGE_PATH: Final = ROOT / "docs" / "how-kvorum-is-tested.md"
+PUBLISHED_DIR: Final = ROOT / "docs" / "results"
+EXPECTED_FAILURES_PATH: Final = ROOT / "tests" / "conformance" / "expected_failures.toml"
+
+SERVERS: Final = {"kvorum": "Kvorum", "etcd": "etcd"}
+COMPONENTS: Final = SERVERS | {"suites": "test suites", "kubernetes": "Kubernetes"}
+INJECTED_BUGS: Final = {
+    "conformance-stale-read": "A linearizable read returns stale data",
+    "conformance-dropped-event": "A watch event is dropped",
+    "conformance-unlogged-write": "An acknowledged write is not logged",
+    "kubernetes-dropped-event": "A watch event is dropped",
+}
+NOT_RUN: Final = "not run"
+MAX_PROBLEM_CHARS: Final = 200
+"""A problem can quote a whole response. The result file has the full text."""
+
+Result = dict[str, Any]
+Results = dict[str, Result]
+
+
+def copy_results(source: Path, target: Path) -> None:
+    """Copy the results of complete runs, and keep those of runs that were not repeated."""
+    for path in sorted(source.glob("*.json")):
+        if not path.stem.endswith("-partial"):
+            target.mkdir(exist_ok=True)
+            shutil.copy(path, target)
+
+
+def load_results(directory: Path) -> Results:
+    return {path.stem: json.loads(path.read_text()) for path in sorted(directory.glob("*.json"))}
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def format_problem(problem: str) -> str:
+    """Return inline code that cannot break a table."""
+    text = " ".join(problem.replace("`", "'").replace("|", " ").split())
+    return f"`{text[:MAX_PROBLEM_CHARS]}{'...' if len(text) > MAX_PROBLEM_CHARS else ''}`"
+
+
+def format_count(count: int | dict[str, int]) -> str:
+    """Format a number, or the outcomes of a suite."""
+    if isinstance(count, int):
+        return f"{count:,}"
+    outcomes = {"passed": 0, "failed": 0} | dict(sorted(count.items()))
+    text = ", ".join(f"{number:,} {outcome}" for outcome, number in outcomes.items())
+    return text.replace("expected failure", "failed as expected")
+
+
+def format_versions(result: Result, server: str) -> str:
+    """Omit the other server's version, because that server was not under test."""
+    versions = [
+        f"{COMPONENTS.get(name, name)} {version}"
+        for name, version in result["versions"].items()
+        if name == server or name not in SERVERS
+    ]
+    if server == "kvorum":
+        versions.append(f"Python {result['python']}")
+        if "compiled" in result:
+            versions.append("compiled" if result["compiled"] else "not compiled")
+    return ", ".join(versions)
+
+
+def build_column(results: Results, command: str, server: str) -> dict[str, str]:
+    """Return a server's cells by row label."""
+    name = f"{command}-{server}"
+    if (result := results.get(name)) is None:
+        return {"result": NOT_RUN}
+    return {
+        "result": f"[{'passed' if result['passed'] else '**failed**'}](results/{name}.json)",
+        **{label: format_count(count) for label, count in result["counts"].items()},
+        "date": result["date"],
+        "commit": f"`{result['commit']}`",
+        "versions": format_versions(result, server),
+        "seed": str(result.get("seed", "none")),
+        "machine": result["machine"],
+    }
+
+
+def render_failures(results: Results, command: str) -> Iterator[str]:
+    for server, title in SERVERS.items():
+        if problems := results.get(f"{command}-{server}", {}).get("problems"):
+            yield f"Unexpected results with {title}:"
+            yield "\n".join(f"- {format_problem(problem)}" for problem in problems)
+
+
+def render_comparison(results: Results, command: str) -> str:
+    columns = [build_column(results, command, server) for server in SERVERS]
+    labels = dict.fromkeys(label for column in columns for label in column)
+    rows = [[label, *(column.get(label, NOT_RUN) for column in columns)] for label in labels]
+    table = format_table(["", *SERVERS.values()], rows)
+    return "\n\n".join([table, *render_failures(results, command)])
+
+
+def format_tests(tests: list[str]) -> str:
+    """List top-level tests, and only count subtests, because their names are very long."""
+    parents = Counter("/".join(test.split("/")[:2]) for test in tests)
+    return "<br>".join(
+        f"`{name}`" if name in tests else f"`{name}` ({count} of its subtests)"
+        for name, count in parents.items()
+    )
+
+
+def render_expected_failures() -> str:
+    rows = [
+        [
+            format_tests(failure["tests"]),
+            " and ".join(SERVERS[server] for server in failure.get("servers", ["kvorum"])),
+            f"{' '.join(failure['reason'].split())} [Details]({failure['link']})",
+        ]
+        for failure in tomllib.loads(EXPECTED_FAILURES_PATH.read_text())["failure"]
+    ]
+    return format_table(["tests", "fail with", "reason"], rows)
+
+
+def build_bug_row(name: str, result: Result | None) -> list[str]:
+    command, _, bug = name.partition("-")
+    arguments = (result or {}).get("arguments", ["--bug", bug])
+    if result and "seed" in result:
+        arguments = [*arguments, "--seed", str(result["seed"])]
+    row = [INJECTED_BUGS[name], f'`make {command} ARGS="{" ".join(arguments)}"`']
+    if result is None:
+        return [*row, NOT_RUN, ""]
+    verdict = f"[{'**not detected**' if result['passed'] else 'detected'}](results/{name}.json)"
+    # A run can also fail for an unrelated reason, so show the reader what failed.
+    evidence = map(format_problem, result["problems"][:1])
+    return [*row, ": ".join([verdict, *evidence]), f"{result['date']}, `{result['commit']}`"]
+
+
+def render_injected_bugs(results: Results) -> str:
+    rows = [build_bug_row(name, results.get(name)) for name in INJECTED_BUGS]
+    return format_table(["bug", "command", "result", "date and commit"], rows)
+
+
+def replace_block(page: str, name: str, text: str) -> str:
+    before, begin, rest = page.partition(f"<!-- begin {name} -->")
+    _, end, after = rest.partition(f"<!-- end {name} -->")
+    if not end:
+        raise ValueError(f"{PAGE_PATH.name} lacks the markers of the block {name!r}")
+    return f"{before}{begin}\n\n{text}\n\n{end}{after}"
+
+
+def render_page(results: Results) -> str:
+    page = PAGE_PATH.read_text()
+    for command in ("conformance", "kubernetes"):
+        page = replace_block(page, command, render_comparison(results, command))
+    page = replace_block(page, "expected-failures", render_expected_failures())
+    return replace_block(page, "injected-bugs", render_injected_bugs(results))
+
+
+def main() -> None:
+    copy_results(ROOT / "build" / "results", PUBLISHED_DIR)
+    results = load_results(PUBLISHED_DIR)
+    PAGE_PATH.write_text(render_page(results))
+    print(f"Updated {PAGE_PATH.relative_to(ROOT)}. Results: {', '.join(results) or 'none'}")
+
+
+if __name__ == "__main__":
+    main()
