@@ -28,6 +28,8 @@ from kvorum.member.raft.core import Raft
 from kvorum.member.raft.entry_size import payload_size
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
+from kvorum.member.raft.progress import Progress, ProgressState
+from kvorum.member.raft.rawnode import PendingWrite, RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     NONE,
@@ -228,6 +230,20 @@ class RaftNode:
             stall_ticks = STALL_ELECTION_TIMEOUTS * self._node.raft.config.election_tick
             self.is_wal_stalled = self._wal_wait_ticks > stall_ticks
         self.advance_ticks(1)
+        if self.is_leader:
+            self._pause_silent_followers()
+
+    def _pause_silent_followers(self) -> None:
+        """Stop streaming entries to followers that have not responded for an election timeout.
+
+        The transport takes much longer to notice a connection that silently loses data. Until
+        then, appends would pile up in it. The follower's next response resumes replication.
+        """
+        raft = self._node.raft
+        for member, progress in raft.tracker.progress.items():
+            is_silent = self.inbox.ticks_since_contact(member) > raft.config.election_tick
+            if is_silent and member != self.id and progress.state is ProgressState.REPLICATE:
+                self.report_unreachable(member)
 
     @property
     def wal_wait_ticks(self) -> int:
