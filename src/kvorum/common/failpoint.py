@@ -48,6 +48,10 @@ NAMES: Final = frozenset(
         "raftBeforeAdvance",
         "raftBeforeWALSaveSnaphot",
         "raftDropHeartbeat",
+        # Not in etcd, where the corresponding failpoints are only for snapshots from the leader.
+        "localSnapshotBeforeSave",
+        "localSnapshotAfterSave",
+        "localSnapshotAfterWALRelease",
         "walBeforeSync",
         "walAfterSync",
         "beforeCommit",

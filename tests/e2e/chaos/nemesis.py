@@ -20,6 +20,8 @@ PANIC_FAILPOINTS: Final = (
     "raftBeforeLeaderSend",
     "raftBeforeFollowerSend",
     "raftBeforeAdvance",
+    "localSnapshotBeforeSave",
+    "localSnapshotAfterSave",
     "raftBeforeSaveSnap",
     "raftAfterSaveSnap",
     "raftBeforeApplySnap",

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kvorum.common import failpoint
 from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
@@ -145,6 +146,33 @@ def test_backend_commit_is_requested_when_snapshot_is_due(tmp_path: Path) -> Non
         harness.notify_committed(11)
         harness.manager.on_applied(batch)  # the snapshot file is still being written
         assert harness.commit_requests == 1
+
+    run_scenario(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("name", ["raftBeforeSaveSnap", "raftAfterSaveSnap", "raftAfterWALRelease"])
+def test_local_snapshot_skips_failpoints_for_received_snapshots(tmp_path: Path, name: str) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(11)
+        harness.notify_committed(11)
+        await harness.wait_until_idle()
+        assert harness.manager.last_snapshot_index == 11
+
+    failpoint.enable(name, "off")
+    try:
+        run_scenario(tmp_path, scenario)
+        assert failpoint.get_failpoint_status(name) == ("off", 0)
+    finally:
+        failpoint.disable(name)
+
+
+def test_every_snapshot_truncates_memory_log(tmp_path: Path) -> None:
+    async def scenario(harness: SnapshotManagerHarness) -> None:
+        harness.append_entries(30)
+        harness.notify_committed(10)  # truncates the log without a snapshot
+        harness.notify_committed(15)
+        await harness.wait_until_idle()
+        assert harness.storage.first_index() == 12
 
     run_scenario(tmp_path, scenario)
 

@@ -151,7 +151,7 @@ class RaftSnapshotManager:
         )
 
     def _save_local_snapshot(self, snapshot: Snapshot) -> None:
-        failpoint.hit("raftBeforeSaveSnap")
+        failpoint.hit("localSnapshotBeforeSave")
         self.save_snap_file(snapshot)
 
     def save_snap_file(self, snapshot: Snapshot) -> None:
@@ -178,7 +178,7 @@ class RaftSnapshotManager:
     def _write_wal_record(self, batch: WriteBatch) -> None:
         failpoint.hit("raftBeforeWALSaveSnaphot")
         self.wal.write(batch)
-        failpoint.hit("raftAfterSaveSnap")
+        failpoint.hit("localSnapshotAfterSave")
 
     def _on_wal_record_written(self, snapshot: Snapshot, result: object) -> None:
         if isinstance(result, BaseException):
@@ -193,7 +193,7 @@ class RaftSnapshotManager:
         self.disk.submit(lambda: self._release_dbs(meta.index), self._on_purge_done)
 
     def _release_dbs(self, index: Index) -> None:
-        failpoint.hit("raftAfterWALRelease")
+        failpoint.hit("localSnapshotAfterWALRelease")
         self.files.delete_dbs_before(index)
 
     def _compact_memory_log(self, index: Index, conf_state: ConfState) -> None:
@@ -206,7 +206,8 @@ class RaftSnapshotManager:
         if since > index:
             return
         size = entries_size(storage.entries(since, Index(index + 1), NO_LIMIT))
-        is_due = index - storage.snapshot().metadata.index >= self._memory_count
+        min_count = 1 if self._is_snapshot_due(index) else self._memory_count
+        is_due = index - storage.snapshot().metadata.index >= min_count
         if not is_due and size < MIN_RETAINED_BYTES // 4:
             return
         storage.create_snapshot(index, conf_state)
