@@ -31,8 +31,6 @@ def can_build_etcd37() -> bool:
 
 def is_etcd37_built() -> bool:
     """Return whether etcd 3.7 has already been built. Building it takes minutes."""
-    return bool(os.environ.get(PREBUILT_ENV_VAR)) or (_get_build_dir() / "etcd").exists()
-    """Return whether etcd 3.7 is available without a build, which takes minutes."""
     return (
         bool(os.environ.get(PREBUILT_ENV_VAR)) or (get_go_build_dir(SOURCE_DIR) / "etcd").exists()
     )

@@ -158,7 +158,6 @@ def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
 
 def test_failpoint_names_match_etcd() -> None:
     """Test harnesses use etcd's failpoint names, so they must match exactly, including typos."""
-    assert len(failpoint.NAMES) == 47
-    assert len(failpoint.NAMES) == 48
+    assert len(failpoint.NAMES) == 50
     assert json.loads(json.dumps(sorted(failpoint.NAMES))) == sorted(failpoint.NAMES)
     assert {"raftBeforeWALSaveSnaphot", "defragdbFail", "raftDropHeartbeat"} <= failpoint.NAMES

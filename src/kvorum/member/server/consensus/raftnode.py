@@ -26,10 +26,8 @@ from kvorum.member.backend import CorruptRecordError
 from kvorum.member.peer.transport_interface import Transport
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.entry_size import payload_size
-from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
 from kvorum.member.raft.progress import Progress, ProgressState
-from kvorum.member.raft.rawnode import PendingWrite, RawNode
+from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     NONE,
