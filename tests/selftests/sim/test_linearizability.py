@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.testing.history import (
-    Compare,
     Delete,
     DeleteResult,
     Event,
@@ -21,7 +20,6 @@ from kvorum.testing.history import (
     Operation,
     Put,
     PutResult,
-    Request,
     Result,
     Revoke,
     RevokeResult,
@@ -122,6 +120,7 @@ def _strip_revisions(result: Result) -> Result:
         return DeleteResult(0, result.deleted, tuple(map(strip_metadata, result.prev)))
     assert isinstance(result, TxnResult)
     return TxnResult(0, result.succeeded, tuple(map(_strip_revisions, result.results)))
+from tests.harness.history_generator import HistoryGenerator
 
 
 def is_linearizable_brute_force(history: list[Operation]) -> bool:
