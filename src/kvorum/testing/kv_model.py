@@ -122,6 +122,7 @@ class _ModelRequestExecutor:
 
     def __init__(self, state: KeyspaceState) -> None:
         self.pairs: dict[bytes, KeyValue] = state.pairs  # type: ignore[assignment] # until copied
+        self.base_pairs = state.pairs
         self.base_revision = state.revision
         self.changed: list[bytes] = []
 
@@ -151,7 +152,8 @@ class _ModelRequestExecutor:
         return _execute_get(self.pairs, self.revision, request)
 
     def _apply_txn(self, txn: Txn) -> TxnResult:
-        succeeded = all(_evaluate_compare(self.pairs, compare) for compare in txn.compares)
+        # etcd evaluates all conditions, including nested ones, before it runs any request.
+        succeeded = all(_evaluate_compare(self.base_pairs, compare) for compare in txn.compares)
         # A list instead of a generator, because each request sees the changes of those before it.
         results = tuple(
             [self.run(request) for request in (txn.success if succeeded else txn.failure)]

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.testing.history import (
+    Compare,
     Delete,
     DeleteResult,
     Event,
@@ -491,3 +492,9 @@ def test_checker_agrees_with_brute_force_on_small_histories(seed, mutate, revisi
         history = mutate(random.Random(seed), history) or history
     assert check(history).ok == is_linearizable_brute_force(history)
     assert is_linearizable_brute_force(history) or not check(history, applied=generator.applied).ok
+
+
+def test_nested_conditions_do_not_see_writes_of_their_transaction() -> None:
+    nested = Txn((Compare(b"a", "version", "=", 0),), (Put(b"b", b"2"),))
+    outcome = apply_request(KeyspaceState(), Txn((), (Put(b"a", b"1"), nested)))
+    assert outcome.changed == (b"a", b"b")
