@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from random import Random
@@ -29,6 +30,8 @@ from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 
 SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 DURATION_SECONDS = 12.0
+MAX_ROUND_SECONDS = 150.0
+"""Porcupine's memory grows with the square of a history's length."""
 MAX_RECOVERY_SECONDS = 3 * ELECTION_TIMEOUT_SECONDS
 """Recovery can take several election timeouts. If an etcd member receives delayed heartbeats from a
 leader that has since stepped down, it assumes that the leader is still active. It then rejects vote
@@ -117,7 +120,10 @@ def test_mixed_cluster_survives_faults(
 
     async def scenario(cluster: ChaosCluster, run: ChaosRunner) -> None:
         nemesis = Nemesis(cluster, Random(seed), faults, can_kill=_can_kill)
-        assert_no_violations(await run.run_round_with_faults(nemesis, seconds), *nemesis.event_log)
+        rounds = math.ceil(seconds / MAX_ROUND_SECONDS)
+        for _ in range(rounds):
+            report = await run.run_round_with_faults(nemesis, seconds / rounds)
+            assert_no_violations(report, *nemesis.event_log)
 
     binaries = {name: kvorum if n < kvorum_count else etcd for n, name in enumerate("abc")}
     scenario_runner(binaries, scenario)

@@ -18,6 +18,7 @@ from tests.e2e.chaos.nemesis import Nemesis
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher
 from tests.e2e.chaos.workload_clients import CompactionClient, OperationHistory, WorkloadClient
 from tests.harness.grpc_client import RANGE
+from tests.harness.porcupine import require_porcupine
 
 KEY_COUNT = 12
 COMPACTION_INTERVAL_SECONDS = 1.5
@@ -67,6 +68,7 @@ class ChaosRunner:
         max_recovery_seconds: float = MAX_LEADER_RECOVERY_SECONDS,
     ) -> None:
         """``max_recovery_seconds`` is how long a healed cluster may take to elect a leader."""
+        require_porcupine()  # now, because a skip after a round would hide its violations
         self.cluster = cluster
         self.rng = Random(seed)
         self._client_count = clients

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.testing.history import Event, is_key_in_range
 from kvorum.testing.kv_model import KeyspaceState
-from kvorum.testing.linearizability import SearchLimitExceededError, check
+from kvorum.testing.linearizability import SearchLimitExceededError
 from kvorum.testing.watch_guarantees import (
     PREV_KV_MISMATCH_TEXT,
     EventsByRevision,
@@ -22,6 +22,7 @@ from sim.workload import (
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher
 from tests.e2e.chaos.watch_attribution import remove_resent_events
 from tests.e2e.chaos.workload_clients import OperationHistory
+from tests.harness.porcupine import RecordedHistory, SecondOpinionError, check_with_both_checkers
 
 KEY_BOUNDS: Final = (b"k", b"k~")
 """All keys that clients write lie between these bounds."""
@@ -47,10 +48,13 @@ def find_history_violations(
     ]
     events = [event for watch in watches for event in watch.events()]
     applied = collect_complete_revisions(watches)
+    recorded = RecordedHistory(history.operations, initial, events, applied)
     try:
-        result = check(history.operations, initial=initial, events=events, applied=applied)
+        result = check_with_both_checkers(recorded)
     except SearchLimitExceededError as error:
         return [f"the history could not be checked: {error}"]
+    except SecondOpinionError as error:
+        return [str(error)]
     if not result.ok:
         return [result.explanation]
     violations = [

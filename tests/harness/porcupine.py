@@ -1,0 +1,163 @@
+"""Gets a second opinion on histories from Porcupine, with the model in ``tests/interop/porcupine``.
+
+``python -m tests.harness.porcupine`` builds the checker. Otherwise, its first use does.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Sequence
+from dataclasses import fields
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvorum.testing.history import (
+    Compare,
+    DeleteResult,
+    Event,
+    GetResult,
+    Operation,
+    PutResult,
+    Request,
+    Result,
+    TxnResult,
+)
+from kvorum.testing.kv_model import KeyspaceState
+from kvorum.testing.linearizability import LinearizabilityResult, check
+from kvorum.testing.watch_guarantees import EventsByRevision
+from tests.harness.go_build import build_go_binary
+from tests.harness.prerequisites import require_prerequisite
+
+MODULE_DIR: Final = Path(__file__).parents[1] / "interop" / "porcupine"
+TIMEOUT_SECONDS: Final = 120.0
+"""Ends a runaway search. A valid round of a chaos test takes about a second."""
+MAX_HEAP_BYTES: Final = 1 << 30
+"""Porcupine needs at least n * n bits for n operations, so this allows about 50,000."""
+
+
+class SecondOpinionError(AssertionError):
+    """Raised when Porcupine disagrees with our checker, or reaches no verdict."""
+
+
+class RecordedHistory(NamedTuple):
+    """The arguments of `kvorum.testing.linearizability.check`. All results need a revision."""
+
+    operations: Sequence[Operation]
+    initial: KeyspaceState = KeyspaceState()
+    events: Sequence[Event] = ()
+    applied: EventsByRevision | None = None
+
+
+def require_porcupine() -> None:
+    require_prerequisite(shutil.which("go") is not None, "Porcupine needs Go")
+
+
+def build_porcupine() -> Path:
+    return build_go_binary(MODULE_DIR, "porcupine")
+
+
+def check_with_both_checkers(history: RecordedHistory) -> LinearizabilityResult:
+    """Return our checker's result if Porcupine confirms it.
+
+    Finding out which unanswered writes took effect can take exponential time. So if our checker
+    accepts the history, Porcupine only tries the ones that it chose. This takes nothing on trust,
+    because no choice can make an invalid history pass. A rejection is confirmed without any help.
+
+    Raises SecondOpinionError, or SearchLimitExceededError if our checker gives up.
+    """
+    result = check(
+        history.operations, initial=history.initial, events=history.events, applied=history.applied
+    )
+    ours = "our checker " + ("accepts it" if result.ok else f"rejects it: {result.explanation}")
+    hint = [op for op in result.order if op.result is None] if result.ok else None
+    try:
+        accepted = run_porcupine(history, hint)
+    except SecondOpinionError as error:
+        raise SecondOpinionError(f"{error}; {ours}") from None
+    if accepted != result.ok:
+        verdict = "accepts" if accepted else "rejects"
+        raise SecondOpinionError(f"Porcupine {verdict} the history, but {ours}")
+    return result
+
+
+def run_porcupine(history: RecordedHistory, hint: Sequence[Operation] | None = None) -> bool:
+    """Return whether the history is linearizable. Raises SecondOpinionError without a verdict.
+
+    With a ``hint``, only these unanswered operations can take effect, and only in this order.
+    """
+    require_porcupine()
+    try:
+        process = subprocess.run(
+            [build_porcupine(), f"-max-heap-bytes={MAX_HEAP_BYTES}"],
+            input=json.dumps(_encode_history(history, hint), default=_encode_object),
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=True,
+        )
+    except subprocess.TimeoutExpired:
+        reason = f"timed out after {TIMEOUT_SECONDS:g} s"
+    except subprocess.CalledProcessError as error:
+        reason = error.stderr.strip() or str(error)
+    else:
+        return {"Ok": True, "Illegal": False}[process.stdout.strip()]
+    raise SecondOpinionError(f"Porcupine has no verdict on the history: {reason}")
+
+
+def _encode_history(history: RecordedHistory, hint: Sequence[Operation] | None) -> dict[str, Any]:
+    applied = history.applied or {}
+    written = {event.kv for event in chain(history.events, *applied.values())}
+    indexes = {id(op): index for index, op in enumerate(history.operations)}
+    return {
+        "revision": history.initial.revision,
+        "pairs": [kv._asdict() for kv in history.initial.pairs.values()],
+        "operations": _encode_operations(history.operations),
+        "events": [kv._asdict() for kv in written],
+        "changed": {
+            revision: sorted({event.kv.key for event in events})
+            for revision, events in applied.items()
+        },
+        "hint": None if hint is None else [indexes[id(op)] for op in hint],
+    }
+
+
+def _encode_operations(operations: Sequence[Operation]) -> list[dict[str, Any]]:
+    # Porcupine's times are integers. Unlike rounding, ranking preserves the exact order.
+    times = sorted({time for op in operations for time in (op.start, op.end)})
+    ranks = {time: rank for rank, time in enumerate(times, 1)}
+    return [
+        {"request": op.request, "result": op.result, "start": ranks[op.start], "end": ranks[op.end]}
+        for op in operations
+    ]
+
+
+def _encode_object(value: bytes | Compare | Request | Result) -> object:
+    if isinstance(value, bytes):
+        return value.decode("latin-1")  # preserves the order of keys
+    kind = type(value).__name__.removesuffix("Result")
+    if isinstance(value, Result):
+        return {"kind": kind, "revision": value.revision, **_encode_result_body(value)}
+    encoded = {field.name: getattr(value, field.name) for field in fields(value)}
+    if isinstance(value, Compare):
+        encoded["value" if value.target == "value" else "number"] = encoded.pop("operand")
+        return encoded
+    return {"kind": kind, **encoded}
+
+
+def _encode_result_body(result: Result) -> dict[str, Any]:
+    if isinstance(result, PutResult) and result.prev:
+        return {"pairs": [result.prev._asdict()]}
+    if isinstance(result, GetResult):
+        return {"pairs": [kv._asdict() for kv in result.kvs], "count": result.count}
+    if isinstance(result, DeleteResult):
+        return {"pairs": [kv._asdict() for kv in result.prev], "count": result.deleted}
+    if isinstance(result, TxnResult):
+        return {"succeeded": result.succeeded, "results": result.results}
+    return {}
+
+
+if __name__ == "__main__":
+    print(build_porcupine())
