@@ -109,13 +109,13 @@ def run_porcupine(history: RecordedHistory, hint: Sequence[Operation] | None = N
 
 def _encode_history(history: RecordedHistory, hint: Sequence[Operation] | None) -> dict[str, Any]:
     applied = history.applied or {}
-    written = {event.kv for event in chain(history.events, *applied.values())}
+    written = {(event.kind, event.kv) for event in chain(history.events, *applied.values())}
     indexes = {id(op): index for index, op in enumerate(history.operations)}
     return {
         "revision": history.initial.revision,
         "pairs": [kv._asdict() for kv in history.initial.pairs.values()],
         "operations": _encode_operations(history.operations),
-        "events": [kv._asdict() for kv in written],
+        "events": [{"kind": kind, **kv._asdict()} for kind, kv in written],
         "changed": {
             revision: sorted({event.kv.key for event in events})
             for revision, events in applied.items()

@@ -14,6 +14,7 @@ import pytest
 import uvloop
 
 from kvorum.testing.history import (
+    Delete,
     Event,
     Get,
     GetResult,
@@ -23,6 +24,7 @@ from kvorum.testing.history import (
     PutResult,
     Txn,
 )
+from kvorum.testing.kv_model import KeyspaceState
 from kvorum.testing.linearizability import LinearizabilityResult, check
 from sim import final_checks
 from sim.run import run_seed
@@ -158,6 +160,7 @@ STALE_READ = Operation(2, Get(b"a"), 4, 5, GetResult(1, (), 0))
         (Get(b"a", revision=1), 4, GetResult(2, (), 0), True),
         (Get(b"a", revision=1), 4, GetResult(1, (), 0), False),
         (Get(b"a", revision=1), 4, GetResult(2, (PAIR,), 1), False),
+        (Get(b"a", revision=2), 2, GetResult(1, (PAIR,), 1), False),
         (Get(b"a"), WRITE.end, GetResult(1, (), 0), True),
     ],
 )
@@ -172,6 +175,23 @@ def test_checkers_agree_on_reads_of_the_past(
 def test_checkers_reject_invented_event(kv: KeyValue) -> None:
     history = RecordedHistory([replace(WRITE, result=None)], events=[Event("put", kv)])
     assert not check_with_both_checkers(history).ok
+
+
+@pytest.mark.parametrize("event", [Event("delete", PAIR), Event("put", KeyValue(b"a", b"", mod=3))])
+def test_checkers_reject_event_of_wrong_kind(event: Event) -> None:
+    history = RecordedHistory([WRITE, Operation(1, Delete(b"a"), 4)], events=[event])
+    assert not check_with_both_checkers(history).ok
+
+
+@pytest.mark.parametrize("kv", [PAIR, PAIR._replace(value=b"2")])
+def test_checkers_compare_event_with_initial_state(kv: KeyValue) -> None:
+    history = RecordedHistory([], KeyspaceState(2, {b"a": PAIR}), [Event("put", kv)])
+    assert check_with_both_checkers(history).ok == (kv == PAIR)
+
+
+def test_porcupine_rejects_header_from_the_future() -> None:
+    read = Operation(2, Get(b"a", revision=1, serializable=True), 0, 1, GetResult(2, (), 0))
+    assert not run_porcupine(RecordedHistory([WRITE, read]))
 
 
 @pytest.mark.parametrize(("operations", "ok"), [([WRITE], False), ([WRITE, STALE_READ], True)])

@@ -95,6 +95,8 @@ class RevisionConstraints:
             # an old revision.
             self.all_results_have_revisions = False
         if isinstance(request, Get) and isinstance(result, GetResult):
+            if 0 < revision < request.revision:
+                self._record_conflict(f"a member read a revision it had not reached: {operation}")
             # Reads of an old revision, and serializable reads, show the state at another moment
             # than their own. The search compares all others at their position in the order.
             read_at = request.revision or (revision if request.serializable else 0)

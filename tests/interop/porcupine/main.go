@@ -20,9 +20,14 @@ type history struct {
 	Revision   int64 // of the initial state
 	Pairs      []pair
 	Operations []operation
-	Events     []pair             // seen by watches; a deletion has version 0
+	Events     []event            // seen by watches
 	Changed    map[int64][]string // all changed keys, sorted, for some revisions
 	Hint       []int              // unless nil, the only unanswered operations to try, in order
+}
+
+type event struct {
+	pair
+	Kind string // "put" or "delete"
 }
 
 type operation struct {

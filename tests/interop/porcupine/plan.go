@@ -37,8 +37,9 @@ type step struct {
 type plan struct {
 	history
 	ordered, unordered []*step
-	eventsByRevision   map[int64][]pair
+	eventsByRevision   map[int64][]event
 	lastRevision       int64
+	contradictory      bool // no order can explain the history
 }
 
 type state struct {
@@ -47,7 +48,7 @@ type state struct {
 }
 
 func newPlan(h history) *plan {
-	p := &plan{history: h, eventsByRevision: map[int64][]pair{}, lastRevision: h.Revision}
+	p := &plan{history: h, eventsByRevision: map[int64][]event{}, lastRevision: h.Revision}
 	for _, event := range h.Events {
 		p.eventsByRevision[event.Mod] = append(p.eventsByRevision[event.Mod], event)
 		p.lastRevision = max(p.lastRevision, event.Mod)
@@ -99,8 +100,13 @@ func (p *plan) addAnswered(op operation) {
 
 // addReadOfPast adds a read whose data can be from any time before its end.
 func (p *plan) addReadOfPast(op operation) {
+	if op.Request.Revision > op.Result.Revision {
+		p.contradictory = true // a member must refuse to read a revision that it has not reached
+	}
 	if !op.Request.Serializable {
 		p.addRevisionCheck(op.Result.Revision, op.Start, op.End) // the header must be current
+	} else if op.Request.Revision > 0 && op.Result.Revision >= p.Revision {
+		p.addRevisionCheck(op.Result.Revision, 0, op.End) // it may be stale, but must have existed
 	}
 	result := *op.Result
 	result.Revision = cmp.Or(op.Request.Revision, result.Revision)
@@ -132,9 +138,13 @@ func (p *plan) buildModel() porcupine.Model {
 	for _, kv := range p.Pairs {
 		initial.pairs[kv.Key] = kv
 	}
+	hopeless := p.contradictory || slices.ContainsFunc(p.eventsByRevision[p.Revision], initial.contradicts)
 	return porcupine.Model{
 		Init: func() any { return &state{store: initial} },
 		Step: func(current, input, _ any) (bool, any) {
+			if hopeless {
+				return false, nil
+			}
 			return p.tryStep(current.(*state), input.(*step))
 		},
 		Equal: func(a, b any) bool { return a.(*state).equals(b.(*state)) },
@@ -184,13 +194,20 @@ func (e *execution) explains(s *step) bool {
 	return result.equals(*s.Result)
 }
 
+func (s store) contradicts(e event) bool {
+	current, exists := s.pairs[e.Key]
+	if e.Kind == "delete" {
+		return exists
+	}
+	return current != e.pair
+}
+
 func (p *plan) matchesEvents(e *execution) bool {
 	if e.changed == nil {
 		return true
 	}
 	for _, event := range p.eventsByRevision[e.after.revision] {
-		deletion := pair{Key: event.Key, Mod: event.Mod}
-		if !e.changed[event.Key] || event != cmp.Or(e.after.pairs[event.Key], deletion) {
+		if !e.changed[event.Key] || e.after.contradicts(event) {
 			return false
 		}
 	}
