@@ -4,4 +4,7 @@
 writes to it, `file_corruption` corrupts the files of one member, and `case_runner` acts as the
 operator and checks the result. ``python -m tests.e2e.corruption.matrix`` runs all cases, and
 ``test_corruption_matrix.py`` runs a few.
+
+`history_recorder` checks that all responses from just before the corruption to the final reads are
+linearizable. If the operator has to give up data, the history ends at that moment.
 """

@@ -11,6 +11,7 @@ from multiprocessing import get_context
 from tests.e2e.corruption.matrix.case_runner import FAILED_OUTCOME, run_and_report_case
 from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase, select_pairwise_cases
 from tests.harness.etcd37_build import ensure_etcd37
+from tests.harness.porcupine import build_porcupine
 from tests.harness.random_seeds import get_session_seed
 
 
@@ -25,6 +26,7 @@ def main() -> int:
     etcd, reason = ensure_etcd37()
     if etcd is None:
         parser.error(reason)
+    build_porcupine()  # fail before the first case if Go is missing
     cases = [CorruptionCase(*text.split(",")) for text in options.runs] or select_pairwise_cases(
         options.seed
     )

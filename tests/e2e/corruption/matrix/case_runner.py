@@ -25,6 +25,7 @@ from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
 from tests.harness.grpc_client import MEMBER_LIST, MOVE_LEADER, RANGE, STATUS, RpcFailedError
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.polling import WaitTimeoutError, wait_for
+from tests.harness.porcupine import require_porcupine
 from tests.harness.wal_corruption import copy_sparse_directory
 
 RECOVERY_TIMEOUT_SECONDS = 150.0
@@ -56,6 +57,7 @@ def run_case(
 ) -> RecoveryOutcome:
     """Run a case in ``directory``, and leave the logs there. Raises AssertionError or
     `RpcFailedError`."""
+    require_porcupine()
     rng = random.Random(f"{seed} {case}")
     snapshots = case.target == "snap" or rng.random() < 0.5
     with closing(MatrixCluster(case, directory, etcd, snapshots=snapshots)) as cluster:
@@ -97,12 +99,14 @@ class _CaseRunner:
         if self.case.role == "single" and self.case.corruption == "older-directory":
             return self._roll_back_single_member()
         self._assign_role_and_write()
+        self.workload.start_history(self.cluster.get_running_voter())
         with self.workload.run_in_background(lambda: self.nodes, self.victim):
             self._corrupt_and_restart()
             self._interrupt_repair()
             self._supervise_until_recovered()
         assert self._get_learner_flags() == roles
         self._check_final_state()
+        self.workload.history.check_linearizability()
         if _REPAIR_MESSAGE.search(self.victim.read_server_log()):
             self.outcomes.add(RecoveryOutcome.REPAIRED)
         return max(self.outcomes, key=list(RecoveryOutcome).index)
@@ -270,6 +274,7 @@ class _CaseRunner:
         if RecoveryOutcome.FORCED in self.outcomes:
             return
         self.outcomes.add(RecoveryOutcome.FORCED)
+        self.workload.history.stop()
         self.workload.allow_loss_of_prefix(prefix=b"new-")
         self.cluster.force_new_cluster(survivor)
         # Forcing a new cluster also removed the healthy members. The advice in the error message
@@ -283,8 +288,10 @@ class _CaseRunner:
     def _prepare_lossy_recovery(self, command: str) -> str:
         if "salvage" in command:
             self.outcomes.add(RecoveryOutcome.SALVAGED)
+            self.workload.history.stop()
         elif "BACKUP" in command:
             self.outcomes.add(RecoveryOutcome.FROM_BACKUP)
+            self.workload.history.stop()
             self.workload.allow_loss_of_prefix(prefix=b"new-")
         else:
             self.outcomes.add(RecoveryOutcome.RESTORED)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from threading import Event, Thread
 from typing import Any
@@ -14,7 +15,9 @@ import pytest
 from kvorum.common.errors import CorruptRecord
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
+from kvorum.testing.history import Compare, Get, Put, Txn
 from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
+from tests.e2e.corruption.matrix.history_recorder import HistoryRecorder
 from tests.harness.grpc_client import (
     ALARM,
     AUTH_ENABLE,
@@ -26,7 +29,6 @@ from tests.harness.grpc_client import (
     LEASE_REVOKE,
     PUT,
     RANGE,
-    TXN,
     RpcFailedError,
     make_rpc_method,
 )
@@ -50,6 +52,7 @@ KEY_COUNT = 40
 LOW_SNAPSHOT_COUNT = 25
 """The value of ``--snapshot-count`` in the cases that take frequent snapshots."""
 LIVE_LEASE_ID, REVOKED_LEASE_ID = 1001, 1002
+BACKGROUND_TIMEOUT_SECONDS = 1.0
 
 
 class VerifyingWorkload:
@@ -61,6 +64,7 @@ class VerifyingWorkload:
     def __init__(self) -> None:
         self.expected: dict[bytes, set[bytes | None]] = {}
         self.stale_reads: list[str] = []
+        self.history = HistoryRecorder()
         self._numbers = count(1)
         self._lost_keys: set[bytes] = set()
         self._revisions: dict[bytes, int] = {}  # the last revision of each key
@@ -134,6 +138,9 @@ class VerifyingWorkload:
                 self.expected.pop(key, None)
                 self._lost_keys.add(key)
 
+    def start_history(self, node: AuthenticatedMember) -> None:
+        self.history.set_initial_state(node.call_with_retry(RANGE, key=b"\0", range_end=b"\0"))
+
     @contextmanager
     def run_in_background(
         self, get_nodes: Callable[[], list[AuthenticatedMember]], victim: AuthenticatedMember
@@ -161,14 +168,17 @@ class VerifyingWorkload:
             for thread in threads:
                 thread.join()
 
+    def _send_request(self, node: AuthenticatedMember, request: Get | Txn) -> Any:
+        call = partial(node.call, timeout=BACKGROUND_TIMEOUT_SECONDS)
+        return self.history.record_call(node.name, call, request)
+
     def _write_new_key(self, node: AuthenticatedMember) -> None:
         """Write a new key, in a transaction whose result depends on an old record."""
         number = next(self._numbers)
         key, old = b"new-%05d" % number, b"key-%02d" % (number * 2 % KEY_COUNT)
-        compare = pb.Compare(key=old, target="VALUE", result="GREATER", value=b"first")
-        put = pb.RequestOp(request_put=pb.PutRequest(key=key, value=key))
+        txn = Txn((Compare(old, "value", ">", b"first"),), (Put(key, key),))
         self.expected[key] = {key, None}
-        response = node.call(TXN, 1.0, compare=[compare], success=[put])
+        response = self._send_request(node, txn)
         if response.succeeded:
             self.expected[key], self._revisions[key] = {key}, response.header.revision
         elif old not in self._lost_keys:
@@ -176,7 +186,7 @@ class VerifyingWorkload:
 
     def _read_and_verify(self, node: AuthenticatedMember) -> None:
         expected = self.expected.copy()
-        actual = _get_values_by_key(node.call(RANGE, 1.0, key=b"k", range_end=b"o"))
+        actual = _get_values_by_key(self._send_request(node, Get(b"k", b"o")))
         if wrong_keys := _find_mismatched_keys(expected, actual):
             self.stale_reads.append(f"{node.name} returned wrong values for {wrong_keys}")
 
@@ -184,6 +194,7 @@ class VerifyingWorkload:
         """Rewrite corrupt records as doctor advises, and return whether there were any."""
         if node.call_with_retry(HASH_KV, CorruptRecord.message) is not True:
             return False
+        self.history.stop()
         for key in list(self.expected):
             if node.call_with_retry(RANGE, CorruptRecord.message, key=key) is True:
                 self._put(node, key, b"again")
@@ -192,7 +203,7 @@ class VerifyingWorkload:
 
     def check_member_data(self, node: AuthenticatedMember) -> object:
         """Check a member's data, and return a value that must be equal on all members."""
-        response = node.call_with_retry(RANGE, key=b"\0", range_end=b"\0")
+        response = self.history.record_call(node.name, node.call_with_retry, Get(b"\0", b"\0"))
         wrong_keys = _find_mismatched_keys(self.expected, _get_values_by_key(response))
         assert not wrong_keys, f"{node.name} has lost the writes of {wrong_keys}"
         self.check_non_key_tables(node)

@@ -1,0 +1,58 @@
+"""Records the requests and responses of the workload, and checks that they are linearizable."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from kvorum.testing.history import Get, Operation, Txn
+from kvorum.testing.kv_model import KeyspaceState
+from sim import history_codec
+from tests.harness.grpc_client import RANGE, TXN, RpcFailedError
+from tests.harness.porcupine import RecordedHistory, check_with_both_checkers
+
+
+class HistoryRecorder:
+    """A history that several threads can add to. It must see every write until it is stopped."""
+
+    def __init__(self) -> None:
+        self._initial = KeyspaceState()
+        self._operations: list[Operation] = []
+        self._stopped_at = math.inf
+
+    def set_initial_state(self, response: Any) -> None:
+        """Start from the response to a read of all keys."""
+        pairs = {kv.key: history_codec.convert_key_value(kv) for kv in response.kvs}
+        self._initial = KeyspaceState(response.header.revision, pairs)
+
+    def stop(self) -> None:
+        """End the history, because the operator is about to give up acknowledged writes."""
+        self._stopped_at = min(self._stopped_at, time.monotonic())
+
+    def record_call(self, name: str, call: Callable[..., Any], request: Get | Txn) -> Any:
+        """Send a request with a member's ``call``, which must not repeat writes."""
+        rpc = RANGE if isinstance(request, Get) else TXN
+        message = rpc.request.FromString(history_codec.encode_request(request)[1])
+        start = time.monotonic()
+        try:
+            response = call(rpc, **{field.name: value for field, value in message.ListFields()})
+        except RpcFailedError:
+            if isinstance(request, Txn):  # it may still take effect
+                self._operations.append(Operation(name, request, start))
+            raise
+        end = time.monotonic()
+        result = history_codec.decode_response(request, response.SerializeToString())
+        self._operations.append(Operation(name, request, start, end, result))
+        return response
+
+    def check_linearizability(self) -> None:
+        operations = [
+            op if op.end < self._stopped_at else replace(op, result=None)
+            for op in self._operations
+            if op.start < self._stopped_at
+        ]
+        result = check_with_both_checkers(RecordedHistory(operations, self._initial))
+        assert result.ok, result.explanation
