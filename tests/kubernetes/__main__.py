@@ -91,7 +91,7 @@ def run_scenario(
                 scenario.assert_convergence()
         except (AssertionError, ApiError, RpcFailedError) as error:
             errors.append(f"{type(error).__name__}: {error}")
-    return scenario, [*errors, *scenario.find_violations()]
+    return scenario, [*scenario.find_violations(), *errors]
 
 
 def save_failure(run_dir: Path, scenario: Scenario, problems: list[str]) -> None:

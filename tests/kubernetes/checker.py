@@ -41,16 +41,21 @@ def check_history(history: History) -> list[str]:
     return list(dict.fromkeys(problems))
 
 
-def check_coverage(history: History) -> Iterator[str]:
-    """Yield the reasons why a history without violations would prove too little."""
+def find_unused_operations(history: History) -> Iterator[str]:
     acknowledged = [write for write in history.writes if write.outcome == "acknowledged"]
     for change in sorted({"ADDED", "MODIFIED", "DELETED"} - {write.type for write in acknowledged}):
         yield f"no write of type {change} was acknowledged"
     if not any(listing.pages > 1 for listing in history.listings):
         yield "no list had more than one page"
+
+
+def check_coverage(history: History) -> Iterator[str]:
+    """Yield the reasons why a history without violations would prove too little."""
+    yield from find_unused_operations(history)
+    acknowledged = sum(write.outcome == "acknowledged" for write in history.writes)
     watched = count_watched_writes(history)
-    if watched < MIN_WATCHED_FRACTION * len(acknowledged):
-        yield f"watches covered only {watched} of {len(acknowledged)} acknowledged writes"
+    if watched < MIN_WATCHED_FRACTION * acknowledged:
+        yield f"watches covered only {watched} of {acknowledged} acknowledged writes"
 
 
 def count_watched_writes(history: History) -> int:

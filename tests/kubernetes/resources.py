@@ -44,7 +44,7 @@ class Resource(NamedTuple):
     """Whether the API server's watch cache serves lists and watches, instead of the store."""
     write_interval_seconds: float = 0.05
     max_objects: int = 40
-    page_size: int = 7
+    page_size: int = 5
     namespace: str = NAMESPACE
 
     @property
@@ -78,7 +78,7 @@ DEPLOYMENTS: Final = Resource(
     _make_deployment,
     cached=True,
     write_interval_seconds=0.5,  # each write causes about ten more by the controllers
-    max_objects=5,
+    max_objects=8,
     page_size=2,
 )
 RESOURCES: Final = (

@@ -12,7 +12,12 @@ from typing import Final
 
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import assert_same_state, wait_for_leader
-from tests.kubernetes.checker import check_coverage, check_history, count_watched_writes
+from tests.kubernetes.checker import (
+    check_coverage,
+    check_history,
+    count_watched_writes,
+    find_unused_operations,
+)
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.resources import DEPLOYMENTS, PODS_PATH, RESOURCES
 from tests.kubernetes.workload import Workload
@@ -43,7 +48,7 @@ class Scenario:
         self._pods = 0
 
     def run(self, seconds: float) -> None:
-        """Run for ``seconds``, or until there were enough kills and compactions."""
+        """Run for ``seconds``, or until there were enough kills, compactions and operations."""
         kills = max(MIN_LEADER_KILLS, int(seconds / KILL_INTERVAL_SECONDS) - 1)
         self._compact_revision = self._fetch_compact_revision()
         with ExitStack() as stack:
@@ -55,6 +60,7 @@ class Scenario:
                 self._kill_and_restart_leader()
             self._wait_for_progress(start + seconds)
             wait_for(self._has_enough_compactions, "compactions", interval=POLL_INTERVAL_SECONDS)
+            wait_for(self._has_used_all_operations, "every kind of write, and a paged list")
             for workload in self.workloads:
                 workload.finish()
 
@@ -131,6 +137,9 @@ class Scenario:
     def _has_enough_compactions(self) -> bool:
         self._poll_cluster()
         return self._compactions >= MIN_COMPACTIONS
+
+    def _has_used_all_operations(self) -> bool:
+        return not any(any(find_unused_operations(workload.history)) for workload in self.workloads)
 
     def _has_desired_pods(self) -> bool:
         deployments = self._plane.client.get(DEPLOYMENTS.path)["items"]

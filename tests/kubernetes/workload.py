@@ -84,7 +84,7 @@ class Workload:
         while not self._finishing.wait(self.resource.write_interval_seconds):
             if self._names and self._rng.random() < UPDATE_PROBABILITY:
                 self._record_write("MODIFIED", self._pop_random_name())
-            elif self._rng.uniform(0.5, 1) * self.resource.max_objects < len(self._names):
+            elif self._rng.randrange(self.resource.max_objects) < len(self._names):
                 self._record_write("DELETED", self._pop_random_name())
             else:
                 self._create_object()
