@@ -19,8 +19,8 @@ def get_server_requirement() -> str:
     """Return the requirement for the server that matches this client.
 
     In a git checkout, the requirement points to the server's directory, so that ``pip install
-    '.[server]'`` works. A release is built from an sdist instead, and requires the server version
-    that equals the client's.
+    '.[server]'`` works. In a release, which is built from an sdist, it pins the server to the same
+    version as the client.
     """
     if (SERVER_DIR / "pyproject.toml").exists() and "sdist" not in sys.argv:
         source = f" @ {SERVER_DIR.as_uri()}"

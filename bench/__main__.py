@@ -122,7 +122,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def list_workloads(options: argparse.Namespace) -> list[Workload]:
-    """Return all workloads of the benchmark mode that the options select."""
+    """Return all workloads for the benchmark mode selected on the command line."""
     if options.cluster:
         return list_cluster_workloads(options.megabytes, options.put_rate)
     if options.slow_disk:
@@ -162,7 +162,8 @@ def filter_workloads(
 
 
 def settings_from_options(options: argparse.Namespace) -> BenchmarkSettings:
-    """Derive the number and duration of rounds from the options. --quick lowers the defaults."""
+    """Return the number and duration of rounds specified by the options. With --quick, the default
+    is a single short round."""
     seconds = options.seconds or (0.5 if options.quick else 4.0 if options.neighbor else 2.0)
     single_round = options.quick or options.million or options.neighbor
     rounds = options.rounds or (1 if single_round else 2 if options.slow_disk else 3)
@@ -199,7 +200,8 @@ def find_server_programs(options: argparse.Namespace) -> list[ServerExecutable]:
 
 
 def find_kvorum_program(options: argparse.Namespace) -> ServerExecutable:
-    """Return the program from --kvorum, or else the one installed next to this interpreter."""
+    """Return the executable specified with --kvorum. The default is the one installed next to this
+    Python interpreter."""
     path = options.kvorum or str(Path(sys.executable).parent / "kvorum")
     return ServerExecutable("kvorum", (path,))
 

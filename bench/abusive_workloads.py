@@ -61,14 +61,14 @@ class NoisyNeighborDataset:
     keys: int
 
     def scale_count(self, full_count: int, step: int = PUTS_PER_TXN) -> int:
-        """Scale a count that was chosen for 200,000 keys to the size of this dataset. The result is
-        a multiple of ``step``."""
+        """Return ``full_count`` scaled in proportion to the size of this dataset, where 200,000
+        keys is full size. The result is a multiple of ``step``."""
         return max(step, self.keys * full_count // 200_000 // step * step)
 
     @property
     def sorted_key_count(self) -> int:
-        """The number of keys to sort. It is just below the largest number that Kvorum reads without
-        yielding to other requests."""
+        """The number of keys to sort. It is just below the threshold at which Kvorum starts
+        yielding to other requests during a read."""
         return min(9_900, self.keys)
 
     @property
@@ -203,7 +203,7 @@ def list_lease_keys(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
 
 
 def count_at_old_revision(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
-    """Count the keys at the revision in which the last key was written."""
+    """Count the keys as of the revision that wrote the last key."""
     last = pb.RangeRequest(key=MAIN_PREFIX + b"%012d" % (dataset.keys - 1))
     revision = client.call(api.RANGE, last, pb.RangeResponse).kvs[0].mod_revision
     count = pb.RangeRequest(
@@ -222,7 +222,7 @@ def delete_and_rewrite_keys(client: GrpcClient, dataset: NoisyNeighborDataset) -
 
 
 class WatchResponseCounter(BufferingResponseSink):
-    """Counts the created watches and the events on a watch stream."""
+    """Counts how many watches were created and how many events were received on a watch stream."""
 
     __slots__ = ("_buffer", "cancel_reason", "created", "events")
 
@@ -313,10 +313,10 @@ def stall_snapshot_streams(client: GrpcClient, dataset: NoisyNeighborDataset) ->
 
 
 class NoisyNeighbor:
-    """A client in a daemon process that repeats an attack until it is stopped.
+    """A client that runs in a daemon process and repeats an attack until it is stopped.
 
-    ``completed`` and ``rejected`` count its rounds as of the last `poll_finished_rounds`.
-    ``last_error`` is the reason for the latest rejection.
+    ``completed`` and ``rejected`` are the numbers of completed and rejected rounds. They are
+    updated by `poll_finished_rounds`. ``last_error`` is the reason for the most recent rejection.
     """
 
     def __init__(self, port: int, attack: Attack, dataset: NoisyNeighborDataset) -> None:
@@ -360,9 +360,9 @@ class NoisyNeighbor:
         return get_process_cpu_seconds(self._process.pid)
 
     def stop(self) -> None:
-        """Let the current round finish, up to a timeout, and then stop the process. Waiting is
-        necessary because etcd 3.5.1 panics if a client disconnects in the middle of a transaction.
-        """
+        """Wait with a timeout for the current round to finish, and then stop the process. Waiting
+        is necessary because etcd 3.5.1 panics if a client disconnects in the middle of a
+        transaction."""
         self._pipe.send(None)
         self._process.join(STOP_TIMEOUT_SECONDS)
 
@@ -375,8 +375,9 @@ class NoisyNeighbor:
 def _run_attack_loop(
     pipe: Connection, port: int, attack: Attack, dataset: NoisyNeighborDataset
 ) -> None:
-    """Report readiness, wait for the start signal, and repeat the attack until told to stop. After
-    each round, send the parent the error message, or an empty string on success."""
+    """Tell the parent process that this one is ready, wait for the start signal, and repeat the
+    attack until told to stop. After each round, send the result to the parent: an empty string on
+    success, or an error message on failure."""
     os.nice(NICENESS)
     try:
         client = GrpcClient(port)

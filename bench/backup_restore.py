@@ -1,7 +1,8 @@
 """Measure the cost of a full backup, and the time from starting a restore to the first read.
 
 ``python -m bench.backup_restore`` creates a 1 GB store, backs it up, restores it from the archive,
-and starts a member on the restored data. ``--archive`` replaces the default local directory.
+and starts a member on the restored data. By default, the archive is a local directory. Use
+``--archive`` to choose another location.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ VALUE_BYTES: Final = 1000
 """The size of each value. Values are random, so they cannot be compressed."""
 KEYS_PER_BATCH: Final = 1000
 POLL_INTERVAL_SECONDS: Final = 0.05
-"""The interval between memory samples."""
+"""How often to sample memory usage."""
 
 
 def write_test_database(path: Path, megabytes: int) -> int:
@@ -56,7 +57,8 @@ def write_test_database(path: Path, megabytes: int) -> int:
 
 
 class PeakMemoryMonitor:
-    """Tracks the peak anonymous memory of a process, both with and without its descendants."""
+    """Tracks the peak anonymous memory usage of a process, both with and without its
+    descendants."""
 
     def __init__(self, pid: int) -> None:
         self.process_mib = self.total_mib = 0.0
@@ -94,7 +96,8 @@ def _read_text_or_empty(path: Path) -> str:
 
 @contextmanager
 def report_time_and_memory(pid: int, label: str) -> Iterator[None]:
-    """Print the duration of the block and the peak memory of a process during that time."""
+    """Print how long the ``with`` block took, and the peak memory usage of process ``pid`` while it
+    ran."""
     monitor = PeakMemoryMonitor(pid)
     thread = threading.Thread(target=monitor.run)
     thread.start()

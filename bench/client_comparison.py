@@ -133,7 +133,7 @@ class ClientLibraryBenchmark:
         return self._run_driver([*command, operation, str(self._settings.seconds)])
 
     def _measure_live_watch(self, command: list[str], operation: str) -> RoundMetrics:
-        """Measure a watch on events that are written while the client is watching."""
+        """Measure how a client handles events that are written while it is watching."""
         prefix = self._new_prefix()
         watch_command = [
             *command,
@@ -150,7 +150,8 @@ class ClientLibraryBenchmark:
         )
 
     def _measure_history_watch(self, command: list[str], operation: str) -> RoundMetrics:
-        """Measure a watch on events that were written before the client started."""
+        """Measure how fast a client's watch replays events that were written before the client
+        started."""
         prefix, after = self._new_prefix(), self._get_revision()
         self._send_puts(prefix, self._compute_event_count(HISTORY_EVENTS_PER_SECOND))
         watch_command = [
@@ -190,7 +191,8 @@ class ClientLibraryBenchmark:
     def _run_driver(
         self, command: list[str], on_ready: Callable[[], None] = lambda: None
     ) -> RoundMetrics:
-        """Run a driver process and return its measurements. Call ``on_ready`` once it is up."""
+        """Run a driver process and return its measurements. ``on_ready`` is called when the driver
+        reports that it is ready."""
         started_at, before = time.perf_counter(), self._get_unrelated_cpu_seconds()
         with subprocess.Popen(
             command, cwd=REPO_ROOT, bufsize=0, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -211,7 +213,8 @@ class ClientLibraryBenchmark:
         return {**sample, "others_busy": max(0.0, used / (time.perf_counter() - started_at))}
 
     def _get_unrelated_cpu_seconds(self) -> float:
-        """Return the machine's CPU time, excluding the server, the clients and this process."""
+        """Return the CPU time used by everything on this machine except the server, the clients and
+        this process."""
         clients = resource.getrusage(resource.RUSAGE_CHILDREN)
         benchmark_cpu = self._member.cpu_seconds() + time.process_time()
         return get_machine_cpu_seconds() - benchmark_cpu - clients.ru_utime - clients.ru_stime

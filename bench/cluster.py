@@ -29,13 +29,13 @@ comparable."""
 MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 MEMBER_REMOVE: Final = "/etcdserverpb.Cluster/MemberRemove"
 RETRY_INTERVAL_SECONDS: Final = 0.05
-"""The interval between attempts at a membership change, which may be rejected temporarily."""
+"""How often to retry a membership change that the server has temporarily rejected."""
 
 ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Cluster:
-    """A three-member cluster. ``port`` is the leader's client port as of the last
+    """A three-member cluster. ``port`` is the leader's client port, and is updated by
     `wait_until_stable`."""
 
     def __init__(self, program: ServerExecutable, root: Path, flags: Sequence[str] = ()) -> None:
@@ -69,7 +69,7 @@ class Cluster:
         return [self.port, *(member.port for member in self.followers)]
 
     def start(self) -> float:
-        """Start all members. Return the number of seconds it took until every member had served a
+        """Start all members, and return how many seconds it took for all of them to serve a
         linearizable read."""
         started_at = time.perf_counter()
         for member in self.members:
@@ -113,7 +113,7 @@ class Cluster:
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def stop(self) -> float:
-        """Stop all members, and return the elapsed seconds."""
+        """Stop all members, and return the elapsed time in seconds."""
         started_at = time.perf_counter()
         for member in self.members:
             member.stop()
@@ -139,7 +139,8 @@ class Cluster:
         )
 
     def add_learner(self) -> tuple[int, MemberProcess]:
-        """Add a learner to the cluster without starting it. Return its ID and the member."""
+        """Add a learner to the cluster, but do not start its process. Return (member ID,
+        member)."""
         learner = self._create_member(f"learner{self._learner_count}")
         self._learner_count += 1
         learner.set_initial_cluster([*self.members, learner], "existing")

@@ -49,7 +49,8 @@ PUT_INTERVAL_SECONDS: Final = 0.01
 FAILOVER_TIMEOUT_SECONDS: Final = 60.0
 MISSED_PUTS: Final = 100_000
 DEFAULT_PUT_RATE: Final = 1_000
-"""Puts per second sent to the leader during a catch-up, well below either server's capacity."""
+"""The number of puts per second to send to the leader while a member catches up. This is well below
+either server's capacity."""
 
 BASELINE_SECONDS: Final = 5.0
 MIN_WINDOW_SECONDS: Final = 1.0
@@ -57,7 +58,7 @@ MIN_WINDOW_SECONDS: Final = 1.0
 
 CATCH_UP_TIMEOUT_SECONDS: Final = 600.0
 POLL_INTERVAL_SECONDS: Final = 0.05
-"""The polling interval for the lagging member's revision and the leader's memory."""
+"""How often to poll the lagging member's revision and the leader's memory usage."""
 
 BIG_VALUE_BYTES: Final = 5_000
 BIG_VALUES_PER_TXN: Final = 3
@@ -115,9 +116,8 @@ def _measure_failover(cluster: Cluster) -> float:
 
 
 def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
-    """Send a new put every few milliseconds until one succeeds, and return the time at which it
-    did. A single put would not be enough, because it is lost if it is forwarded to the dead leader.
-    """
+    """Send a new put every few milliseconds, and return the time of the first success. A single put
+    would not be enough, because it could be forwarded to the dead leader and lost."""
     by_channel = {client.channel: client for client in clients}
     calls: list[RpcCall] = []
     due = time.perf_counter()
@@ -141,8 +141,8 @@ def _put_until_success(loop: EpollLoop, clients: list[GrpcClient]) -> float:
 
 @dataclass(frozen=True, slots=True)
 class LaggingMember:
-    """A member that needs to catch up. ``start`` launches it, and ``clean_up`` removes it if it was
-    only added temporarily."""
+    """A member that needs to catch up. ``start`` launches the member. If the member was added just
+    for this measurement, ``clean_up`` removes it from the cluster."""
 
     member: MemberProcess
     start: Callable[[], object]
@@ -168,7 +168,8 @@ class MemberLagScenario(Protocol):
 
 
 class NewLearnerScenario:
-    """An empty learner joins a cluster that stores ``megabytes`` of values."""
+    """A scenario in which an empty learner joins a cluster. ``megabytes`` is the amount of data in
+    the cluster."""
 
     def __init__(self, megabytes: int) -> None:
         self._puts = megabytes * 10**6 // BIG_VALUE_BYTES
@@ -255,10 +256,11 @@ class CatchUpWorkload:
 
 
 class _CatchUpMonitor:
-    """Monitors the lagging member and the leader's memory under load.
+    """Monitors the lagging member's progress and the leader's memory usage while the cluster is
+    under load.
 
     Polling runs in a separate thread, because a member is slow to respond during startup, and
-    waiting for it would delay the load.
+    waiting for it would stall the load generator.
     """
 
     def __init__(self, leader: MemberProcess, lagging: MemberProcess) -> None:
@@ -308,7 +310,8 @@ class _CatchUpMonitor:
         return bool(self._ended_at)
 
     def _poll_members(self) -> None:
-        """Poll the leader's memory and the lagging member's revision until stopped."""
+        """Poll the leader's memory usage and the lagging member's revision until the monitor is
+        stopped."""
         try:
             while not self._stopped.wait(POLL_INTERVAL_SECONDS):
                 self._peak_anonymous = max(
@@ -326,7 +329,7 @@ class _CatchUpMonitor:
             self._error = error
 
     def compute_metrics(self, timings: RequestTimings) -> RoundMetrics:
-        """Compare the latencies and the leader's memory before and during the catch-up."""
+        """Compare the latencies and the leader's memory usage before and during the catch-up."""
         window_end = max(self._ended_at, self._started_at + MIN_WINDOW_SECONDS)
         rows = list(zip(timings.start_times, timings.latencies, strict=True))
         before = [

@@ -17,8 +17,8 @@ from bench.loadgen.request_templates import VALUE
 from bench.loadgen.socket_loop import READ_SIZE_BYTES, LoadError, ResponseWatchdog
 
 CONNECTION_COUNT: Final = 100
-"""Equivalent to ten clients with ten requests in flight each, because HTTP/1.1 clients open a
-separate connection for every concurrent request."""
+"""This is equivalent to ten clients that each have ten requests in flight, because an HTTP/1.1
+client opens a separate connection for every concurrent request."""
 
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 _OK_STATUS_LINE: Final = b"HTTP/1.1 200 "
@@ -27,7 +27,7 @@ _clock = time.perf_counter
 
 
 def encode_base64(data: bytes) -> str:
-    """Encode bytes for the gateway's JSON."""
+    """Encode bytes as base64, which is how the JSON gateway represents them."""
     return b64encode(data).decode()
 
 
@@ -101,7 +101,7 @@ class GatewayLoadGenerator:
         self._epoll.close()
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, and wait for the outstanding requests."""
+        """Run the warm-up and the measurement, and then wait for outstanding requests to finish."""
         with gc_disabled():
             for connection in self._connections.values():
                 connection.send(self._make_request())
@@ -148,7 +148,7 @@ class GatewayLoadGenerator:
 
 
 def make_put_factory(prefix: bytes) -> Callable[[], bytes]:
-    """Return a function that encodes a put of a new key on each call."""
+    """Return a function that builds put requests, using a new key each time."""
     numbers = count()
     value = encode_base64(VALUE)
     return lambda: encode_http_request(

@@ -1,8 +1,9 @@
 """Measure the cost of a unary call: ``python -m bench.grpc_microbench [calls per read]``.
 
-This feeds batches of encoded requests to a server connection without a socket, and prints the CPU
-time per call in microseconds. The handler only sends a fixed response. If ``h2load`` is installed,
-this also measures a real server's throughput and CPU time per request.
+The benchmark feeds batches of encoded requests directly to the server's connection object,
+bypassing the socket, and prints the CPU time per call in microseconds. The handler does nothing but
+send a fixed response. If ``h2load`` is installed, the benchmark also measures a real server's
+throughput and CPU time per request.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.server_context import SharedServerContext
 
 METHOD_PATH = "/etcdserverpb.KV/Put"
-REQUEST = b"k" * 290  # a put of a 256-byte value
+REQUEST = b"k" * 290  # about the size of a put request with a 256-byte value
 RESPONSE = b"r" * 30
 REQUEST_HEADERS = [
     (":method", "POST"),

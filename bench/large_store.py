@@ -37,7 +37,8 @@ from kvorum.pb import etcdserverpb as pb
 
 KEY_PREFIX: Final = b"million/"
 REQUEST_RATE: Final = 1_000
-"""Requests per second during a maintenance call, well below either server's capacity."""
+"""The number of requests per second to send during a maintenance call. This is well below either
+server's capacity."""
 
 BASELINE_SECONDS: Final = 2.0
 """How long the server is left idle before its memory usage is read. This is also how long the load
@@ -53,14 +54,15 @@ there are tens of millions of them."""
 FILL_CONNECTIONS: Final = 4
 FILL_DEPTH: Final = 4
 MAX_FILL_SECONDS: Final = 600.0
-"""Filling stops after this time, and the remaining steps use the keys written so far."""
+"""The time limit for filling the store. If it is reached, the remaining steps use the keys written
+so far."""
 MAX_KEYS_FOR_MAINTENANCE: Final = 2_000_000
 """If the store has more keys than this, the benchmark skips overwriting, compaction and
 defragmentation, because they would take hours."""
 PUTS_AFTER_FILL: Final = 20_000
 """The number of individual puts to send after the store has been filled. Both servers keep several
-thousand recent log entries in memory. These puts evict the entries of the bulk transactions, which
-are 50 times larger."""
+thousand recent log entries in memory, and a bulk transaction's entry is 50 times as large as a
+put's. These puts push the large entries out of memory."""
 QUOTA_BYTES_PER_KEY: Final = 1024
 """The backend quota to allow for each key."""
 
@@ -76,7 +78,7 @@ STEP_TITLES: Final = {
 
 
 class LargeStoreBenchmark:
-    """The benchmark steps for one member, which run in the order of `STEP_TITLES`."""
+    """Runs the benchmark steps against one member, in the order listed in `STEP_TITLES`."""
 
     def __init__(self, member: MemberProcess, keys: int, settings: BenchmarkSettings) -> None:
         self._member = member
@@ -119,7 +121,7 @@ class LargeStoreBenchmark:
         return {"rate": rate, "seconds": seconds, "keys": self._keys}
 
     def _bulk_put(self, keys: int) -> tuple[int, float]:
-        """Put the first ``keys`` keys. Return the number written and the elapsed seconds."""
+        """Write the first ``keys`` keys. Return (number of keys written, elapsed seconds)."""
         with open_load_session(
             self._member,
             request_templates.BulkPutSource(KEY_PREFIX, VALUE),
@@ -132,7 +134,7 @@ class LargeStoreBenchmark:
         return len(timings.latencies) * BULK_PUTS_PER_TXN, timings.seconds
 
     def _put_new_keys(self, prefix: bytes, puts: int) -> None:
-        """Put new keys, one per request."""
+        """Write new keys, using a separate put request for each."""
         with open_load_session(
             self._member, request_templates.make_put_source(KEY_PREFIX + prefix), 10, self._indexed
         ) as load:
@@ -176,7 +178,8 @@ class LargeStoreBenchmark:
         return {"stop_seconds": stop_seconds, **self._measure_startup()}
 
     def _measure_startup(self) -> RoundMetrics:
-        """Measure the time to the first get, and the memory usage before any keys are scanned."""
+        """Start the member. Measure how long it takes to serve the first get, and how much memory
+        it uses before any keys are scanned."""
         seconds, memory = self._member.start(), self._member.read_memory_usage()
         return {
             "start_seconds": seconds,
@@ -185,7 +188,8 @@ class LargeStoreBenchmark:
         }
 
     def measure_cold_restart(self) -> RoundMetrics:
-        """Restart with the data files evicted from the page cache, as after a reboot."""
+        """Evict the data files from the page cache to simulate a reboot, and measure the
+        restart."""
         self._member.stop()
         os.sync()
         drop_page_cache(self._member.data_dir)
@@ -308,7 +312,7 @@ def compute_p99_ms(values: Sequence[float]) -> float:
 def open_load_session(
     member: MemberProcess, source: RequestSource, connections: int, indexed: bool
 ) -> Iterator[LoadConnectionGroup]:
-    """Yield a load session with its own loop, and close the loop afterward."""
+    """Yield a group of connections that has its own epoll loop, and close the loop afterward."""
     loop = EpollLoop()
     try:
         yield LoadConnectionGroup(loop, [member.port], connections, source, indexed)

@@ -48,7 +48,8 @@ IDLE_TIMEOUT_SECONDS: Final = 20.0
 
 P99_LIMIT_MS: Final = 50.0
 MAX_LATENCY_MS: Final = 250.0
-"""Kvorum's latency limits for well-behaved clients, under any attack."""
+"""Kvorum must keep the latency of well-behaved clients within these limits, regardless of the
+attack."""
 
 _clock = time.perf_counter
 
@@ -143,7 +144,7 @@ class WellBehavedClients:
         puts, gets = (_get_call_latencies(calls) for calls in (self.puts, self.gets))
         return {
             **compute_latency_percentiles(puts),
-            "max_ms": max(*puts, *gets) * 1e3,  # a single stall may hit only gets
+            "max_ms": max(*puts, *gets) * 1e3,  # a stall might affect only the gets
             **compute_latency_percentiles(gets, "read_"),
             "failed": float(len(self.list_failures())),
         }
@@ -241,7 +242,8 @@ def _wait_until_idle(member: ServerUnderTest) -> None:
 
 
 def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:
-    """Return the workloads for ``--neighbor``, starting with the baseline without an attack."""
+    """Return the workloads for ``--neighbor``. The first one has no attack and serves as the
+    baseline."""
     dataset = NoisyNeighborDataset(max(PUTS_PER_TXN, keys // PUTS_PER_TXN * PUTS_PER_TXN))
     ranges = (
         f"{abusive_workloads.CONCURRENT_RANGES} ranges at once,"
@@ -328,7 +330,8 @@ def reusable_member_factory() -> Iterator[ServerFactory]:
 
 
 def format_latency_table(results: Sequence[WorkloadResult], labels: Sequence[str]) -> str:
-    """Format the latencies under each attack, and whether the second server met its limits."""
+    """Format a table that shows the latencies under each attack and whether the second server
+    (normally Kvorum) stayed within the limits."""
     width = max(len(result.title) for result in results)
     lines = [
         f"ms: p50 and p99 of puts, overall max; {labels[1]} targets a p99 of {P99_LIMIT_MS:.0f} "
@@ -352,8 +355,8 @@ def _format_latency_cells(result: WorkloadResult, label: str) -> str:
 
 
 def check_latency_limits(result: WorkloadResult, label: str) -> str:
-    """Check two values against their limits: the median of the per-round p99 latencies, and the
-    highest latency in any round."""
+    """Check the p99 latency and the maximum latency against their limits. The p99 value is the
+    median across rounds, and the maximum is the highest latency in any round."""
     summary = result.summarize_metrics(label)
     if not summary or label in result.errors:
         return "FAILED"

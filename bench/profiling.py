@@ -18,7 +18,8 @@ from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, Workload
 WRAPPER_SCRIPT: Final = Path(__file__).with_name("cprofile_wrapper.py")
 REPORT_LINES: Final = 40
 PROFILED_RATE: Final = 2_000
-"""Puts per second sent to a profiled member, which runs several times slower than usual."""
+"""The number of puts per second to send while profiling. The profiler makes the member several
+times slower than usual."""
 
 
 def profile_workload(

@@ -46,14 +46,16 @@ def _format_summary_cell(summary: MetricSummary | None, metric: MetricSpec) -> s
 
 
 def _classify_ratio(value: float, metric: MetricSpec) -> str:
-    """Return "better" or "worse" for the second server. Differences within 5% count as noise."""
+    """Return "better" or "worse", depending on how the second server compares with the first. A
+    difference of 5% or less is treated as noise, and yields an empty string."""
     if not metric.better or math.isnan(value) or 0.95 <= value <= 1.05:
         return ""
     return "better" if (value > 1) == (metric.better == "higher") else "worse"
 
 
 def build_metric_rows(result: WorkloadResult, labels: Sequence[str]) -> list[list[str]]:
-    """Return one row per metric: its title, each server's value, the ratio and its rating."""
+    """Return one row per metric. The columns are the title, each server's value, the ratio, and a
+    "better" or "worse" label."""
     summaries = [result.summarize_metrics(label) for label in labels]
     ratios = result.compute_ratios(labels)
     table = []

@@ -14,12 +14,13 @@ from bench.server_process import ServerUnderTest, get_machine_cpu_seconds
 from bench.stats import percentile
 
 RoundMetrics = dict[str, float]
-"""One round's metrics by name. `METRICS` describes them."""
+"""The results of one round, keyed by metric name. The metrics are defined in `METRICS`."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricSpec:
-    """A metric's title and precision. ``better`` is 'higher', 'lower' or empty."""
+    """Describes how to display a metric. ``better`` says which direction is an improvement:
+    'higher', 'lower', or an empty string if neither is."""
 
     title: str
     digits: int

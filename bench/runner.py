@@ -22,7 +22,8 @@ ProgressLogger = Callable[[str], None]
 EXPECTED_ERRORS: Final = (LoadError, RpcError, OSError, ValueError)
 """Errors caused by a misbehaving or missing server. Any other error is a bug in the benchmark."""
 MIN_PROBE_SECONDS: Final = 1.0
-"""The minimum time for measuring the baseline rate. One slow sync could dominate a shorter run."""
+"""The baseline rate is measured for at least this long. In a shorter run, a single slow fsync could
+skew the result."""
 
 
 @dataclass(slots=True)
@@ -44,8 +45,8 @@ class WorkloadResult:
         }
 
     def compute_ratios(self, labels: Sequence[str]) -> dict[str, float]:
-        """For each metric, divide the median for the last entry in ``labels`` by the best median
-        among the other entries. Return the ratios by metric name."""
+        """Return a ratio for each metric, keyed by metric name. The ratio is the last label's
+        median divided by the best median among the other labels."""
         *others, last = (self.summarize_metrics(label) for label in labels)
         ratios = {}
         for name in last:
@@ -67,7 +68,8 @@ ServerFactory = Callable[[ServerExecutable, Path, Workload], ServerUnderTest]
 def create_single_member(
     program: ServerExecutable, root: Path, workload: Workload
 ) -> MemberProcess:
-    """Create a single member, with TLS or auth if the workload's name ends in -tls or -token."""
+    """Create a single member. Enable TLS if the workload's name ends in "-tls", or authentication
+    if it ends in "-token"."""
     classes = {"tls": TlsMember, "token": AuthEnabledMember}
     return classes.get(workload.name.rpartition("-")[2], MemberProcess)(program, root)
 

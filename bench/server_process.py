@@ -26,7 +26,8 @@ STOP_TIMEOUT_SECONDS: Final = 60.0
 POLL_INTERVAL_SECONDS: Final = 0.002
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 CPU_CLOCK: Final = 2
-"""The clock type that clock_getcpuclockid(3) combines with a PID. It covers all threads."""
+"""The clock type for the CPU time of all threads in a process. It is combined with a PID to form a
+clock ID, as in clock_getcpuclockid(3)."""
 
 COMMON_FLAGS: Final = (
     "--snapshot-count=10000",
@@ -38,7 +39,8 @@ COMMON_FLAGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ServerExecutable:
-    """A server to benchmark: its label in the report, and its command without flags."""
+    """A server to benchmark. ``label`` is its name in the report, and ``command`` is its command
+    line, excluding flags."""
 
     label: str
     command: tuple[str, ...]
@@ -145,7 +147,8 @@ class MemberProcess:
         """Do nothing, because a single member has no peers to wait for."""
 
     def set_initial_cluster(self, members: Iterable[MemberProcess], state: str) -> None:
-        """Set the cluster's members. ``state`` is "new", or "existing" when joining later."""
+        """Set the initial cluster membership. ``state`` is "new" to bootstrap a cluster, or
+        "existing" to join one."""
         self._initial_cluster = ",".join(f"{member.name}={member.peer_url}" for member in members)
         self._cluster_state = state
 
@@ -168,8 +171,7 @@ class MemberProcess:
         ]
 
     def start(self, probe: ReadinessProbe = probe_with_get) -> float:
-        """Start the process, and return the number of seconds it took to send its first
-        response."""
+        """Start the server, and return how many seconds it took to answer its first request."""
         started_at = time.perf_counter()
         self.spawn()
         self.wait_until_ready(probe)
@@ -226,7 +228,8 @@ class MemberProcess:
         return self._process is not None and self._process.poll() is None
 
     def stop(self) -> float:
-        """Send SIGTERM, followed by SIGKILL after a timeout. Return the elapsed seconds."""
+        """Send SIGTERM, and then SIGKILL if the process does not exit in time. Return the elapsed
+        time in seconds."""
         return self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> None:

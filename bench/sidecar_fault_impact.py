@@ -1,8 +1,8 @@
 """``python -m bench.sidecar_fault_impact``: measure how a faulty sidecar affects clients.
 
-A few clients put keys at a steady rate, with and without noisy neighbors, while the sidecar is in
-one of the `SIDECAR_STATES`. The states alternate, and each measurement restarts the member on the
-same data.
+A few clients write keys at a steady rate, with and without noisy neighbors. The benchmark cycles
+the sidecar through `SIDECAR_STATES`. Before each measurement, it restarts the member with the same
+data directory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Benchmark a three-member cluster whose disk syncs are delayed or stalled.
 
-A custom FUSE file system (``slowfs.c``) adds the delay. This works both for etcd, which bypasses
-libc, and for syncs that Kvorum delegates to the kernel. The files are stored in memory, so only the
-configured delay affects the results.
+A custom FUSE file system (``slowfs.c``) adds the delay. Intercepting libc calls would not work,
+because etcd bypasses libc and Kvorum can have the kernel run its syncs asynchronously. The files
+are stored in memory, so the speed of the real disk does not affect the results.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class SlowDisk:
         subprocess.run([build_slowfs(), files, self._delay_file, path], check=True)
 
     def set_sync_delay(self, sync_ms: int, stall_interval_ms: int = 0) -> None:
-        """Delay each sync by ``sync_ms``, and stall every ``stall_interval_ms`` (0 for never)."""
+        """Delay each sync by ``sync_ms``, and stall the disk once every ``stall_interval_ms``. An
+        interval of 0 disables stalls."""
         self._delay_file.write_text(f"{sync_ms:6} {stall_interval_ms:6}")
 
     def clear_sync_delay(self) -> None:

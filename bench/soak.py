@@ -53,8 +53,8 @@ SERVER_FLAGS: Final = (
 """Short retention settings, so that disk and memory usage level off within minutes."""
 
 LONG_RUN_SECONDS: Final = 300.0
-"""Runs of at least this length must include all kinds of maintenance and show stable resource
-usage."""
+"""If a run lasts at least this long, the test also checks that every kind of maintenance took place
+and that resource usage was stable."""
 
 LEASE_SECONDS: Final = (2, 3, 4)
 LEASE_RENEWALS: Final = 4
@@ -65,7 +65,7 @@ _clock = time.perf_counter
 
 
 class SoakTest:
-    """One soak test run against a running member."""
+    """Runs the soak test against a member that has already been started."""
 
     def __init__(
         self,
@@ -312,7 +312,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 async def run_soak_test(
     member: MemberProcess, limits: SoakPassThresholds, options: argparse.Namespace
 ) -> tuple[list[SoakCheckResult], list[str]]:
-    """Start the member and run the test. Return the check results and example violations."""
+    """Start the member and run the test. Return the results of the checks, and descriptions of the
+    first few violations."""
     seconds = options.minutes * 60
     await asyncio.to_thread(member.start)
     print_progress(

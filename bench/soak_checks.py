@@ -1,4 +1,5 @@
-"""The statistics of a soak test and their pass/fail checks. This module does no I/O."""
+"""The statistics collected during a soak test, and the checks that decide whether the test passed.
+This module does no I/O."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ MIB: Final = 2**20
 @dataclass(frozen=True, slots=True)
 class SoakPassThresholds:
     """The thresholds that a soak test must meet to pass. Times are in seconds, sizes are in MiB,
-    and proportions are fractions of 1."""
+    and proportions range from 0 to 1."""
 
     latency_p99: float = 0.1
     latency_worst: float = 3.0
@@ -72,7 +73,7 @@ class SoakStats:
     examples: list[str] = field(default_factory=list)
 
     def record_violation(self, kind: str, example: str) -> None:
-        """Count a violation, and keep the descriptions of the first few."""
+        """Count a violation. Descriptions are kept only for the first few violations."""
         self.violations[kind] = self.violations.get(kind, 0) + 1
         if len(self.examples) < MAX_VIOLATION_EXAMPLES:
             self.examples.append(f"{kind}: {example}")
@@ -103,7 +104,7 @@ VIOLATION_KINDS: Final = (
 def run_soak_checks(
     stats: SoakStats, limits: SoakPassThresholds, *, long_run: bool
 ) -> list[SoakCheckResult]:
-    """Run all checks. Maintenance and resource growth are only checked for a ``long_run``."""
+    """Run all checks. Maintenance and resource growth are checked only if ``long_run`` is set."""
     checks = [_check_zero(kind, stats.violations.get(kind, 0)) for kind in VIOLATION_KINDS]
     checks += [
         _check_zero(kind, count)
@@ -165,7 +166,7 @@ def _check_maintenance_ran(stats: SoakStats) -> list[SoakCheckResult]:
 def check_resource_growth(
     samples: Sequence[ResourceSample], limits: SoakPassThresholds
 ) -> list[SoakCheckResult]:
-    """Check that memory, files and handles do not grow during the second half of the run."""
+    """Check that the server's resource usage does not grow during the second half of the run."""
     second_half = samples[len(samples) // 2 :]
     if len(second_half) < 3:
         return [SoakCheckResult("samples", str(len(samples)), ">= 5", False)]
@@ -191,7 +192,8 @@ def check_resource_growth(
 def estimate_growth(
     samples: Sequence[ResourceSample], get_value: Callable[[ResourceSample], float]
 ) -> float:
-    """Estimate a value's growth as its slope multiplied by the time span of the samples."""
+    """Estimate how much a value grew, by multiplying the slope of its trend line by the time span
+    of the samples."""
     trend = theil_sen_slope([(sample.at, get_value(sample)) for sample in samples])
     return trend * (samples[-1].at - samples[0].at)
 

@@ -20,12 +20,12 @@ from kvorum.pb import mvccpb
 KEY_GROUPS: Final = 16
 VALUE_BYTES: Final = 512
 TIMESTAMP_BYTES: Final = 20
-"""The length of the send timestamp at the start of each value."""
+"""Each value starts with the time at which it was sent. This is the length of that timestamp."""
 
 MAX_IN_FLIGHT: Final = 5_000
 TICK_SECONDS: Final = 0.005
 EVENT_TIMEOUT_SECONDS: Final = 10.0
-"""An event is considered lost if it has not arrived after this time."""
+"""An event is considered lost if it does not arrive within this time."""
 
 DRAIN_TIMEOUT_SECONDS: Final = 60.0
 """How long to wait for the final responses."""
@@ -272,7 +272,8 @@ class PrefixWatcher:
 
 
 async def wait_for_all_events(events: Iterable[asyncio.Event], limit_seconds: float = 30.0) -> None:
-    """Wait until all events are set. Raises TimeoutError after ``limit_seconds``."""
+    """Wait until all events are set. Raises TimeoutError if this takes more than
+    ``limit_seconds``."""
     async with asyncio.timeout(limit_seconds):
         for event in events:
             await event.wait()
@@ -433,7 +434,7 @@ class MaintenanceRunner:
         return compacted
 
     async def compact(self) -> None:
-        """Compact only a tenth of the history, to leave some work for auto-compaction."""
+        """Compact the oldest tenth of the history, and leave the rest for auto-compaction."""
         compacted = await self.poll_compact_revision()
         status = await self._client.call(api.STATUS, pb.StatusRequest(), pb.StatusResponse)
         target = compacted + (status.header.revision - compacted) // 10
@@ -444,7 +445,7 @@ class MaintenanceRunner:
         try:
             await self._client.call(api.COMPACT, request, pb.CompactionResponse)
         except RpcError as error:
-            # Auto-compaction may have passed the target in the meantime.
+            # Auto-compaction may already have compacted past the target revision.
             if "compacted" not in error.message:
                 raise
             return

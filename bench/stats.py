@@ -39,9 +39,11 @@ def ratio(value: float, base: float) -> float:
 
 
 def theil_sen_slope(points: Sequence[tuple[float, float]]) -> float:
-    """Return the median slope between all pairs of (x, y) points, or 0 if there is no pair.
+    """Compute the slope between every pair of (x, y) points, and return the median. Return 0 if no
+    slope can be computed.
 
-    Unlike least squares, this is robust against outliers such as a single garbage collection.
+    Unlike a least-squares fit, this method is robust to outliers, such as one caused by a garbage
+    collection.
     """
     slopes = [
         (later[1] - earlier[1]) / (later[0] - earlier[0])
@@ -72,7 +74,8 @@ class Histogram:
         self.largest = max(self.largest, value)
 
     def percentile(self, percent: float) -> float:
-        """Return a percentile, overestimated by at most 2%, or zero if there are no values."""
+        """Return a percentile, or zero if the histogram is empty. The result can be up to 2% too
+        high."""
         remaining = max(1, math.ceil(self.count * percent / 100))
         for bucket in sorted(self._buckets):
             remaining -= self._buckets[bucket]

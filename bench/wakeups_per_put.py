@@ -1,8 +1,8 @@
 """Measure the wake-ups, CPU time and system calls per put in a three-member cluster.
 
-``python -m bench.wakeups_per_put`` uses one client that waits for each response. Unlike throughput,
-these numbers barely depend on other load, so they can be used to evaluate a change on a busy
-machine.
+``python -m bench.wakeups_per_put`` sends one request at a time from a single client. Unlike
+throughput, these numbers are barely affected by other processes, so they can be used to evaluate a
+change on a busy machine.
 """
 
 from __future__ import annotations
@@ -30,14 +30,15 @@ _SYSCALL_PATTERN: Final = re.compile(r"^(?:\[?(?:pid +)?\d+\]? +)?(\w+)\(", re.M
 
 
 class ProcessUsage(NamedTuple):
-    """A process's usage so far. Wake-ups are counted as voluntary context switches."""
+    """The cumulative resource usage of a process. ``wakeups`` is the number of voluntary context
+    switches."""
 
     wakeups: int
     cpu_seconds: float
 
 
 def read_process_usage(member: MemberProcess) -> ProcessUsage:
-    """Return the combined usage of all of a member's threads."""
+    """Return a member's resource usage, summed over all of its threads."""
     statuses = [path.read_text() for path in Path(f"/proc/{member.pid}/task").glob("*/status")]
     matches = [
         re.search(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE) for status in statuses

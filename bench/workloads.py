@@ -1,4 +1,5 @@
-"""The standard workloads. Each prepares a fresh member once, and then measures several rounds."""
+"""The standard workloads. Each workload sets up a fresh member, and then runs several rounds of
+measurements against it."""
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ MIXED_KEYS: Final = 10_000
 RANGE_KEYS: Final = 1_000
 READS_PER_WRITE: Final = 4
 STARTS_PER_ROUND: Final = 3
-"""The number of server starts per round. The round reports their median."""
+"""How many times to start the server in each round. The round reports the median startup time."""
 
 CONCURRENT_LOGINS: Final = 10
 BACKGROUND_PUT_RATE: Final = 500
@@ -84,11 +85,11 @@ class Workload(Protocol):
 
 
 def skip_fill(client: GrpcClient) -> None:
-    """Do nothing, for workloads that start with an empty store."""
+    """Do nothing. This is used by workloads that start with an empty store."""
 
 
 def skip_verification(client: GrpcClient, prefix: bytes, changes: int) -> None:
-    """Do nothing, for read-only workloads, which leave no data to verify."""
+    """Do nothing. This is used by read-only workloads, which have no writes to verify."""
 
 
 def verify_puts(client: GrpcClient, prefix: bytes, ok_count: int) -> None:
@@ -108,7 +109,8 @@ def verify_swaps(client: GrpcClient, prefix: bytes, ok_count: int) -> None:
 
 
 PortSelector = Callable[[ServerUnderTest], Sequence[int]]
-"""Selects the client ports that connections are distributed across."""
+"""A function that returns the client ports to connect to. Connections are spread across these
+ports."""
 
 
 def select_leader_port(server: ServerUnderTest) -> Sequence[int]:
@@ -244,7 +246,8 @@ class FixedRatePutWorkload:
 
 @dataclass(frozen=True, slots=True)
 class WatchWorkload:
-    """Measures event delivery for ``keys`` keys with ``watchers`` watchers each."""
+    """Measures watch event delivery. ``keys`` is the number of keys, and ``watchers`` is the number
+    of watchers per key."""
 
     name: str
     title: str
@@ -276,7 +279,8 @@ class WatchWorkload:
 
 @dataclass(frozen=True, slots=True)
 class KeepAliveWorkload:
-    """Measures lease renewals on ``streams`` streams with ``depth`` leases each."""
+    """Measures lease renewals. ``streams`` is the number of keepalive streams, and ``depth`` is the
+    number of leases per stream."""
 
     name: str
     title: str
@@ -309,8 +313,8 @@ class KeepAliveWorkload:
 
 @dataclass(frozen=True, slots=True)
 class GatewayWorkload:
-    """Sends JSON requests over HTTP/1.1. ``make_factory`` takes a round's key prefix and returns
-    its request factory. ``check`` validates a sample of the responses."""
+    """Sends JSON requests over HTTP/1.1. ``make_factory`` takes the key prefix for a round and
+    returns a function that builds the requests. ``check`` validates a sample of the responses."""
 
     name: str
     title: str
@@ -359,8 +363,8 @@ class LeaseGrantWorkload:
             verify=lambda client, prefix, count: ok_counts.append(count),
         )
         sample = unary.run_round(server, round_number, settings)
-        # The first request on each connection only fills the HPACK table and is not counted, but it
-        # also grants a lease.
+        # Each connection starts with an extra request that fills the HPACK table. That request is
+        # not included in ``ok_counts``, but it does grant a lease.
         expected = before + ok_counts[0] + unary.connections
         actual = count_leases(server)
         if actual != expected:

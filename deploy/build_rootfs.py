@@ -137,11 +137,12 @@ def _strip_binaries(image: RootfsBuilder) -> None:
 
 
 def _find_shared_libraries(binaries: list[Path]) -> set[Path]:
-    """Return the libraries that these files load. Exits if one is not installed."""
+    """Return the shared libraries that the binaries depend on. Exit with an error if a library is
+    missing."""
     output = _run_command("ldd", *binaries)
-    # When ldd examines a library that is bundled in a wheel, it cannot find the other bundled
-    # libraries, because only the module that loads them has the search path. Do not treat those
-    # libraries as missing.
+    # A library that is bundled in a wheel can depend on other bundled libraries. ldd reports those
+    # as "not found", because their search path is set only in the extension module that loads them.
+    # They are not really missing, so ignore them.
     missing = set(re.findall(r"(\S+) => not found", output)) - {path.name for path in binaries}
     if missing:
         sys.exit(f"these libraries are not installed: {', '.join(sorted(missing))}")
@@ -149,8 +150,8 @@ def _find_shared_libraries(binaries: list[Path]) -> set[Path]:
 
 
 def _add_dpkg_records(image: RootfsBuilder) -> None:
-    """Record which Debian packages the files come from, with their licenses. Without these records,
-    vulnerability scanners would overlook libraries such as OpenSSL."""
+    """Record which Debian packages the copied files belong to, and include the packages' licenses.
+    Without these records, vulnerability scanners would overlook libraries such as OpenSSL."""
     names = {path.name for path in image.files}
     packages = {"ca-certificates"}  # the CA bundle is generated, so dpkg does not list it
     for listing in Path("/var/lib/dpkg/info").glob("*.list"):

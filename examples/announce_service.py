@@ -7,6 +7,6 @@ def serve() -> None:
     input("Serving. Press Enter to stop.\n")
 
 
-# the key exists while this block runs, and is written again after an outage
+# The key exists while this block runs. If it expires during an outage, the client re-creates it.
 with Client() as db, db.announce("service/web/1", "10.0.0.7:80"):
     serve()

@@ -1,4 +1,4 @@
-"""Configure a client with a single URL, which suits a config file or an environment variable."""
+"""Configure a client with a single URL, for example from a config file or environment variable."""
 
 import os
 
@@ -6,7 +6,7 @@ from kvorum import Client
 
 servers = os.environ.get("ETCDCTL_ENDPOINTS", "127.0.0.1:2379")
 
-# etcd://USER:PASSWORD@HOST,HOST/PREFIX-OF-ALL-KEYS?timeout=SECONDS; use etcds for TLS
+# etcd://USER:PASSWORD@HOST,HOST/PREFIX-OF-ALL-KEYS?timeout=SECONDS; use etcds:// for TLS
 with Client(f"etcd://{servers}/shop/?timeout=2") as shop:
     shop.put("open", "yes")
     print(shop)  # never shows a password

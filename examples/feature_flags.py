@@ -1,10 +1,10 @@
-"""Feature flags for programs in any language. The value of a key decides who sees a feature.
+"""Feature flags for programs in any language. A key's value controls who sees a feature.
 
     python feature_flags.py 8080
     etcdctl put flag/dark-mode 20%          (or: on, or: ada bob)
     curl 'localhost:8080/dark-mode?user=ada'
 
-Responses come from memory, even if etcd cannot be reached. If you increase 20% to 50%, everyone who
+Responses come from memory, even if etcd cannot be reached. If you go from 20% to 50%, everyone who
 already sees the feature keeps it.
 """
 

@@ -2,7 +2,7 @@
 
     python import_csv.py users.csv user/
 
-The first column is the name of the key. When the file has changed, run this again. It writes only
+The first column is used as the key. Rerun the script whenever the file changes. It writes only
 the rows that differ, so programs that watch the keys see only real changes. It deletes nothing.
 """
 

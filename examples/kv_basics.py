@@ -2,7 +2,7 @@
 
 from kvorum import Client
 
-with Client() as db:  # uses ETCDCTL_ENDPOINTS; or pass an address: Client("127.0.0.1:2379")
+with Client() as db:  # reads ETCDCTL_ENDPOINTS, unless you pass an address like "127.0.0.1:2379"
     db.put("config/theme", "dark")
     db.put("session/ada", b"...", ttl=30)  # deleted after 30 seconds, or slightly later
     if entry := db.get("config/theme"):

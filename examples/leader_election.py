@@ -1,4 +1,4 @@
-"""Run a scheduler on one host at a time. To see a failover, start this twice and stop the first."""
+"""Run a scheduler on one host at a time. To see a failover, run two copies and stop the first."""
 
 import time
 
@@ -10,6 +10,6 @@ def schedule_jobs() -> None:
     time.sleep(1)
 
 
-with Client() as db, db.lead("scheduler", value="host-7") as lead:  # waits until it is the leader
+with Client() as db, db.lead("scheduler", value="host-7") as lead:  # blocks until elected
     while lead.held:
         schedule_jobs()

@@ -1,9 +1,9 @@
-"""A nightly job with fencing. Cron starts it on every host, but only one of them runs it each day.
+"""A nightly job with fencing. Cron starts it on every host, but only one host does the work.
 
     0 2 * * *  python nightly_job.py report ./report.sh
 
 The other hosts wait, and one of them takes over if the first one fails. The command receives a
-number in the variable FENCE, which grows with each attempt. If your store rejects numbers lower
+fencing token in $FENCE, which increases with each attempt. If your storage rejects tokens lower
 than one it has already seen, a host that was frozen during the job cannot overwrite newer results.
 """
 

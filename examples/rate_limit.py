@@ -2,8 +2,8 @@
 
     python rate_limit.py mails 100 3600 sendmail ada@example.com
 
-This allows 100 commands per hour for the name "mails", across all hosts. Beyond that, it exits
-with code 75 ("try again later") without running the command. The hosts' clocks must agree.
+This allows 100 commands per hour for the name "mails", across all hosts. Over the limit, it exits
+with code 75 ("try again later") without running the command. The hosts' clocks must be in sync.
 """
 
 import subprocess

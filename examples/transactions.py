@@ -23,5 +23,5 @@ with Client() as db:
     hits = db.get("hits", default="0")
     db.commit(Put("hits", str(int(hits.text) + 1)), when=hits)  # only if nobody has changed it
 
-    # runs again if another client has changed one of the accounts
+    # transfer() is retried if another client changes either account in the meantime.
     db.transact(transfer, "account/ada", "account/bob", 10)

@@ -3,7 +3,7 @@
     python work_queue.py thumbnails put photos/1.jpg photos/2.jpg
     python work_queue.py thumbnails work ./thumbnail.sh
 
-A worker runs the command for one job after another. If the command fails or the worker's host dies,
+A worker runs the command once for each job. If the command fails or the worker's host dies,
 another worker gets the job. After three attempts, the job is moved to a queue of failed jobs.
 """
 

@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         try:
             if options.bugs is not None:
                 from fuzz.mutation_runner import (
-                    run_mutation_tests,  # deferred: imports server internals
+                    run_mutation_tests,  # imported late because it loads server internals
                 )
 
                 return run_mutation_tests(options.bugs, options.seed, config, Path(directory))

@@ -13,7 +13,8 @@ MANY_PREFIX: Final = b"many/"
 LARGE_PREFIX: Final = b"large/"
 """A populated database has a hundred 1 MB values under this prefix."""
 NUMBER_PLACEHOLDER: Final = b"000000"
-"""Each call in a burst replaces this with its own number, which produces nearly identical names."""
+"""Each call in a burst replaces this placeholder with its own sequence number, so the calls use
+names that are nearly identical."""
 
 NAMES: Final = (
     *(b"a", b"b", b"", b"c", b"\0", "\u20ac".encode(), b"a\nb", b"\xff", b"\xc3(", b"a/b"),
@@ -27,6 +28,6 @@ LENGTHS: Final = (100, 5_000, 20_000, 70_000, 1_400_000, 1_600_000)
 
 NUMBERS: Final = (0, 1, 2, 3, 7, -1, 2**31, 2**63 - 1, -(2**63))
 LIST_LENGTHS: Final = (1, 2, 3, 20, 95, 130, 3_000)
-"""Numbers of elements in a repeated field."""
+"""The possible lengths of a repeated field."""
 BURST_SIZES: Final = (1, 3, 30, 300)
-"""Numbers of concurrent calls."""
+"""The possible sizes of a burst, which is a group of concurrent calls."""

@@ -1,11 +1,12 @@
 """A well-behaved client process: ``python -IS canary_client.py PORT FILE PATH PID...``.
 
-It repeatedly reads a key, or fetches ``PATH`` if that is not empty, and records the latency. Time
-that the client or the given server processes spend waiting for a CPU is subtracted, so that a busy
-machine does not look like a slow member.
+The client repeatedly fetches ``PATH`` and records the latency. If ``PATH`` is empty, it reads a key
+instead. The latency excludes any time that the client or the given server processes spend waiting
+for a CPU, so that a busy machine is not mistaken for a slow member.
 
-``FILE`` holds the start time of the current request (0 between requests), the maximum latency and
-the response count. Only the standard library is imported, to keep startup fast.
+The client writes three values to ``FILE``: the start time of the current request (0 between
+requests), the maximum latency and the response count. It imports only the standard library, so that
+it starts quickly.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ REQUEST_TIMEOUT_SECONDS: Final = 20.0
 
 
 def read_cpu_wait_seconds(*pids: int | str) -> float:
-    """Return the total time that these processes' main threads have waited for a CPU (Linux
-    only)."""
+    """Return how long the main threads of the given processes have waited for a CPU, in total. This
+    works only on Linux."""
     total = 0
     for pid in pids:
         try:

@@ -1,8 +1,8 @@
-"""The source of all random choices in a case: a recorded sequence of small integers.
+"""Records the random choices that generate a test case, as a sequence of small integers.
 
-Replaying a sequence generates the same request, and removing or reducing its numbers generates a
-simpler one. A single shrinker therefore works for all targets. Generators must make 0 the simplest
-choice.
+Replaying a sequence generates the same request. Removing numbers from the sequence, or making them
+smaller, generates a simpler request. A single shrinker therefore works for all targets. Generators
+must be written so that 0 selects the simplest option.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ class ReplayableRandomSource:
         return number
 
     def percent_chance(self, percent: int) -> bool:
-        """Return True with a probability of `percent` percent."""
+        """Return True with the given probability, which is expressed as a percentage."""
         return self.int_below(100) >= 100 - percent
 
     def pick(self, options: Sequence[T]) -> T:
-        """Pick one of `options`. The first must be the simplest."""
+        """Pick one of `options`. The caller must list the simplest option first."""
         return options[self.int_below(len(options))]
 
     def long_bytes(self) -> bytes:
-        """Generate a long name or value, within the request's size budget.
+        """Generate a long name or value that fits in the request's size budget.
 
-        It starts or ends with a placeholder, which each call in a burst replaces with its own
-        number.
+        The result starts or ends with a placeholder. Each call in a burst replaces the placeholder
+        with its own sequence number.
         """
         size = min(self.pick(LENGTHS), self._filler_budget)
         self._filler_budget -= size

@@ -1,8 +1,8 @@
 """``python -m fuzz.coverage_guided PARSER``: run coverage-guided fuzzing on one parser.
 
-Requires atheris (``pip install atheris``). libFuzzer options such as ``-max_total_time=60`` or
-``-seed=1`` go after the parser name. A failing input is saved to a file, which can be passed as an
-argument to replay it.
+This requires atheris (``pip install atheris``). Put libFuzzer options such as
+``-max_total_time=60`` or ``-seed=1`` after the parser name. A failing input is saved to a file. To
+reproduce the failure, pass that file as an argument.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The interface of generated test cases, and the violations that they can expose."""
+"""The interface for generated test cases, and the type that describes a violation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ _PATH_PATTERN: Final = re.compile(r"/[\w./]+")
 
 
 class Violation(NamedTuple):
-    """Incorrect behavior. Violations with the same `kind` and `signature` count as one bug."""
+    """Describes incorrect behavior found by a test case. Violations with the same `kind` and
+    `signature` count as one bug."""
 
     kind: str
     signature: str
@@ -35,7 +36,7 @@ def get_request_path(case: FuzzCase) -> str:
 
 
 class FuzzCase(Protocol):
-    """A request, or any other client behavior on a connection."""
+    """A test case, which sends a request or performs some other client action on a connection."""
 
     @property
     def description(self) -> str:
@@ -47,7 +48,8 @@ class FuzzCase(Protocol):
         ...
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """Describe any unintended difference between etcd's result and Kvorum's, or return ""."""
+        """Describe any unintended difference between etcd's result and Kvorum's. Return an empty
+        string if there is none."""
         ...
 
     def format_reproducer(self) -> str:

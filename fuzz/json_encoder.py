@@ -22,8 +22,8 @@ TRAILING_GARBAGE: Final = (" ", "{}", "}", "]", ",", "\0", " nonsense", "\n\n{}"
 
 
 def encode_message(choices: ReplayableRandomSource, message: FieldTree, depth: int = 0) -> str:
-    """Encode a message as JSON. The values of a repeated field are sometimes split between its
-    protobuf name and its JSON name, which makes the message invalid."""
+    """Encode a message as JSON. Occasionally, a repeated field appears twice, once under its
+    protobuf name and once under its JSON name. This makes the message invalid."""
     values_by_name: dict[str, list[str]] = {}
     for field, value in message:
         name = field.json_name if choices.percent_chance(20) else field.name

@@ -25,11 +25,11 @@ the path. For any other path, it does so in the opposite order.
 Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
 may keep reading.
 
-Hash after compaction at 0: the compaction is a no-op, but from then on etcd returns the empty hash
+Hash after compaction at 0: after this no-op compaction, etcd returns the hash of an empty store
 for HashKV without a revision. Kvorum returns the current hash.
 
-Hash at a negative revision: etcd returns the empty hash. Kvorum returns the current hash, as it
-does for revision 0.
+Hash at a negative revision: etcd returns the hash of an empty store. Kvorum returns the current
+hash, as it does for revision 0.
 
 Compaction hashes: a server caches the hash from a compaction only if the previous compaction had
 finished, which depends on timing. A server that has not cached the hash computes a new one or
@@ -51,7 +51,7 @@ Validation before authorization: Kvorum immediately rejects a Resign request tha
 whereas etcd first grants a lease, which requires authentication. Kvorum also checks for names that
 etcd cannot store, and rejects them before it authenticates the caller.
 
-Many digits: if a number has thousands of digits, etcd includes all of them in its error message.
+Long numbers: if a number has thousands of digits, etcd includes all of them in its error message.
 
 Oversized varints: Python's protobuf library accepts varints longer than 64 bits, but etcd's does
 not. Such varints would make two standalone servers diverge, so only the replication target sends
@@ -61,14 +61,14 @@ RangeStream order: results are always sorted by key. If a request has a differen
 sort order, etcd accepts the request and ignores the sort target.
 
 Server-specific values: /metrics and /debug/vars describe the process, and snapshots contain the
-members. Generated lease IDs are arbitrary, including those in lock and election keys. The storage
-version is set after a delay, and a lease's remaining TTL keeps changing.
+member list. Generated lease IDs are arbitrary, and also appear in lock and election keys. The
+storage version is set after a delay, and a lease's remaining TTL keeps changing.
 
 Content-Length or chunked: both servers use chunked encoding above 2,048 bytes. Member and cluster
 IDs vary in length, so one server's response can exceed that size while the other's does not.
 
 Timeouts: when a stream times out, the error comes from the client, unless the server's reset
-arrives first. For some large bodies, etcd takes longer than the fuzzer waits.
+arrives first. For some large bodies, the fuzzer times out before etcd responds.
 
 Insight: etcd does not have this service.
 
@@ -223,8 +223,8 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
 def websocket_responses_match(etcd: list[Any], kvorum: list[Any]) -> bool:
     """Return whether two WebSocket responses have the same status and first message.
 
-    Reading stops as soon as any bytes arrive, so the message count varies. A busy etcd may not have
-    sent any message before the timeout.
+    The client stops reading as soon as any bytes arrive, so the number of messages varies. If etcd
+    is busy, the client might time out before it receives any message.
     """
     if len(etcd) == 1 < len(kvorum):
         return etcd == kvorum[:1]

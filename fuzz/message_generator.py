@@ -25,8 +25,8 @@ ESSENTIAL_FIELDS: Final = frozenset(
 )
 """Fields that most messages need in order to be meaningful."""
 LEASE_TTL_SECONDS: Final = 600
-"""Long enough that no lease expires during a run. An expiring lease would make the two servers
-diverge."""
+"""The TTL is long enough that no lease expires during a run. An expiring lease would make the two
+servers diverge."""
 
 
 def generate_message(choices: ReplayableRandomSource, message_type: type[Message]) -> FieldTree:
@@ -41,10 +41,11 @@ def generate_message(choices: ReplayableRandomSource, message_type: type[Message
 
 
 class _MessageGenerator:
-    """Generates one message, with its own randomly chosen field probabilities.
+    """Generates one message. The probability of setting a field is itself chosen at random for each
+    message.
 
-    With fixed probabilities, nearly every large message would include some option or condition that
-    turns it into a no-op.
+    If the probabilities were fixed, nearly every large request would include some option or
+    condition that turns it into a no-op.
     """
 
     def __init__(self, choices: ReplayableRandomSource) -> None:
@@ -56,7 +57,8 @@ class _MessageGenerator:
     def generate_tree(self, descriptor: Descriptor, depth: int = 0) -> FieldTree:
         """Generate a message. `depth` is its nesting level, starting at 0."""
         tree: FieldTree = []
-        # Usually set only one field of a oneof, because the last would override the others.
+        # In most cases, set only one field of each oneof. If several are set, only the last one
+        # takes effect.
         chosen = {self._choices.pick(oneof.fields).name for oneof in descriptor.oneofs}
         for field in descriptor.fields:
             if self._choices.percent_chance(
@@ -127,8 +129,8 @@ def _nest_message(inner: FieldTree, cycle: tuple[FieldDescriptor, ...], times: i
 
 @cache
 def find_recursive_field_path(descriptor: Descriptor) -> tuple[FieldDescriptor, ...]:
-    """Return the chain of fields through which a message type contains itself, or () if there is
-    none."""
+    """Return the chain of fields that leads from a message type back to the same type. Return () if
+    the type is not recursive."""
     queue: list[tuple[tuple[FieldDescriptor, ...], Descriptor]] = [((), descriptor)]
     seen = set()
     for path, last in queue:

@@ -58,9 +58,9 @@ def detect_mutation(
     *,
     seconds: float = DETECTION_TIMEOUT_SECONDS,
 ) -> tuple[Finding | None, float]:
-    """Return the finding that exposes a mutation, and the number of seconds it took to find.
+    """Run the fuzzer until it detects a mutation. Return (finding, elapsed seconds).
 
-    The time spent on reproducing the finding on fresh members is not included. The finding is None
+    The elapsed time does not include reproducing the finding on fresh members. The finding is None
     if time runs out or `MAX_REQUESTS` is reached. Findings that also occur without the mutation are
     ignored.
     """
@@ -95,8 +95,8 @@ def detect_mutation(
 
 
 def _start_mutated_forkserver(mutation: InjectableBug) -> ForkServerClient:
-    """Start a fork server with the mutation. It runs from source, as compiled code cannot be
-    patched."""
+    """Start a fork server and inject the mutation into it. The server runs from Python source,
+    because compiled modules cannot be patched."""
     saved_environ = dict(os.environ)
     paths = (str(REPO_ROOT), os.environ.get("PYTHONPATH", ""))
     os.environ.update(PYTHONPATH=os.pathsep.join(filter(None, paths)), KVORUM_NO_EXTENSIONS="1")

@@ -43,8 +43,8 @@ def encode_message(
     anomaly_percent: int = ANOMALY_PERCENT,
     malformed: Sequence[bytes] = MALFORMED_FIELDS,
 ) -> bytes:
-    """Encode a message, inserting an unusual or malformed field `anomaly_percent` percent of the
-    time."""
+    """Encode a message. `anomaly_percent` is the percentage chance of inserting an unusual or
+    malformed field."""
     parts = [_encode_field(choices, field, value) for field, value in message]
     if choices.percent_chance(anomaly_percent):
         anomaly = (

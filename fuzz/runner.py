@@ -24,17 +24,18 @@ from tests.interop.differential.shrink import shrink_failing_sequence as shrink_
 
 UNLIMITED: Final = 10**9
 REQUESTS_PER_EPISODE: Final = 1000
-"""Number of requests after which the servers are replaced with fresh ones."""
+"""The servers are replaced with fresh ones after this many requests."""
 FLAKY_KINDS: Final = (CANARY_DELAYED, CANARY_REJECTED, RESPONSES_DIFFER, MEMBER_UNRESPONSIVE)
 """Kinds of violations that are reported only if they can be reproduced, because a busy machine or
 an expired lease can also cause them."""
 MAX_STEP_SHRINK_ATTEMPTS: Final = 12
-"""Maximum attempts at finding which of the earlier requests are needed to trigger a violation."""
+"""The maximum number of replays to spend on working out which of the earlier requests are needed to
+trigger a violation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A violation, with the minimal cases that trigger it."""
+    """A violation, together with the minimized test cases that trigger it."""
 
     target: str
     seed: int
@@ -97,9 +98,9 @@ class FuzzRunner:
             pending += [
                 other for other in reproducer.other_violations if self._record_if_new(other[0])
             ]
-        # Keep the dismissed violations marked as seen until the loop has ended. Otherwise,
-        # shrinking one flaky violation could rediscover another and vice versa, and the loop would
-        # never end.
+        # Dismissed violations stay marked as seen until this point. Otherwise, two flaky violations
+        # could each be rediscovered while the other is being shrunk, and the loop above would never
+        # end.
         self.seen_signatures -= dismissed
 
     def _generate_cases(self, count: int) -> Iterator[tuple[ChoiceSequence, FuzzCase]]:

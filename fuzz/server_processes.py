@@ -57,7 +57,8 @@ class Server(Protocol):
     def wait_ready(self) -> None: ...
 
     def get_failure(self) -> str:
-        """Return why the server exited or failed, or "" if it is healthy."""
+        """Return the reason that the server exited or failed, or an empty string if it is
+        healthy."""
         ...
 
     def close(self) -> None: ...
@@ -117,7 +118,8 @@ class EtcdServer(_BaseServer):
         self.port, self.peer_port = self._member.client_port, self._member.peer_port
 
     def spawn(self) -> None:
-        """Start the process without waiting for readiness, which may depend on other members."""
+        """Start the process, but do not wait for it. It might not become ready until other members
+        have started."""
         self._member.spawn()
 
     def wait_ready(self) -> None:
@@ -197,8 +199,8 @@ class LatencyProbeClient:
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
     def pop_max_latency(self) -> float:
-        """Wait for any pending request to finish. Then return the highest latency, in seconds,
-        since this method was last called."""
+        """Wait for any pending request to finish, and return the highest latency recorded since the
+        previous call. The result is in seconds."""
         sent_at, _, responses = canary_client.STATS_STRUCT.unpack_from(self._stats)
         while self._is_request_pending(sent_at, responses):
             time.sleep(canary_client.REQUEST_INTERVAL_SECONDS / 10)

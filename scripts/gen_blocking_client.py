@@ -50,7 +50,7 @@ REPLACEMENTS: Final = (
         "    in a separate thread, and may wait.",
     ),
 )
-"""Patterns in the async code, and their replacements in the blocking code."""
+"""(pattern, replacement) pairs that convert async code to blocking code."""
 
 
 def generate_blocking_modules() -> dict[Path, str]:
@@ -84,7 +84,8 @@ def _convert_to_blocking(package: str, name: str) -> str:
 
 
 def _rewrite_module_name(match: re.Match[str]) -> str:
-    """Return the name of an async module's blocking version, or the same name if it is shared."""
+    """Return the name of an async module's blocking counterpart. If the module has no counterpart,
+    return its name unchanged."""
     package, name = match.groups()
     has_blocking_version = (
         name in GENERATED_MODULES[package]

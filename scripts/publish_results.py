@@ -28,14 +28,16 @@ INJECTED_BUGS: Final = {
 }
 NOT_RUN: Final = "not run"
 MAX_PROBLEM_CHARS: Final = 200
-"""A problem can quote a whole response. The result file has the full text."""
+"""Problem descriptions are truncated to this length, because they can include an entire response.
+The full text is in the result file."""
 
 Result = dict[str, Any]
 Results = dict[str, Result]
 
 
 def copy_results(source: Path, target: Path) -> None:
-    """Copy the results of complete runs, and keep those of runs that were not repeated."""
+    """Copy the result files to ``target``, skipping those from partial runs. An existing file in
+    ``target`` is kept unless a new result replaces it."""
     for path in sorted(source.glob("*.json")):
         if not path.stem.endswith("-partial"):
             target.mkdir(exist_ok=True)
@@ -51,13 +53,14 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def format_problem(problem: str) -> str:
-    """Return inline code that cannot break a table."""
+    """Format a problem description as Markdown inline code that is safe to put in a table cell."""
     text = " ".join(problem.replace("`", "'").replace("|", " ").split())
     return f"`{text[:MAX_PROBLEM_CHARS]}{'...' if len(text) > MAX_PROBLEM_CHARS else ''}`"
 
 
 def format_count(count: int | dict[str, int]) -> str:
-    """Format a number, or the outcomes of a suite."""
+    """Format either a single number or a test suite's counts by outcome (passed, failed and so
+    on)."""
     if isinstance(count, int):
         return f"{count:,}"
     outcomes = {"passed": 0, "failed": 0} | dict(sorted(count.items()))
@@ -66,7 +69,8 @@ def format_count(count: int | dict[str, int]) -> str:
 
 
 def format_versions(result: Result, server: str) -> str:
-    """Omit the other server's version, because that server was not under test."""
+    """Format the versions of the components used in a run. Leave out the server that was not being
+    tested."""
     versions = [
         f"{COMPONENTS.get(name, name)} {version}"
         for name, version in result["versions"].items()
@@ -80,7 +84,7 @@ def format_versions(result: Result, server: str) -> str:
 
 
 def build_column(results: Results, command: str, server: str) -> dict[str, str]:
-    """Return a server's cells by row label."""
+    """Return the table column for one server, as a mapping from row label to cell text."""
     name = f"{command}-{server}"
     if (result := results.get(name)) is None:
         return {"result": NOT_RUN}
@@ -111,7 +115,8 @@ def render_comparison(results: Results, command: str) -> str:
 
 
 def format_tests(tests: list[str]) -> str:
-    """List top-level tests, and only count subtests, because their names are very long."""
+    """Format a list of test names. Subtests are counted rather than listed, because their names are
+    very long."""
     parents = Counter("/".join(test.split("/")[:2]) for test in tests)
     return "<br>".join(
         f"`{name}`" if name in tests else f"`{name}` ({count} of its subtests)"

@@ -89,7 +89,7 @@ KEYSTROKE_SECONDS: Final = 0.03
 COMMAND_DELAY_SECONDS: Final = 1.0
 """The delay before the next command is typed."""
 OUTPUT_TIMEOUT_SECONDS: Final = 90.0
-"""How long a command may run without producing output."""
+"""The recording is aborted if a command produces no output for this long."""
 ALLOWED_EXIT_CODES: Final = ("0", "143", "137")
 """The exit codes for success, SIGTERM and SIGKILL."""
 PROMPT: Final = "\x1b]133;D;$?\a"
@@ -154,7 +154,7 @@ class ShellRecorder:
         while True:
             if match := PROMPT_PATTERN.search(self._buffer):
                 self._record_event("o", self._buffer[: match.start()])
-                self._buffer = self._buffer[match.end() :]  # output from background jobs
+                self._buffer = self._buffer[match.end() :]  # keep any output from background jobs
                 return match[1]
             text, escape_key, rest = self._buffer.rpartition("\x1b")  # may be a partial prompt
             self._record_event("o", text if escape_key else rest)
@@ -292,7 +292,8 @@ def _format_css_keyframes(offsets: dict[float, int]) -> str:
 
 
 def _split_output_lines(events: Iterable[AsciicastEvent]) -> list[AsciicastEvent]:
-    """Split the output into screen lines, each with the time at which it was completed."""
+    """Split the output into screen lines. Each line is stamped with the time at which it was
+    completed."""
     lines, partial = [], ""
     for event in events:
         if event.kind == "o":

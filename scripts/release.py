@@ -51,12 +51,12 @@ EXCLUDED_ENV_VARS: Final = (
     "MAKEFLAGS",
     "MAKELEVEL",
 )
-"""Environment variables that are not passed on, because they would affect the build or the
-tests."""
+"""Environment variables that are hidden from subprocesses, because they would affect the build or
+the tests."""
 
 
 def check_version() -> None:
-    """Check that the tag, if there is one, matches this version."""
+    """Check that the git tag, if there is one, matches the package version."""
     tags = run_git("tag", "--points-at=HEAD", "--list", "v*").split()
     if os.environ.get("GITHUB_REF_TYPE") == "tag":
         tags = [os.environ["GITHUB_REF_NAME"]]
@@ -80,7 +80,7 @@ def build_native_wheel() -> None:
 
 
 def check_distributions() -> None:
-    """Check the metadata, and that each source file is in exactly one distribution."""
+    """Validate the metadata, and check that each source file is in exactly one distribution."""
     run_command(
         ensure_tool("twine"),
         "check",
@@ -116,7 +116,7 @@ def check_distributions() -> None:
 
 
 def check_installation() -> None:
-    """Check that the client is small, etcd3 needs no server, and the sdists need no mypy."""
+    """Check that the client is small and that no package pulls in unneeded dependencies."""
     [site_packages] = install_in_new_venv("client", "kvorum").glob("lib/*/site-packages")
     dependencies = sorted(
         path.stem for path in site_packages.glob("*.dist-info") if "kvorum" not in path.name
@@ -164,7 +164,7 @@ def write_sboms() -> None:
 
 
 def check_pure_build_reproducible() -> None:
-    """Rebuild the sdists and pure wheels elsewhere, and compare them with the originals."""
+    """Rebuild the sdists and pure wheels in another directory, and compare the two builds."""
     with temporary_rebuild_dirs() as (sources, output):
         build_sdists_and_pure_wheels(copy_sources(sources), output)
         compare_with_dist(output.iterdir())
@@ -196,7 +196,7 @@ def run_macos_tests() -> None:
 
 
 def run_upgrade_test() -> None:
-    """Upgrade a cluster from the previous release (or UPGRADE_FROM) to this one, and back."""
+    """Upgrade a cluster from the previous release (or UPGRADE_FROM), and then roll it back."""
     tags = run_git(
         "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=creatordate"
     )
@@ -226,7 +226,8 @@ def run_test_suite() -> None:
 def run_cibuildwheel() -> None:
     """Compile this architecture's wheels in containers, and check that one is reproducible."""
     command = (ensure_tool("cibuildwheel"), SERVER_SDIST)
-    # The wheel's test needs the client, which is not on PyPI yet. /host is this machine's root.
+    # Testing the server wheel requires the client, which is not on PyPI yet. Inside the container,
+    # the host's file system is mounted at /host.
     env = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT_WHEEL}", **get_reproducible_build_env()}
     run_command(*command, f"--output-dir={DIST_DIR}", **env)
     first = capture_output(*command, "--print-build-identifiers").split()[0]
@@ -273,20 +274,22 @@ WORKFLOW_ONLY_JOBS: Final = {
     "publish-image": "push the container image (needs GitHub)",
     "announce": "create the release page (needs GitHub)",
 }
-"""The workflow's jobs that cannot run on one Linux machine."""
+"""The jobs in the release workflow that cannot run on a single Linux machine."""
 
 
 # Building
 
 
 def list_project_files(*directories: str) -> list[Path]:
-    """Return the project's files that git does not ignore, relative to the root."""
+    """Return all files that are not ignored by git. The paths are relative to the repository
+    root."""
     names = run_git("ls-files", "-z", "--cached", "--others", "--exclude-standard", *directories)
     return [Path(name) for name in names.split("\0") if name and os.path.lexists(ROOT / name)]
 
 
 def copy_sources(target: Path) -> Path:
-    """Copy the project without the results of earlier builds, which setuptools would include."""
+    """Copy the project's source files. Leave out artifacts from earlier builds, because setuptools
+    would package them."""
     for path in list_project_files():
         (target / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(ROOT / path, target / path, follow_symlinks=False)
@@ -294,15 +297,15 @@ def copy_sources(target: Path) -> Path:
 
 
 def get_reproducible_build_env() -> dict[str, str]:
-    """Return environment variables that keep the current time and the iteration order of sets from
-    affecting a build."""
+    """Return environment variables that make builds reproducible by pinning the timestamp and
+    Python's hash seed."""
     epoch = os.environ.get("SOURCE_DATE_EPOCH") or run_git("log", "-1", "--format=%ct").strip()
     return {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0"}
 
 
 def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
     projects = (".", "packages/kvorum-server", "packages/kvorum-etcd3")
-    if not (sources / "packages").exists():  # the layout of FALLBACK_UPGRADE_COMMIT
+    if not (sources / "packages").exists():  # FALLBACK_UPGRADE_COMMIT has an older layout
         projects = (".", "server", "compat")
     for project in projects:
         run_build("--sdist", sources / project, output)
@@ -316,7 +319,7 @@ def build_compiled_wheel(directory: Path, output: Path) -> Path:
     run_build("--wheel", unpack_sdist(SERVER_SDIST, directory), directory, KVORUM_COMPILE="1")
     [wheel] = directory.glob("*.whl")
     auditwheel = ensure_tool("auditwheel")
-    path = f"{auditwheel.parent}{os.pathsep}{os.environ['PATH']}"  # for patchelf
+    path = f"{auditwheel.parent}{os.pathsep}{os.environ['PATH']}"  # auditwheel needs patchelf
     run_command(
         auditwheel,
         "repair",
@@ -360,8 +363,8 @@ def normalize_sdist(sdist: Path) -> None:
 
 @contextmanager
 def temporary_rebuild_dirs() -> Iterator[tuple[Path, Path]]:
-    """Yield the source and output directories for a second build, and use a different umask during
-    the block."""
+    """Yield temporary source and output directories for a rebuild. The umask is changed inside the
+    ``with`` block, to check that it does not affect the result."""
     umask = os.umask(0o077)
     try:
         with tempfile.TemporaryDirectory() as directory:
@@ -412,8 +415,9 @@ def run_pip(venv: Path, command: str, *arguments: str | Path) -> None:
 
 
 def install_in_new_venv(name: str, requirement: str, *, with_pip: bool = False) -> Path:
-    """Install Kvorum by name into a new environment, so that pip chooses among the wheels in dist/
-    as it would on PyPI. Only the dependencies come from the index."""
+    """Install Kvorum into a new virtual environment. pip is given a package name rather than a
+    file, so it selects a wheel from dist/ in the same way as it would from PyPI. Only the
+    dependencies are downloaded from the package index."""
     venv, packages = create_venv(name, with_pip=with_pip), make_empty_dir(WORK_DIR / "packages")
     run_pip(
         venv,
@@ -465,7 +469,7 @@ def run_etcd() -> Iterator[str]:
             process.kill()
 
 
-# Running
+# Running commands
 
 
 def run_command(*command: str | Path, **env: str) -> None:
@@ -494,7 +498,7 @@ def require(condition: bool, message: str) -> None:
 
 
 def main() -> None:
-    sys.stdout.reconfigure(line_buffering=True)  # stay in order with subprocess output
+    sys.stdout.reconfigure(line_buffering=True)  # keep output in order with that of subprocesses
     parser = argparse.ArgumentParser(
         description=__doc__,
         epilog="\n".join(f"  {name:13}{step.__doc__}" for name, step in STEPS.items()),

@@ -101,8 +101,8 @@ def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) 
 
 
 def run_seeds_in_pool(seeds: Iterable[int], processes: int) -> Iterator[RunReport]:
-    """Yield each seed's report as it completes. Workers are recycled periodically to limit memory
-    growth."""
+    """Run the seeds, and yield a report as each run finishes. Worker processes are replaced
+    periodically to limit memory growth."""
     if processes <= 1:
         yield from map(run_seed, seeds)
         return
@@ -113,7 +113,8 @@ def run_seeds_in_pool(seeds: Iterable[int], processes: int) -> Iterator[RunRepor
             slots.acquire()
             yield seed
 
-    # Freeze imported objects so that the garbage collection after each run skips them.
+    # gc.freeze makes the garbage collector skip objects that were created at import time, which
+    # speeds up the collection after each run.
     with get_context("spawn").Pool(processes, gc.freeze, maxtasksperchild=200) as pool:
         for report in pool.imap_unordered(run_seed, throttle_seeds()):
             slots.release()

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from sim.process import SimProcess
 
 MEAN_DISCONNECT_DELAY_SECONDS: Final = 0.02
-"""Mean time for a client to detect a broken connection."""
+"""How long a client takes, on average, to detect a broken connection."""
 
 
 class ClientNetwork:

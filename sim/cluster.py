@@ -22,8 +22,8 @@ from sim.scheduler import EventScheduler
 class SimCluster:
     """Holds all members, the networks and the invariant checker.
 
-    ``removed`` lists former members. ``unconfirmed`` lists members whose MemberAdd request has an
-    unknown outcome.
+    ``removed`` lists former members. ``unconfirmed`` lists members that may or may not have been
+    added, because the outcome of their MemberAdd request is unknown.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class SimCluster:
             member.start()
 
     def propose_conf_change(self, change: ConfChange) -> None:
-        """Propose a membership change at the leader, if there is one."""
+        """If there is a leader, have it propose a membership change."""
         leader = self.find_leader()
         if leader is not None and leader.server is not None:
             propose = leader.server.consensus.raft.propose_conf_change
@@ -99,8 +99,8 @@ class SimCluster:
         return [member for member in self.members if member.is_serving]
 
     def find_leader(self) -> SimMember | None:
-        """Return the leader. If several members claim to lead, pick the one with the highest
-        term."""
+        """Return the leader. If several members claim to be the leader, return the one with the
+        highest term."""
         leaders = [
             m
             for m in self.serving_members()
@@ -112,15 +112,17 @@ class SimCluster:
         return next((candidate for candidate in self.members if candidate.id == member_id), None)
 
     def member_peer_urls(self) -> set[str]:
-        """Return all peer URLs known to the member with the highest applied index. This does not
-        ask the leader, because the cluster might have no leader until more members have started."""
+        """Return the peer URLs of all members, according to the member with the highest applied
+        index. We cannot rely on the leader here, because there might not be one until more members
+        have started."""
         servers = [m.server for m in self.members if m.alive and m.server is not None]
         newest = max(servers, key=lambda server: server.consensus.applier.index, default=None)
         members = newest.state.cluster.members.values() if newest is not None else ()
         return {url for member in members for url in member.peer_urls}
 
     def initial_cluster_for(self, member: SimMember) -> list[SimMember]:
-        """Return the initial cluster for a joining member: the current members plus itself."""
+        """Return the initial cluster for a joining member. It consists of the current members and
+        the new member."""
         urls = self.member_peer_urls()
         if not urls:
             return member.initial_cluster

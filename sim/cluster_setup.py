@@ -1,4 +1,5 @@
-"""Creates the initial cluster by bootstrapping, joining, restoring or migrating from etcd."""
+"""Sets up the initial cluster by bootstrapping it, adding members to it, restoring it from a backup
+or migrating it from etcd."""
 
 from __future__ import annotations
 
@@ -20,12 +21,13 @@ if TYPE_CHECKING:
     from sim.member import SimMember
 
 STEP_TIMEOUT_SECONDS: Final = 15.0
-"""How long each step of a setup may take."""
+"""The timeout for each setup step."""
 _SNAP_DIR: Final = "/data/member/snap"
 
 
 def set_up_cluster(cluster: SimCluster) -> None:
-    """Start the cluster that the scenario describes, and run until all members have joined."""
+    """Start the cluster described by the scenario, and run the simulation until all members have
+    joined."""
     scenario = cluster.scenario
     corruption = scenario.corruption
     origin = "new" if corruption is None else corruption.origin
@@ -72,8 +74,9 @@ def _wait_until_serving(cluster: SimCluster) -> None:
 
 
 def _restore_from_backup(cluster: SimCluster, member: SimMember) -> None:
-    """Simulate ``snapshot restore`` from a snapshot or an archive. The backup contains an auth role
-    that exists only in the database, so replaying the log cannot recreate it."""
+    """Simulate running ``snapshot restore`` on a snapshot or an archive. The backup contains an
+    auth role that exists only in the database, so the role cannot be recreated by replaying the
+    log."""
     config = member.build_config()
     initial = build_initial_cluster(
         config.initial_cluster, config.name, config.initial_cluster_token

@@ -17,7 +17,7 @@ from typing import Any, Final
 SECTOR_BYTES: Final = 512
 STALL_SECONDS: Final = 3.0
 STALL_PERIOD_SECONDS: Final = 7.0
-"""Time from the start of one stall to the start of the next."""
+"""The time between the start of one disk stall and the start of the next."""
 
 
 class PowerLossInterrupt(BaseException):
@@ -33,11 +33,12 @@ class SimFileInode:
         self.size = 0
         self.lock: object = None
         self.database: Any = None
-        """The contents of the fake LMDB database, if this is a database file. They always survive a
+        """If this is a database file, this holds the fake LMDB database, which always survives a
         power loss."""
         self._stable = bytearray()
         self._stable_size = 0
-        self._pending: list[tuple[int, bytes | None]] = []  # (offset, data), or (size, None)
+        # A write is stored as (offset, data), and a resize as (size, None).
+        self._pending: list[tuple[int, bytes | None]] = []
 
     def read(self, offset: int, count: int) -> bytes:
         count = max(0, min(count, self.size - offset))
@@ -68,7 +69,7 @@ class SimFileInode:
             self._stable_size = max(self._stable_size, offset + len(data))
 
     def simulate_power_loss(self, random: Random) -> None:
-        """Discard all but a random prefix of the unsynced changes."""
+        """Keep the unsynced changes up to a random point, and discard the rest."""
         survivors = random.randint(0, len(self._pending)) if self._pending else 0
         for offset, data in self._pending[:survivors]:
             self._persist(offset, data)
@@ -81,7 +82,8 @@ class SimFileInode:
         self.lock = None
 
     def _persist_torn_write(self, random: Random, offset: int, data: bytes) -> None:
-        """Persist some sectors of a write: usually a prefix, sometimes a random subset."""
+        """Persist only some of the sectors in a write. Usually these are the first few sectors, but
+        sometimes they are a random subset."""
         first, last = offset // SECTOR_BYTES, (offset + len(data) - 1) // SECTOR_BYTES
         sectors = range(first, last + 1)
         in_order = random.random() < 0.7
@@ -153,7 +155,8 @@ def _apply_entry_changes(entries: dict[str, Node], changes: dict[str, Node | Non
 
 
 class OpenFile:
-    """An open file description. ``position`` is the offset for sequential reads and writes."""
+    """The state behind a file descriptor. ``position`` is the offset of the next sequential read or
+    write."""
 
     __slots__ = ("node", "position")
 
@@ -165,9 +168,9 @@ class OpenFile:
 class SimDisk:
     """One member's disk.
 
-    ``slowness`` multiplies the duration of writes and syncs, and ``io_seconds`` is their total
-    duration. ``extra_sync_seconds`` is added to every sync. If ``stalls`` is set, syncs
-    periodically block for up to `STALL_SECONDS`.
+    The duration of each write and sync is multiplied by ``slowness``, and ``extra_sync_seconds`` is
+    added to every sync. ``io_seconds`` is the total time spent on writes and syncs. If ``stalls``
+    is set, syncs periodically block for up to `STALL_SECONDS`.
     """
 
     def __init__(self) -> None:
@@ -229,7 +232,7 @@ class SimDisk:
             self._ops_until_error -= 1
 
     def extra_sync_delay(self, now: float) -> float:
-        """Return the extra seconds that a sync starting at ``now`` takes on this disk."""
+        """Return the extra latency, in seconds, for a sync that starts at time ``now``."""
         phase = now % STALL_PERIOD_SECONDS if self.stalls else STALL_SECONDS
         return self.extra_sync_seconds + max(0.0, STALL_SECONDS - phase)
 
@@ -277,8 +280,8 @@ class SimDisk:
         directory.update_entries({name: None})
 
     def rename(self, source: str, target: str) -> None:
-        """Rename a node. This is atomic within a directory. Across directories, the new name is
-        created first."""
+        """Rename a file or directory. A rename within one directory is atomic. In a move between
+        directories, the new entry is created before the old one is removed."""
         node = self.require_node(source)
         self.trigger_pending_faults()
         old, old_name = self.resolve_parent(source)

@@ -1,8 +1,8 @@
 """Corrupts members' disks as described by a `CorruptionScenario`.
 
-This only simulates the types of corruption that docs/damage.md lists as detectable. At most one
+Only the types of corruption that docs/damage.md lists as detectable are simulated. At most one
 member loses part of its log. If that member cannot detect the loss from its own files, the
-simulation keeps a peer running that knows about the lost entries.
+simulation makes sure that a peer that knows about the lost entries stays up.
 """
 
 from __future__ import annotations
@@ -24,21 +24,24 @@ if TYPE_CHECKING:
     from sim.scenario import CorruptionScenario
 
 LAG_SECONDS: Final = 0.7
-"""How far files are rolled back, and how long a peer is partitioned."""
+"""Files are rolled back by this many seconds, and peers are partitioned for the same length of
+time."""
 MAX_REPAIR_WAIT_SECONDS: Final = 2 * TIMEOUT_SECONDS
-"""How long a member may wait for an intact copy of a record when a reachable peer has one. This
-allows for one request to time out because it was sent while the peer was still unreachable."""
+"""The time limit for repairing a corrupt record when a reachable peer has an intact copy. The limit
+allows for one timed-out request, which may have been sent while the peer was still unreachable."""
 POLL_SECONDS: Final = 0.1
 _SMALL_TABLES: Final = (b"meta", b"lease", b"members", b"cluster", b"auth", b"checksums")
 
 
 class CorruptionInjector:
-    """Corrupts one member's disk every ``interval`` seconds on average, until it is ``stopped``."""
+    """Corrupts one member's disk every ``interval`` seconds on average, until ``stopped`` is
+    set."""
 
     def __init__(self, cluster: SimCluster, scenario: CorruptionScenario, interval: float) -> None:
         self.stopped = False
         self.roles: dict[str, bool] = {}
-        """Whether each member is a learner, keyed by peer URL. Repairs must not change this."""
+        """Maps each member's peer URL to True if the member is a learner. A repair must not change
+        a member's role."""
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._scenario = scenario
@@ -75,7 +78,8 @@ class CorruptionInjector:
         )
 
     def _prepare_corruption(self) -> None:
-        """Copy the victim's disk so that pages and files can be rolled back, then corrupt it."""
+        """Save a copy of the victim's disk, and then corrupt the original. The copy is used to roll
+        back pages and files."""
         victim = self.victim
         if self.stopped:
             return
@@ -162,8 +166,9 @@ class CorruptionInjector:
                 )
 
     def _read_corrupt_records_while_partitioned(self, victim: SimMember, other: SimMember) -> None:
-        """Make two members detect their corruption while partitioned from each other. Otherwise,
-        the first repair would finish before the second starts."""
+        """Partition two members from each other, and make each of them read its last two records,
+        one of which is corrupt. Without the partition, the first repair would finish before the
+        second one started."""
         if victim.server is None or other.server is None or victim.id is None or other.id is None:
             return
         network = self._cluster.network
@@ -178,9 +183,7 @@ class CorruptionInjector:
                 member.server.state.backend,
                 _get_lmdb_tables(member.disk.root, DB_FILE_NAME),
             )
-            for rev in records.get(b"key", FakeLmdbTable({})).sorted_keys()[
-                -2:
-            ]:  # one of them is corrupt
+            for rev in records.get(b"key", FakeLmdbTable({})).sorted_keys()[-2:]:
                 member.process.loop.call_soon(backend.get_revision_if_intact, rev)
 
     # Types of corruption
@@ -221,8 +224,8 @@ class CorruptionInjector:
             file.write(used // 2, bytes(used - used // 2))
 
     def _corrupt_table(self, action: str, name: str, older: SimDirectoryInode) -> None:
-        """Corrupt a row or the name of one of the small tables. If ``name`` is "page", roll a table
-        of any size back to an older version instead."""
+        """Corrupt one of the small tables by renaming it or by flipping a bit in one of its rows.
+        If ``name`` is "page", roll a random table back to an older version instead."""
         suffix = (
             self._random.choice([DB_FILE_NAME, INDEX_FILE_NAME]) if name == "page" else DB_FILE_NAME
         )
@@ -248,8 +251,9 @@ class CorruptionInjector:
             self._flip_random_bit(tables[table], self._random.choice(tables[table].sorted_keys()))
 
     def _corrupt_recent_records(self, member: SimMember) -> None:
-        """Corrupt recent records, which clients are likely to read. The victim and its peers lose
-        different revisions, so that an intact copy of each remains."""
+        """Corrupt recent records, which clients are likely to read. Different revisions are
+        corrupted on the victim and on its peers, so that every revision still has an intact copy
+        somewhere."""
         tree = _get_lmdb_tables(member.disk.root, DB_FILE_NAME).get(b"key")
         if tree is None:
             return
@@ -354,7 +358,8 @@ class CorruptionInjector:
         return is_reachable and is_running and backend.get_revision_if_intact(revision) is not None
 
     def on_pending_member(self, member: SimMember) -> None:
-        """Possibly crash a member that has just applied the first step of a member replacement."""
+        """Randomly decide whether to crash a member that has just applied the first step of a
+        member replacement."""
         if self._scenario.interruption == "helper" and self._random.random() < 0.5:
             self._scheduler.call_soon(
                 lambda: self._cluster.crash_and_restart(member, power_cut=False, downtime=0.3)
@@ -362,7 +367,7 @@ class CorruptionInjector:
 
 
 def get_learner_flags(member: SimMember) -> dict[str, bool]:
-    """Return whether each member is a learner, by its peer URL."""
+    """Return a dict that maps each member's peer URL to True if the member is a learner."""
     assert member.server is not None
     return {
         peer.peer_urls[0]: peer.is_learner for peer in member.server.state.cluster.sorted_members()
@@ -390,6 +395,6 @@ def _find_files(
 
 
 def _get_lmdb_tables(root: SimDirectoryInode, name: str) -> dict[bytes, FakeLmdbTable]:
-    """Return the tables of an LMDB file, which can be changed in place."""
+    """Return the tables in an LMDB file. The caller can modify them in place."""
     files = [file for _, _, file in _find_files(root, name) if file.database is not None]
     return files[0].database.tables if files else {}

@@ -1,7 +1,8 @@
-"""A fake ``lmdb`` module on the simulated disk, with only the calls that Kvorum uses.
+"""A fake ``lmdb`` module that stores data on the simulated disk. It implements only the calls that
+Kvorum uses.
 
-LMDB's guarantees are assumed to hold: commits are atomic and durable, and each reader sees a
-snapshot from the start of its transaction.
+LMDB's guarantees are assumed to hold: commits are atomic and durable, and each reader sees the
+database as it was when its transaction began.
 """
 
 from __future__ import annotations
@@ -109,7 +110,8 @@ class FakeLmdbEnvironment:
     def begin(
         self, db: bytes | None = None, write: bool = False, buffers: bool = False
     ) -> FakeLmdbTransaction:
-        """Begin a transaction. ``buffers`` is ignored, because bytes work wherever buffers do."""
+        """Begin a transaction. ``buffers`` is ignored, because callers that expect buffers can also
+        handle bytes."""
         return FakeLmdbTransaction(self, db, write)
 
     def open_db(
@@ -179,7 +181,7 @@ class FakeLmdbTransaction:
         self._write = write
         self._tables = dict(environment.contents.tables)
         self._changed: dict[bytes, FakeLmdbTable] = {}
-        # The main database contains the names of all the others.
+        # LMDB's main database lists the names of all the other databases.
         self._main = dict.fromkeys(self._tables, b"") if db is None else self._tables[db].items
         self._base_txn_id = environment.contents.commits
 
@@ -231,8 +233,8 @@ class FakeLmdbTransaction:
             self._environment.commit_tables(self._changed)
 
     def id(self) -> int:
-        """Return the transaction ID. For a write transaction, this is the ID that its commit will
-        have. For a read transaction, it is the ID of the last visible commit."""
+        """Return the transaction ID. A write transaction returns the ID of its upcoming commit. A
+        read transaction returns the ID of the last commit that it can see."""
         return self._base_txn_id + self._write
 
     def abort(self) -> None:

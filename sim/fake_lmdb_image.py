@@ -1,5 +1,5 @@
-"""Simulates raw copies of LMDB files. Such a copy, called an image, is the simulated database
-serialized with marshal."""
+"""Simulates raw copies of LMDB files. A raw copy, or image, is made by serializing the simulated
+database with ``marshal``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Fakes of ``os``, ``pathlib``, ``fcntl``, ``shutil``, ``time`` and ``threading`` that use the
-calling process's simulated disk and clock.
+"""Fake versions of ``os``, ``pathlib``, ``fcntl``, ``shutil``, ``time`` and ``threading``. They use
+the calling process's simulated disk and clock.
 
-Only the calls that Kvorum uses are implemented. All others fail, so nothing reaches the real
-machine.
+Only the calls that Kvorum uses are implemented. All other calls fail, so the simulation never
+touches the real machine.
 """
 
 from __future__ import annotations
@@ -68,8 +68,9 @@ class FakeStdlibModules:
 
     @property
     def current_process(self) -> SimProcess:
-        """The process whose code is running. Raises if there is none. This stops a killed process's
-        cleanup code from having any effect when the garbage collector runs it."""
+        """The simulated process that is currently running. Raises `PowerLossInterrupt` if there is
+        none. The garbage collector can run a process's cleanup code after the process has been
+        killed, and the exception prevents that code from having any effect."""
         process = self._scheduler.current_process
         if process is None:
             raise PowerLossInterrupt
@@ -352,7 +353,8 @@ class SimPath(PurePosixPath):
 
 
 class FakeFcntl:
-    """Replaces the ``fcntl`` module. Only open file description locks are supported."""
+    """Replaces the ``fcntl`` module. It only supports locks that belong to an open file (``flock``
+    and OFD locks)."""
 
     F_WRLCK = 1
     F_OFD_SETLK = 37
@@ -410,7 +412,8 @@ class FakeTime:
         return process.to_local_time(process.scheduler.now)
 
     def perf_counter(self) -> float:
-        """Return simulated time plus total I/O time, so that it also advances within an event."""
+        """Return the simulated time plus the total time spent on I/O. Simulated time stands still
+        during an event, so the I/O time is added to keep the counter moving."""
         process = self._system.current_process
         return process.scheduler.now + process.disk.io_seconds
 

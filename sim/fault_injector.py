@@ -83,7 +83,8 @@ class FaultInjector:
         return self._random.choice(alive) if alive else None
 
     def _random_duration(self) -> float:
-        """Return a fault duration in seconds: usually short, sometimes longer than an election."""
+        """Return a random fault duration in seconds. Most faults are short, but some last longer
+        than an election."""
         return self._random.choice([0.05, 0.2, 0.6, 1.6]) * self._random.uniform(0.5, 1.5)
 
     # Faults
@@ -104,11 +105,11 @@ class FaultInjector:
             )
 
     def _crash_after_random_send(self) -> None:
-        """Pick a random message type, and crash the next member that sends such a message.
+        """Pick a random message type, and crash the next member that sends a message of that type.
 
-        A member might acknowledge state shortly before persisting it, and crashes at random times
-        would rarely hit that window. If a vote message is picked, also crash the leader to trigger
-        an election.
+        A buggy member might acknowledge state shortly before persisting it, and a randomly timed
+        crash would rarely hit that window. If the message type is a vote request or response, also
+        crash the leader to trigger an election.
         """
         message_type, leader = self._random.choice(CRASH_TRIGGER_TYPES), self._cluster.find_leader()
         self._arm_crash_after_send(message_type)
@@ -230,7 +231,7 @@ class FaultInjector:
             network.cut_links(first, members)
         elif shape == "deaf":
             network.cut_links(members, first)
-        else:  # two halves, bridged by one member
+        else:  # split the cluster in two, with one member that can reach both halves
             network.cut_links(members[1 : half + 1], members[half + 1 :])
             network.cut_links(members[half + 1 :], members[1 : half + 1])
 
@@ -243,8 +244,9 @@ class FaultInjector:
         self._cluster.trace("the partition heals")
 
     def _inject_dial_fault(self) -> None:
-        """Inject a dial fault in one direction between a member and one or all of its peers. Raft
-        traffic only stops if both directions are blocked."""
+        """Inject a fault into the connection attempts between a member and one or all of its peers.
+        The fault only affects one direction, and Raft traffic keeps flowing unless both directions
+        are blocked."""
         members = [m.id for m in self._cluster.members if m.id is not None]
         if len(members) < 2:
             return
@@ -294,7 +296,7 @@ class FaultInjector:
             self._cluster.trace(f"{victim} has a disk that is about to fail")
 
     def _disconnect_clients(self) -> None:
-        """Make a member temporarily unreachable for clients, breaking calls in progress."""
+        """Temporarily cut a member off from its clients. Any calls in progress fail."""
         victim = self._choose_victim()
         if victim is not None and victim.process is not None:
             name = victim.process.name

@@ -106,9 +106,9 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
 def check_watch_guarantees(
     watches: list[Watch], writes: EventsByRevision, members: list[SimMember]
 ) -> list[str]:
-    """Check the watch guarantees, but tolerate ``prev_kv`` mismatches if there was a compaction.
-    The members' state shows whether there was one. The client might not know, because the response
-    to its compaction request can be lost."""
+    """Check the watch guarantees, but tolerate ``prev_kv`` mismatches if the store was compacted.
+    Compactions are detected from the members' state rather than from client responses, because a
+    response can be lost."""
     compacted = any(m.server is not None and m.server.state.store.compact_rev > 0 for m in members)
     violations = check_watches(watches, writes)
     reported = [
@@ -125,9 +125,9 @@ def check_watch_guarantees(
 def check_linearizability(
     history: list[Operation], watches: list[Watch], writes: EventsByRevision
 ) -> list[str]:
-    """Check that the history is linearizable. The checker uses the watch events and applied writes
-    to work out what happened to requests whose outcome is unknown. Otherwise, the search space
-    could become too large."""
+    """Check that the history is linearizable. To keep the search space manageable, the checker uses
+    the watch events and the applied writes to work out what happened to requests with an unknown
+    outcome."""
     events = [event for watch in watches for event in watch.events()]
     try:
         result = check(history, events=events, applied=writes)

@@ -1,4 +1,5 @@
-"""Controls which members can dial which. Each direction can be blocked independently.
+"""Controls whether one member can open a connection to another. Each direction can be blocked
+independently.
 
 This models problems with firewalls, NAT, certificates and DNS. Raft messages and snapshots can use
 a connection opened by either side. All other requests need a connection opened by the sender.
@@ -22,7 +23,7 @@ MemberPair = tuple[MemberID, MemberID]
 
 
 class DialFault(Enum):
-    """How a connection attempt fails or is delayed."""
+    """The ways in which a connection attempt can fail or be delayed."""
 
     REFUSED = "connection refused"
     UNRESPONSIVE = "no response"
@@ -30,8 +31,8 @@ class DialFault(Enum):
 
 
 class Firewall:
-    """Tracks dial faults by (source, target). Calls ``on_failure`` for each failed attempt to open
-    a stream."""
+    """Tracks the dial fault, if any, for each (source, target) pair. Calls ``on_failure`` whenever
+    an attempt to open a stream fails."""
 
     def __init__(
         self, scheduler: EventScheduler, on_failure: Callable[[MemberID, MemberID], None]
@@ -45,7 +46,7 @@ class Firewall:
         return self._faults.get((source, target))
 
     def can_dial(self, source: MemberID, target: MemberID) -> bool:
-        """Return whether dialing eventually succeeds."""
+        """Return whether ``source`` can connect to ``target``, possibly after a delay."""
         return self.get_fault(source, target) in (None, DialFault.SLOW_DNS)
 
     def set_fault(self, pairs: Iterable[MemberPair], fault: DialFault) -> None:

@@ -1,4 +1,5 @@
-"""Builds invalid Raft messages, and proposals that only etcd members send."""
+"""Builds two kinds of messages that Kvorum never sends itself: invalid Raft messages and etcd's
+read-only proposals."""
 
 from __future__ import annotations
 

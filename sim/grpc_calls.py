@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 CODE_UNAVAILABLE: Final = int(Code.UNAVAILABLE)
 CODE_DEADLINE_EXCEEDED: Final = int(Code.DEADLINE_EXCEEDED)
 MAX_BACKLOG_BYTES: Final = 600
-"""A stream stops being writable at this many unread bytes. The limit is low to make backpressure
-common."""
+"""A stream stops being writable once this many bytes are waiting for the client to read them. The
+limit is low so that backpressure occurs often."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,8 @@ class CallResult:
 
 
 class SimServerCall:
-    """The server side of a call: the subset of `kvorum.http2.Call` that handlers use."""
+    """The server side of a call. Implements the parts of `kvorum.http2.Call` that the handlers
+    use."""
 
     principal = ANONYMOUS
     token = None
@@ -155,7 +156,8 @@ class SimClientCall:
         self._send_to_client(lambda: self._read_message(message))
 
     def _send_to_client(self, callback: Callable[[], None]) -> None:
-        """Schedule an in-order delivery to the client. It is dropped if the connection breaks."""
+        """Schedule a delivery to the client. Deliveries arrive in order, and are dropped if the
+        connection breaks."""
         scheduler = self._net.scheduler
         arrival = max(self._last_client_arrival, scheduler.now + self._net.sample_latency())
         self._last_client_arrival = arrival + self._read_time
@@ -166,7 +168,8 @@ class SimClientCall:
             callback()
 
     def _is_open(self) -> bool:
-        """Return whether the connection still works. After one failed delivery, it stays broken."""
+        """Return whether the connection still works. Once a delivery has failed, the connection is
+        permanently broken."""
         if not self._broken and not self._net.is_reachable(self._process):
             self._broken = True
             self._net.schedule_disconnect(self)

@@ -1,8 +1,9 @@
 """Safety invariants that are checked after every event.
 
 The checker keeps a single history for the entire run. This history records the votes, the leaders,
-the committed entries and the effect of each entry. A member must never contradict it, or lose
-acknowledged state in a restart. The names of the properties come from figure 3 of the Raft paper.
+the committed entries and the effect of each entry. A member must never contradict the history, and
+any state that it has acknowledged must survive a restart. The properties are named as in figure 3
+of the Raft paper.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
 
 
 CHECKED_TAIL_ENTRIES: Final = 20
-"""Number of entries at the end of a log to check after each event."""
+"""After each event, this many entries are checked at the end of the log."""
 
 
 @dataclass(slots=True)
 class ObservedMemberState:
-    """The state of a running member at its most recent check."""
+    """The state of a running member when it was last checked."""
 
     member: SimMember
     raft: Raft
@@ -55,7 +56,8 @@ class AcknowledgedRaftState:
 
 @dataclass(slots=True)
 class ObservedRaftHistory:
-    """Cluster-wide facts that no member may contradict."""
+    """What has happened in the cluster so far. Every member must be consistent with this
+    history."""
 
     leaders: dict[int, MemberID] = field(default_factory=dict)
     votes: dict[tuple[MemberID, int], MemberID] = field(default_factory=dict)
@@ -68,14 +70,14 @@ class ObservedRaftHistory:
     previous_terms: dict[tuple[int, int], int] = field(default_factory=dict)
     """Maps an entry's (index, term) to the term of the preceding entry."""
     revisions: dict[int, int] = field(default_factory=dict)
-    """The store revision at each observed applied index."""
+    """Maps an applied index to the store revision that was observed at that index."""
     table_digests: dict[int, int] = field(default_factory=dict)
-    """The digest of the small tables at each observed applied index."""
+    """Maps an applied index to the digest of the small backend tables at that index."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """The MVCC records, keyed by encoded revision."""
     configurations: dict[int, object] = field(default_factory=dict)
     revoked: dict[int, float] = field(default_factory=dict)
-    """When each lease was first revoked on any member, keyed by lease ID."""
+    """Maps each lease ID to the earliest time at which any member revoked the lease."""
 
 
 class InvariantChecker:
@@ -132,8 +134,8 @@ class InvariantChecker:
         return any(member.id in ids for ids in removed)
 
     def is_expected_failure(self, member: SimMember, error: BaseException) -> bool:
-        """Return whether a fatal error is legitimate: the member was removed, its disk failed, or
-        it could not join yet."""
+        """Return whether a fatal error is expected because the member was removed, had a disk fault
+        or could not join the cluster yet."""
         # Members never diverge in a correct run, so DivergedDatabaseError is unexpected even if the
         # disk was corrupted.
         is_corruption = isinstance(error, BackendError | StartError | WALError)
@@ -243,9 +245,9 @@ class InvariantChecker:
         self._check_leader_completeness(observed)
 
     def _check_leader_completeness(self, observed: ObservedMemberState) -> None:
-        """Check that a leader has all entries committed in earlier terms. Later terms are excluded,
-        because a paused member may learn that it won an election after it has already been
-        replaced."""
+        """Check that a leader has all the entries that were committed in earlier terms. Later terms
+        are not checked, because a paused member may only learn that it won an election after a
+        newer leader has taken over."""
         log, terms = observed.raft.log, self.history.terms
         earlier = [
             index
@@ -283,8 +285,9 @@ class InvariantChecker:
                 )
         observed.commit = commit
         if has_new_commits:
-            # The leader is the first to see a new commit, so this is the term in which it happened.
-            # Other members learn of the commit later, possibly in a later term.
+            # The leader is always the first to see a new commit, so the entry was committed in this
+            # member's current term. Other members learn of the commit afterward, possibly in a
+            # later term.
             last_commits, current_term = self.history.last_commit_by_term, observed.raft.term
             last_commits[current_term] = max(commit, last_commits.get(current_term, 0))
             self._check_leaders_have_entry(commit)
@@ -317,7 +320,8 @@ class InvariantChecker:
             )
 
     def _check_leaders_have_entry(self, index: int) -> None:
-        """Check leader completeness for leaders elected before this commit was observed."""
+        """Check that any current leader from a later term has the newly committed entry (leader
+        completeness)."""
         term = self.history.terms.get(index)
         for observed in self._observed.values():
             raft = observed.raft
@@ -349,7 +353,7 @@ class InvariantChecker:
 
             result = apply(entries, record_conf_change, until)
             entries = [entry for entry in entries if entry.index <= server.consensus.applier.index]
-            if entries:  # empty if the first entry is blocked on a corrupt record
+            if entries:  # nothing is applied if a corrupt record blocks the first entry
                 self._check_applied_entries(observed, entries, server, result)
                 self._check_conf_changes(observed, entries, configurations)
             return result
@@ -456,6 +460,7 @@ def _has_entry_on_disk(raft: Raft, index: int, term: int | None) -> bool:
 
 
 def _may_have_quorum(config: MembershipConfig, has_entry: dict[MemberID, bool]) -> bool:
-    """Return whether a majority of each voter set in the configuration may have the entry."""
+    """Return whether a majority of each voter set could have the entry. Voters that are missing
+    from ``has_entry`` are assumed to have it."""
     halves = filter(None, (config.voters, config.outgoing))
     return all(sum(has_entry.get(v, True) for v in half) > len(half) // 2 for half in halves)

@@ -1,4 +1,4 @@
-"""Simulated clients that read, write and compact keys on any serving member."""
+"""Simulated clients that send reads, writes and compactions to any available member."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class OperationHistory:
         self.revision = 0
         """The highest revision in any response."""
         self.acked_revision = 0
-        """The newest revision of an acknowledged write."""
+        """The highest revision of any acknowledged write."""
         self.completed = 0
         self.unknown = 0
 
@@ -63,7 +63,8 @@ class RpcClient:
         self._preferred_member: SimMember | None = None
 
     def choose_member(self) -> SimMember | None:
-        """Pick a serving member. Usually keep the previous one, as a connected client would."""
+        """Pick a member that is serving clients. Like a real client with an open connection, this
+        usually sticks with the previous member."""
         serving = self.cluster.serving_members()
         if self._preferred_member not in serving or self.random.random() < 0.1:
             self._preferred_member = self.random.choice(serving) if serving else None
@@ -76,7 +77,7 @@ class RpcClient:
         on_done: Callable[[CallResult], None],
         timeout: float = REQUEST_TIMEOUT_SECONDS,
     ) -> bool:
-        """Start a unary call to a serving member. Return False if there is none."""
+        """Start a unary call to a member. Return False if no member is serving clients."""
         member = self.choose_member()
         if member is None or member.process is None:
             return False
@@ -91,7 +92,7 @@ class RpcClient:
         on_end: Callable[[CallResult], None],
         read_time: float = 0.0,
     ) -> SimClientCall | None:
-        """Open a stream to a serving member. Return None if there is none."""
+        """Open a stream to a member. Return None if no member is serving clients."""
         member = self.choose_member()
         if member is None or member.process is None:
             return None
@@ -100,8 +101,8 @@ class RpcClient:
         )
 
     def send_request(self, request: Request, on_done: Callable[[Operation | None], None]) -> None:
-        """Send a key-value request. ``on_done`` receives the recorded operation, or None if the
-        request failed without effect or no member was serving."""
+        """Send a key-value request, and pass the recorded operation to ``on_done``. Pass None
+        instead if no member was serving, or if the request failed and had no effect."""
         started_at = self.scheduler.now
         path, message = history_codec.encode_request(request)
 
@@ -128,7 +129,7 @@ class RpcClient:
 
 
 class KVWorkloadClient:
-    """Sends requests until it is stopped, sometimes several at once."""
+    """Sends requests, sometimes several at once, until it is stopped."""
 
     def __init__(self, rpc: RpcClient, scenario: Scenario, next_value: Callable[[], bytes]) -> None:
         self.stopped = False
@@ -171,8 +172,8 @@ class KVWorkloadClient:
 
 
 class CompactionClient:
-    """Requests compactions at random intervals. Each one targets a revision slightly older than the
-    latest that clients have seen."""
+    """Requests compactions at random intervals. Each compaction stops just short of the latest
+    revision that clients have seen."""
 
     def __init__(self, rpc: RpcClient, interval: float) -> None:
         self.stopped = False

@@ -18,13 +18,13 @@ RENEWAL_TIMEOUT_SECONDS: Final = 5.0
 
 @dataclass(slots=True)
 class LeaseHistory:
-    """A lease as seen by its client. ``renewals`` holds (request time, response time, TTL) in
-    simulated seconds, starting with the grant."""
+    """A lease as seen by its client. ``renewals`` holds a (request time, response time, TTL) tuple
+    for the grant and for each renewal. All values are in simulated seconds."""
 
     id: int
     renewals: list[tuple[float, float, int]] = field(default_factory=list)
     revoke_requested_at: float | None = None
-    """When the client first requested revocation."""
+    """The time at which the client first tried to revoke the lease."""
 
 
 class LeaseClient:
@@ -58,7 +58,7 @@ class LeaseClient:
                 return
             granted_ttl = pb.LeaseGrantResponse.FromString(outcome.message).TTL
             lease.renewals.append((sent_at, self._rpc.scheduler.now, granted_ttl))
-            # The history must allow the lease to expire at any point after the grant.
+            # Record in the history that the lease can expire at any time after it is granted.
             self._record_possible_expiry(lease, sent_at)
             self._renewals_left = self._random.randint(0, 6)
             self._attach_keys(lease, KEYS_PER_LEASE)
@@ -67,8 +67,8 @@ class LeaseClient:
             self._abandon_lease(lease, sent_at)
 
     def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
-        """Give up on a lease whose grant request has an unknown outcome. No keys have been attached
-        to the lease yet."""
+        """Give up on a lease that may or may not have been granted. It does not have any keys
+        attached yet."""
         self._record_possible_expiry(lease, sent_at)
         self.start()
 
@@ -134,8 +134,9 @@ class LeaseClient:
 def check_no_early_lease_expiry(
     leases: list[LeaseHistory], revoked: dict[int, float], drift: float
 ) -> list[str]:
-    """Check that each lease lasts for its acknowledged TTL unless its client revokes it. The TTL
-    counts from when the request was sent, with an allowance for clock drift."""
+    """Check that each lease lasts for the TTL that the server returned, unless its client revokes
+    it. The TTL is measured from the time the request was sent, with an allowance for clock drift.
+    """
     violations = []
     for lease in leases:
         revoked_at = revoked.get(lease.id)

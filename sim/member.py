@@ -39,9 +39,12 @@ def make_peer_url(number: int) -> str:
 
 
 class SimMember:
-    """A cluster member, which outlives its individual processes. ``number`` starts at 1 and is
-    never reused. ``server`` belongs to the current process. ``methods`` is empty until the member
-    starts serving clients."""
+    """A cluster member. The same object is reused when the member's process restarts.
+
+    Members are numbered from 1, and a ``number`` is never reused. ``server`` is the server in the
+    current process. ``methods`` holds the gRPC methods, and is empty until the member starts
+    serving clients.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,8 @@ class SimMember:
         """Whether `sim.disk_corruption` may corrupt this member's disk."""
         self.is_etcd = False
         self.repair_error = ""
-        """The error message if the last startup failed to repair the member's files."""
+        """If the member's files could not be repaired at the last startup, this is the error
+        message."""
         self.settings = settings
         self.http: SimHttpClient | None = None
         self.on_boot: Callable[[SimMember], None] = lambda member: None
@@ -87,8 +91,9 @@ class SimMember:
         return self.alive and bool(self.methods)
 
     def start(self) -> None:
-        """Start a process from the state on disk. If the disk is empty, bootstrap
-        ``initial_cluster``, or join it if ``joins_existing`` is set."""
+        """Start a process that loads its state from disk. If the disk is empty, the member
+        bootstraps a new cluster from ``initial_cluster``, or joins the existing cluster if
+        ``joins_existing`` is set."""
         assert not self.alive, f"{self.name} is already running"
         self.start_count += 1
         self.disk.failed = False
@@ -102,8 +107,8 @@ class SimMember:
 
     @contextmanager
     def run_as_offline_tool(self) -> Iterator[Any]:
-        """Run the block as a separate process on this member's machine. Yield the fake Path
-        class."""
+        """Run the ``with`` block as a separate process on this member's machine. Yields the fake
+        ``Path`` class."""
         process = SimProcess(self._scheduler, f"{self.name}.tool", self.disk, self._clock)
         enter_process_context(process, self._scheduler)
         try:
@@ -163,8 +168,8 @@ class SimMember:
             self.on_failure(self, error)
 
     async def _open_or_repair(self, config: ServerConfig) -> None:
-        """Open the server and repair it if needed, like `kvorum.embed.Member`. A member with an
-        intact disk must never need repair."""
+        """Open the server and repair its files if necessary, as `kvorum.embed.Member` does. A
+        repair must only be needed if the disk has been corrupted."""
         assert self.http is not None
         try:
             await self._open_server(config)

@@ -15,8 +15,8 @@ from sim.scenario import generate_scenario
 
 @dataclass(frozen=True, slots=True)
 class InjectedBugSearchResult:
-    """``seeds`` is the number of seeds needed to find the bug, or 0 if it was missed. ``reason``
-    describes the failure."""
+    """The result of searching for one injected bug. ``seeds`` is the number of seeds that it took
+    to find the bug, or 0 if the bug was not found. ``reason`` describes the failure."""
 
     name: str
     seeds: int
@@ -48,7 +48,8 @@ def search_for_bug(name: str) -> InjectedBugSearchResult:
 
 
 def run_mutation_tests(names: Sequence[str], *, processes: int) -> int:
-    """Search for the named bugs (default: all) and print a table. Return 1 if any is missed."""
+    """Search for the named bugs (all bugs by default) and print a table of results. Return 1 if any
+    bug goes undetected."""
     unknown = [name for name in names if name not in BUGS]
     if unknown:
         print(f"no such bugs: {', '.join(unknown)}; available: {', '.join(BUGS)}", file=sys.stderr)
@@ -67,7 +68,8 @@ def run_mutation_tests(names: Sequence[str], *, processes: int) -> int:
 
 
 def _summarize_violation(violation: str) -> str:
-    """Return a violation's first line, plus the last line if it contains a traceback."""
+    """Return the first line of a violation message. If the message contains a traceback, append its
+    last line."""
     lines = violation.strip().splitlines()
     text = f"{lines[0]} {lines[-1]}" if "Traceback" in violation else lines[0]
     return text if len(text) <= 110 else text[:107] + "..."

@@ -96,7 +96,8 @@ class InjectableBug:
     max_seeds: int
     injector: Injector
     required_fault: str = ""
-    """If set, only seeds that enable this fault are run, because no others can trigger the bug."""
+    """The fault that is needed to trigger this bug, if any. Seeds that do not enable the fault are
+    skipped."""
 
     @contextmanager
     def inject(self) -> Iterator[None]:
@@ -112,7 +113,7 @@ BUGS: Final[dict[str, InjectableBug]] = {}
 
 
 def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Injector], Injector]:
-    """Register a bug. The decorated function's docstring becomes its description."""
+    """Register a bug. The decorated function's docstring is used as the bug's description."""
 
     def register(injector: Injector) -> Injector:
         description = " ".join((injector.__doc__ or "").split())
@@ -127,7 +128,8 @@ def register_bug(name: str, max_seeds: int, fault: str = "") -> Callable[[Inject
 
 @register_bug("peer-down-after-failed-dial", max_seeds=30)
 def _inject_peer_down_after_failed_dial(patcher: MonkeyPatcher) -> None:
-    """Treat a peer as down when dialing it fails, even though it has an inbound connection."""
+    """Treat a peer as down after a failed dial, even though an inbound connection from that peer is
+    still open."""
 
     def make_wrapper(deactivate: Any) -> Any:
         def mutant(self: PeerStatus, action: str, source: str, reason: object) -> None:
@@ -247,7 +249,8 @@ def _inject_untruncated_log_in_memory(patcher: MonkeyPatcher) -> None:
 @register_bug("log-not-truncated-on-restart", max_seeds=50)
 def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
     """Overwrite conflicting entries during WAL replay without truncating the entries after them.
-    Also disable the check that would drop those entries because of their lower terms."""
+    Also disable the check that would notice that the leftover entries have lower terms and drop
+    them."""
 
     def add_entry(self: ReadResultBuilder, entry: Any) -> None:
         position = entry.index - self._start_snapshot.index - 1
@@ -261,7 +264,8 @@ def _inject_untruncated_log_on_restart(patcher: MonkeyPatcher) -> None:
 
 @register_bug("unstable-marked-stable", max_seeds=200)
 def _inject_unstable_entries_marked_stable(patcher: MonkeyPatcher) -> None:
-    """Mark entries as stable when a write completes, even if they were replaced after it began."""
+    """Mark entries as stable when a write completes, even if they were replaced while the write was
+    in progress."""
 
     def make_wrapper(persisted: Any) -> Any:
         def mutant(self: RawNode, write: Any) -> Any:
@@ -358,7 +362,7 @@ def _inject_learner_in_quorum(patcher: MonkeyPatcher) -> None:
 
 @register_bug("half-is-a-majority", max_seeds=20)
 def _inject_half_as_majority(patcher: MonkeyPatcher) -> None:
-    """Commit entries that only half the voters have, such as two out of four."""
+    """Commit an entry as soon as half of the voters (for example, two out of four) have it."""
 
     def majority_index(voters: quorum.Voters, acked: Any) -> int:
         ordered = sorted([acked.get(voter, 0) for voter in voters])
@@ -449,7 +453,7 @@ def _inject_always_serializable_reads(patcher: MonkeyPatcher) -> None:
     )
 
 
-# Applying, snapshots, restarts
+# Applying entries, snapshots and restarts
 
 
 @register_bug("applied-twice", max_seeds=20)
@@ -485,8 +489,8 @@ def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
 
 @register_bug("index-ahead-of-database", max_seeds=50)
 def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
-    """Flush the key index before the records that it refers to are on disk, and do not validate the
-    index at startup."""
+    """Flush the key index before the corresponding records are on disk, and skip the index check at
+    startup."""
 
     def make_wrapper(write: Any) -> Any:
         async def mutant(self: Any) -> None:
@@ -497,7 +501,7 @@ def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
             try:
                 await write(self)
             finally:
-                vars(backend).pop("commit", None)  # two writes may overlap
+                vars(backend).pop("commit", None)  # an overlapping write may have removed it
 
         return mutant
 
@@ -534,7 +538,8 @@ def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
 
 @register_bug("wrong-snapshot-index", max_seeds=50)
 def _inject_wrong_snapshot_index(patcher: MonkeyPatcher) -> None:
-    """Label a snapshot with the index that Raft requested instead of the database's index."""
+    """Label a snapshot with the log index that Raft requested instead of the database's applied
+    index."""
     patcher.set_attribute(sender, "_build_snapshot_message", lambda message, *rest: message)
 
 
@@ -593,7 +598,7 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
 
 @register_bug("sidecar-messages-reversed", max_seeds=50)
 def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
-    """Reverse the messages that are sent to the sidecar in one event loop iteration."""
+    """Reverse the order of the messages sent to the sidecar in each event loop iteration."""
 
     def make_wrapper(flush: Any) -> Any:
         def mutant(self: ProcessConnection) -> None:
@@ -607,7 +612,7 @@ def _inject_reordered_sidecar_messages(patcher: MonkeyPatcher) -> None:
 
 @register_bug("sidecar-reads-stale-records", max_seeds=50)
 def _inject_stale_sidecar_records(patcher: MonkeyPatcher) -> None:
-    """Make the sidecar read records that are older than its key index."""
+    """Make the sidecar read from a view of the database that is older than its key index."""
 
     def make_wrapper(begin: Any) -> Any:
         def mutant(self: Any, database: Any) -> None:
@@ -661,7 +666,8 @@ def _inject_repeated_watch_revision(patcher: MonkeyPatcher) -> None:
 
 @register_bug("watch-gap-after-snapshot", max_seeds=200)
 def _inject_watch_gap_after_snapshot(patcher: MonkeyPatcher) -> None:
-    """Skip the watch events that an installed snapshot covers."""
+    """After installing a snapshot, skip the watch events for the revisions that the snapshot
+    covers."""
 
     def restore(self: Any) -> None:
         self.rev = self._store.rev
@@ -762,20 +768,22 @@ def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
 
 @register_bug("log-loss-undetected", max_seeds=50, fault="corruption")
 def _inject_undetected_log_loss(patcher: MonkeyPatcher) -> None:
-    """Let a member that lost the end of its log keep its ID, so that it may vote twice."""
+    """Let a member keep its ID after losing the end of its log, which allows it to vote twice in
+    one term."""
     patcher.set_attribute(LogLossDetector, "_check_acks_against_log", lambda self, report: None)
 
 
 @register_bug("rolled-back-leader-votes", max_seeds=50, fault="corruption")
 def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
-    """After a leader's disk is rolled back, let it vote for a candidate that is missing entries
-    that the leader had already replicated."""
+    """After a leader's disk is rolled back, let that member vote for a candidate even if the
+    candidate lacks entries that were replicated before the rollback."""
     patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, report: None)
 
 
 @register_bug("corruption-as-txn-error", max_seeds=200, fault="corruption")
 def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
-    """Fail a transaction on the member with a corrupt record, while the others apply it."""
+    """Fail a transaction on a member that has a corrupt record, even though the other members apply
+    the transaction."""
 
     def make_wrapper(apply: Any) -> Any:
         def mutant(self: StateMachine, steps: Any) -> Any:
@@ -807,8 +815,8 @@ def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
 
 @register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
 def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
-    """Reject repair requests from peers while this member is waiting for a record of its own to be
-    repaired, as if the wait blocked the event loop."""
+    """Reject repair requests from peers while this member is waiting for one of its own records to
+    be repaired. This mimics a repair that blocks the event loop."""
 
     def make_wrapper(handle: Any) -> Any:
         return lambda self, request: (

@@ -44,7 +44,7 @@ from sim.process import SimProcess, SimWorkerThread
 from sim.scheduler import EventScheduler
 
 WAL_SEGMENT_BYTES: Final = 16 * 1024
-"""Small enough that every run rotates and purges WAL segments."""
+"""The WAL segment size. It is small enough that every run rotates and purges segments."""
 
 MAX_UNCOMMITTED_BYTES: Final = 30_000
 """A member stops applying entries once this many bytes are waiting for a backend commit. The limit
@@ -53,8 +53,8 @@ KEYS_PER_STEP: Final = 2
 """The number of keys that a read or delete handles in one step. It is low so that even small
 requests take the code paths for large reads and deletes."""
 INDEX_FLUSH_CHANGES: Final = 40
-"""The key index is flushed after this many changes. A member that restarts between flushes finds an
-index that lags behind its database."""
+"""The key index is flushed after this many changes. If a member restarts between flushes, its index
+is behind its database."""
 _UNPATCHED_MODULES: Final = (
     "kvorum.testing",
     "kvorum.http2",
@@ -62,15 +62,16 @@ _UNPATCHED_MODULES: Final = (
     "kvorum.common.log_sinks",
     "kvorum.cli.server",
 )
-"""Modules that simulated members do not use, or whose access to the real machine is harmless."""
+"""These modules are not patched. Either simulated members do not use them, or they can safely
+access the real machine."""
 
 
 @contextmanager
 def install_fakes(
     scheduler: EventScheduler, *, checks_index: bool = False
 ) -> Iterator[FakeStdlibModules]:
-    """Run Kvorum on the simulated machine for the duration of the block. This is not reentrant.
-    ``checks_index`` enables the key index check at startup."""
+    """Run Kvorum on the simulated machine inside the ``with`` block. Calls cannot be nested. If
+    ``checks_index`` is true, members verify their key index at startup."""
     system = FakeStdlibModules(scheduler)
     fakes = _build_fakes(scheduler, system)
     undo: list[tuple[dict[str, Any], str, Any]] = []
@@ -136,8 +137,9 @@ def install_fakes(
 
 
 def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[..., None]:
-    """Wrap ``save`` to assert that the index is never written before the records that it refers to.
-    Random crashes fall between the two writes too rarely to expose such a bug."""
+    """Wrap ``save`` with an assertion that records are always written before the index that refers
+    to them. Random crashes are unlikely to expose such a bug, because they rarely happen between
+    the two writes."""
 
     def check_and_save(
         self: file_manager.IndexFileManager,
@@ -217,8 +219,8 @@ def _make_fake_system_random(scheduler: EventScheduler) -> Callable[[], random.R
 
 
 class InlineExecutor:
-    """A fake ``ThreadPool`` that runs submitted jobs immediately. The simulated event loop ignores
-    it in ``run_in_executor``."""
+    """A fake ``ThreadPool`` that runs submitted jobs immediately. The simulated event loop's
+    ``run_in_executor`` does not use this pool."""
 
     def __init__(self, size: int | None, name: str) -> None:
         pass

@@ -34,7 +34,7 @@ _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class SimHttpClient(HttpClient):
-    """The subset of `kvorum.member.peer.http_client.HttpClient` that members use."""
+    """Implements the parts of `kvorum.member.peer.http_client.HttpClient` that members use."""
 
     def __init__(self, network: PeerNetwork, process: SimProcess) -> None:
         self._network = network
@@ -128,7 +128,8 @@ class SimHttpClient(HttpClient):
 
 
 class BufferedResponseWriter:
-    """A ``ResponseWriter`` that buffers the entire body. Aborting leaves the body empty."""
+    """A ``ResponseWriter`` that buffers the entire body. If the response is aborted, the body is
+    empty."""
 
     def __init__(self) -> None:
         self.body = bytearray()

@@ -1,7 +1,7 @@
 """The network between members, with message loss, delay, duplication, reordering and partitions.
 
-Messages go through the real codec. A cut blocks one direction of one link, and a partition is a set
-of cuts.
+Messages are encoded and decoded with the real codec. A "cut" blocks traffic in one direction
+between two members, and a partition is a set of cuts.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ if TYPE_CHECKING:
 SNAPSHOT_CHUNK_SECONDS: Final = 0.004
 """Time to transfer one snapshot chunk."""
 MAX_QUEUED_MESSAGES: Final = 100
-"""Maximum number of messages to queue for retransmission on a cut link."""
+"""The maximum number of messages that are queued for retransmission while a link is cut."""
 RAW_SNAPSHOT_PROBABILITY: Final = 0.7
 """The fraction of snapshots sent as raw database files. The rest are sent in bbolt format."""
 PEER_TIMEOUT_SECONDS: Final = 5.0
-"""A peer counts as disconnected after this long without a message."""
+"""A peer is considered disconnected if no message has arrived from it for this long."""
 
 
 @dataclass(slots=True)
 class NetworkConditions:
-    """Conditions on all links. Delays are in seconds, and rates are fractions of all messages."""
+    """The network conditions that apply to every link. Delays are in seconds, and each rate is the
+    fraction of messages affected."""
 
     delay: float = 0.002
     jitter: float = 0.003
@@ -55,13 +56,13 @@ class NetworkConditions:
     in_order: bool = True
     """Whether messages arrive in order, as they would over a single connection."""
     retransmits: bool = False
-    """Whether messages sent over a cut link arrive once it is restored, as with TCP
-    retransmission."""
+    """If true, messages that are sent while a link is cut are delivered once the link is restored.
+    This models TCP retransmission."""
 
 
 @dataclass(slots=True)
 class DirectedLink:
-    """One direction between two members."""
+    """A one-way link from one member to another."""
 
     extra_delay: float = 0.0
     last_arrival: float = 0.0
@@ -127,15 +128,16 @@ class PeerNetwork:
             link.extra_delay = 0.0
 
     def can_deliver(self, source: MemberID, target: MemberID) -> bool:
-        """Return whether Raft messages get through, over a connection opened by either side."""
+        """Return whether Raft messages from ``source`` can reach ``target``. They can use a
+        connection opened by either side."""
         can_dial = self.firewall.can_dial
         return (source, target) not in self.cuts and (
             can_dial(source, target) or can_dial(target, source)
         )
 
     def can_send_request(self, source: MemberID, target: MemberID) -> bool:
-        """Return whether an HTTP request gets through. The source must be able to dial the
-        target."""
+        """Return whether an HTTP request from ``source`` can reach ``target``. This requires a
+        connection opened by ``source``."""
         return self.can_deliver(source, target) and self.firewall.can_dial(source, target)
 
     def sample_message_delay(self, source: MemberID, target: MemberID) -> float:
@@ -165,8 +167,9 @@ class PeerNetwork:
     ) -> bool:
         """Send an encoded message. Return False if the target is unreachable.
 
-        ``at_most_once`` disables duplication. Raft tolerates duplicates of all messages except
-        proposals, which would be applied twice. As in etcd, the transport must prevent that.
+        If ``at_most_once`` is set, the message is never duplicated. Raft tolerates most duplicate
+        messages, but a duplicate proposal would be applied twice. As in etcd, the transport is
+        responsible for never duplicating a proposal.
         """
         self.sent += 1
         conditions, random = self.conditions, self.random
@@ -257,7 +260,8 @@ class SimTransport:
         return self._network.transmit(self._member, message.to, data, at_most_once=at_most_once)
 
     def _report_unreachable(self, target: MemberID) -> None:
-        """Report a broken connection to Raft, after a delay and only some of the time."""
+        """Randomly decide whether to tell Raft that a connection is broken. If so, report it after
+        a short delay."""
         random = self._network.random
         if random.random() < 0.3:
             delay = random.expovariate(1 / 0.05)
@@ -357,8 +361,9 @@ class SimTransport:
             # As in rafthttp, allow responses to any sender, even one not in the member list.
             self._remotes.add(source)
         except RemovedMemberError:
-            # The error means that the message's original sender was removed. If this peer only
-            # forwarded the message to a new leader, it may still be a member, so do not notify it.
+            # This error means that the member that created the message has been removed. A peer
+            # that merely forwarded the message to the new leader may still be a member, so it must
+            # not be told that it was removed.
             sender = self._network.transports.get(source) if message.from_ == source else None
             if sender is not None and sender.process.alive:
                 sender.process.run_event(sender._host.on_removed)

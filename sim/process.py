@@ -1,7 +1,7 @@
 """A simulated process, with its own event loop, threads, clock and open files.
 
 A process can be killed at any time, and none of its code runs afterward. Its events are skipped,
-its tasks never resume, and blocking calls in progress are only partly executed.
+its tasks never resume, and any blocking calls are interrupted partway through.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_OPS_BEFORE_CRASH: Final = 12
-"""The maximum number of file operations that a blocking call can still complete when its process is
-killed."""
+"""When a process is killed during a blocking call, the call completes at most this many file
+operations."""
 MEAN_SYNC_SECONDS: Final = 0.002
 WRITE_SECONDS: Final = 0.0001
 WRITE_STALL_SECONDS: Final = 0.005
-"""Extra time for a write that blocks because the page cache is full of dirty pages."""
+"""The extra latency of a write that blocks because the page cache is full of dirty pages."""
 MEAN_EXECUTOR_SECONDS: Final = 0.003
 
 
@@ -56,10 +56,11 @@ class SkewedClock:
 
 
 class SimWorkerThread:
-    """A simulated thread that runs jobs sequentially.
+    """A simulated thread that runs jobs one at a time.
 
-    Each job executes instantly at its scheduled completion time. If the process is killed earlier,
-    the job only runs up to a random file operation (see `SimProcess.kill`).
+    Each job is assigned a completion time, and does all of its work at that instant. If the process
+    is killed before then, the job runs but is interrupted at a random file operation (see
+    `SimProcess.kill`).
     """
 
     def __init__(self, process: SimProcess, sample_duration: Callable[[], float]) -> None:
@@ -70,7 +71,8 @@ class SimWorkerThread:
         process.threads.append(self)
 
     def submit(self, work: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
-        """Queue a job. ``on_done`` is called on the event loop with its result or exception."""
+        """Queue a job. When the job finishes, its result or exception is passed to ``on_done`` on
+        the event loop."""
         self._queue.append((work, on_done))
         if not self._busy:
             self._start_next_job()
@@ -123,8 +125,8 @@ def _call_capturing_error(work: Callable[[], T]) -> T | BaseException:
 
 
 class SimProcess:
-    """A member's process from start to exit. ``name`` appears in traces. ``disk`` outlives the
-    process."""
+    """One run of a member's process. ``name`` identifies the process in traces. ``disk`` keeps its
+    contents after the process exits."""
 
     def __init__(
         self, scheduler: EventScheduler, name: str, disk: SimDisk, clock: SkewedClock
@@ -136,10 +138,10 @@ class SimProcess:
         self.alive = True
         self.paused_until = 0.0
         self.deferred_events: list[ScheduledEventHandle] = []
-        """Events that are waiting for the current pause to end, in order."""
+        """The queue of events to run when the current pause ends."""
         self.random = scheduler.derive_random(name)
         self.stall_probability = self.random.choice([0.0, 0.01, 0.2])
-        """The fraction of writes that block on the disk."""
+        """The fraction of writes that have to wait for the disk."""
         self.files: dict[int, OpenFile] = {}
         self.threads: list[SimWorkerThread] = []
         self.calls: dict[SimClientCall, None] = {}
@@ -172,12 +174,13 @@ class SimProcess:
             exit_process_context(self.scheduler)
 
     def run_event(self, work: Callable[[], object]) -> None:
-        """Dispatch a callback immediately as a separate event of this process."""
+        """Run a callback immediately as a separate event in this process."""
         if self.alive:
             self.scheduler.dispatch(ScheduledEventHandle(work, (), self, self.scheduler.now))
 
     def pause(self, seconds: float) -> None:
-        """Freeze the process. Its events are deferred and run in order when it resumes."""
+        """Freeze the process. Its events are held back until it resumes, and then they run in
+        order."""
         self.paused_until = max(self.paused_until, self.scheduler.now + seconds)
         self.scheduler.call_later(seconds, self._resume_if_due)
 
@@ -229,7 +232,8 @@ class DeterministicTask(asyncio.Task[Any]):
     def __init__(
         self, loop: SimEventLoop, coro: Coroutine[Any, Any, Any], name: str | None
     ) -> None:
-        self._id = loop.next_id()  # set first: the base class adds the task to a set
+        # The ID must be set first, because the base class hashes the task when adding it to a set.
+        self._id = loop.next_id()
         super().__init__(coro, loop=loop, name=name)
 
     def __hash__(self) -> int:
@@ -237,7 +241,8 @@ class DeterministicTask(asyncio.Task[Any]):
 
 
 class SimEventLoop(asyncio.AbstractEventLoop):
-    """The subset of asyncio's event loop that members use, running on simulated time."""
+    """An event loop that runs on simulated time. It implements only the parts of the asyncio API
+    that members use."""
 
     def __init__(self, process: SimProcess) -> None:
         self._process = process
@@ -316,7 +321,7 @@ class SimEventLoop(asyncio.AbstractEventLoop):
         return future
 
     def report_failure(self, message: str, error: BaseException | None = None) -> None:
-        """Record an unhandled error, which fails the run."""
+        """Record an unhandled error. Any such error causes the simulation run to fail."""
         text = f"{self._process.name}: {message}"
         if error is not None:
             text += "\n" + "".join(traceback.format_exception(error))

@@ -47,9 +47,9 @@ from sim.watch_clients import WatchClient
 from sim.watchdog import CpuLimitExceeded, limit_cpu_time
 
 RECOVERY_TIMEOUT_SECONDS: Final = 30.0
-"""Time allowed for all members to serve and converge after the faults stop."""
+"""After the faults stop, the members have this long to start serving again and converge."""
 MAX_APPLY_LAG_SECONDS: Final = 10.0
-"""Time allowed for every member to catch up with the others, even on a slow disk."""
+"""Every member must catch up with the others within this time, even if its disk is slow."""
 MAX_CPU_SECONDS: Final = 300.0
 """CPU time limit per run. A typical run takes one to three seconds."""
 POLL_INTERVAL_SECONDS: Final = 0.005
@@ -82,8 +82,8 @@ def run_seed(
     on_trace: Callable[[str], None] | None = None,
     prepare: Callable[[Simulation], None] | None = None,
 ) -> RunReport:
-    """Run the simulation for a seed. ``on_trace`` receives each trace line. ``prepare`` is called
-    with the simulation before it starts."""
+    """Run the simulation for a seed. ``on_trace`` receives each trace line. ``prepare`` receives
+    the `Simulation` object before the run starts."""
     started_at = time.process_time()
     scheduler = EventScheduler(seed)
     scenario = scenario or generate_scenario(seed)
@@ -218,7 +218,8 @@ class Simulation:
         scheduler.run_until(scheduler.now + scenario.duration, self._has_violations)
 
     def _purge_logs(self) -> None:
-        """Purge all but the newest WAL segment, far more often than members normally do."""
+        """Periodically purge all WAL segments except the newest. This happens far more often than
+        it would in production."""
         for member in self.cluster.serving_members():
             assert member.server is not None
             self.scheduler.call_later(
@@ -235,8 +236,8 @@ class Simulation:
     # Recovery and final checks
 
     def _has_unrecoverable_data_loss(self) -> bool:
-        """Return whether a single-member cluster has lost data. It must then refuse to serve, so
-        only the history up to this point can be checked."""
+        """Return whether a single-member cluster has lost data. In that case, the member must
+        refuse to serve clients, so only the history up to this point can be checked."""
         members = self.cluster.members
         return len(members) == 1 and (
             bool(members[0].repair_error) or self._has_lost_records(members[0])
@@ -303,7 +304,8 @@ class Simulation:
             )
 
     def _finish_requests(self) -> None:
-        """Wait for requests in flight, which may have taken effect but are not yet recorded."""
+        """Wait for in-flight requests to finish. They may already have taken effect, but they are
+        not in the history yet."""
         for client in self.clients:
             client.stopped = True
         self._wait_until(lambda: not any(client.in_flight for client in self.clients))
@@ -324,7 +326,8 @@ class Simulation:
         return [0 if server is None else server.consensus.applier.index for server in servers]
 
     def _block_follower_dialing(self) -> None:
-        """Permanently block one follower's outgoing connections. It must still serve clients."""
+        """Permanently prevent one follower from opening connections to its peers. The follower must
+        still be able to serve clients."""
         cluster, leader = self.cluster, self.cluster.find_leader()
         followers = [
             m.id for m in cluster.serving_members() if m is not leader and m.id is not None
@@ -339,8 +342,8 @@ class Simulation:
         )
 
     def _start_write_probes(self) -> Callable[[], bool]:
-        """Send a no-op write to each member, with retries. Return a predicate that is true once all
-        have succeeded."""
+        """Send a no-op write to each member, and retry it if it fails. Return a function that
+        reports whether all the writes have succeeded."""
         clients, waiting = self.cluster.client_network, set(self.cluster.serving_members())
         message = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.NOSPACE)
 
@@ -369,7 +372,8 @@ class Simulation:
             send_probe(member)
 
         def all_succeeded() -> bool:
-            self._decommission_removed_members()  # members removed in the meantime need not respond
+            # Do not wait for members that have been removed in the meantime.
+            self._decommission_removed_members()
             return not waiting
 
         return all_succeeded
@@ -377,8 +381,8 @@ class Simulation:
     def _wait_until(
         self, condition: Callable[[], bool], timeout: float = RECOVERY_TIMEOUT_SECONDS
     ) -> None:
-        """Run until a condition holds or the timeout expires. Conditions inspect all members, so
-        they are polled at intervals rather than after every event."""
+        """Run the simulation until ``condition`` is true or the timeout expires. The condition has
+        to inspect every member, so it is checked periodically rather than after every event."""
         scheduler, last_polled_at = self.scheduler, 0.0
 
         def should_stop() -> bool:
@@ -391,8 +395,8 @@ class Simulation:
         scheduler.run_until(scheduler.now + timeout, should_stop)
 
     def _is_healed(self) -> bool:
-        """Return whether there is a leader, all configured members are serving, and no others
-        are."""
+        """Return whether the cluster has a leader and the set of serving members matches the member
+        list."""
         cluster = self.cluster
         self._decommission_removed_members()
         self._start_unconfirmed_members()
@@ -403,8 +407,8 @@ class Simulation:
         return len(cluster.serving_members()) == len(members) == len(cluster.members)
 
     def _is_repaired(self) -> bool:
-        """Return whether all corruption is repaired, including records that only a scrub would
-        find."""
+        """Return whether all corruption has been repaired, including any that only a scrub would
+        detect."""
         for member in self.cluster.members:
             if member.may_be_corrupt:
                 assert member.server is not None
@@ -419,8 +423,8 @@ class Simulation:
                 self.cluster.decommission(member)
 
     def _start_unconfirmed_members(self) -> None:
-        """Start members that were added even though their MemberAdd call failed. The cluster may
-        need them to elect a leader."""
+        """Start any member that was added to the cluster even though the MemberAdd call returned an
+        error. The cluster may not be able to elect a leader without it."""
         urls = self.cluster.member_peer_urls()
         for member in [member for member in self.cluster.unconfirmed if member.url in urls]:
             self.cluster.unconfirmed.remove(member)
@@ -429,7 +433,7 @@ class Simulation:
             self.cluster.restart(member)
 
     def _is_quiescent(self) -> bool:
-        """Return whether all entries are applied and flushed everywhere, and all watches have
+        """Return whether every member has applied and flushed all entries, and every watch has
         caught up."""
         self._decommission_removed_members()  # a removal may complete after the cluster has healed
         servers = [m.server for m in self.cluster.members if m.server is not None]
@@ -485,7 +489,7 @@ class Simulation:
             self.cluster.invariants.report_violation(text)
 
     def _check_store_integrity(self, member: SimMember) -> None:
-        """Check that a member's index matches its records."""
+        """Check that a member's key index matches the records in its database."""
         assert member.process is not None
         assert member.server is not None
         enter_process_context(member.process, self.scheduler)
@@ -496,7 +500,7 @@ class Simulation:
             exit_process_context(self.scheduler)
 
     def _run_final_checks(self) -> None:
-        """Check the properties that depend on the complete run."""
+        """Run the checks that need the history of the entire run."""
         cluster, history = self.cluster, self.cluster.invariants.history
         members = cluster.members
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
@@ -530,8 +534,8 @@ class Simulation:
 
 @contextmanager
 def _disable_gc() -> Iterator[None]:
-    """Disable the cyclic garbage collector, which would take a sixth of the run time and free only
-    a few megabytes."""
+    """Disable the cyclic garbage collector. It would account for a sixth of the running time while
+    freeing only a few megabytes."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

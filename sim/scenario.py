@@ -13,16 +13,17 @@ from random import Random
 from sim.peer_network import NetworkConditions
 
 RUN_SECONDS = 6.0
-"""Duration of the workload and faults. Bugs tend to show up early, so many short runs find more
-than a few long ones."""
+"""How long the workload runs and faults are injected. Bugs tend to show up early, so it is more
+effective to do many short runs than a few long ones."""
 LONG_RUN_SECONDS = 20.0
-"""Duration of the occasional long run, for bugs that take longer to appear."""
+"""A few runs use this longer duration in order to catch bugs that take more time to appear."""
 LONG_RUN_ONE_IN = 25
 
 
 @dataclass(slots=True)
 class FaultIntervals:
-    """Mean seconds between faults of each type. 0 disables the fault."""
+    """The average interval between faults of each type, in seconds. An interval of 0 disables the
+    fault."""
 
     kill: float = 0.0
     power_loss: float = 0.0
@@ -51,9 +52,9 @@ class FaultIntervals:
 
 
 CLUSTER_ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
-"""How the data directories are created. With ``joined``, the first member bootstraps the cluster
-alone, as with ``kvorum up``. ``restored`` covers both archives and snapshots, which produce the
-same files."""
+"""The ways in which a cluster's data directories can be created. ``joined`` means that one member
+bootstraps the cluster and the others join later, which is what ``kvorum up`` does. ``restored``
+covers restoring from either an archive or a snapshot, because both produce the same files."""
 DATABASE_CORRUPTION = (
     *("record", "record", "record", "record", "flipped row", "flipped table", "older page"),
     *(f"{action} database" for action in ("missing", "empty", "older")),
@@ -62,13 +63,13 @@ DATABASE_CORRUPTION = (
 )
 LOG_CORRUPTION = ("flipped log", "missing log")
 SILENT_CORRUPTION = ("truncated log", "older directory", "older directory")
-"""Types of data loss that a member cannot detect on its own. It needs a peer that knows about the
+"""Types of data loss that a member can only detect with the help of a peer that knows about the
 lost entries."""
 
 
 @dataclass(slots=True)
 class CorruptionScenario:
-    """Describes how a disk is corrupted, and the state of the cluster at the time. See
+    """Describes how a disk is corrupted and what state the cluster is in when that happens. See
     `sim.disk_corruption`."""
 
     origin: str
@@ -85,21 +86,22 @@ class Scenario:
     duration: float = RUN_SECONDS
     clients: int = 8
     think_time: float = 0.05
-    """Mean seconds between a client's requests."""
+    """The average delay between a client's requests, in seconds."""
     max_in_flight: int = 1
     """Maximum number of concurrent requests per client."""
     keys: int = 8
     watchers: int = 3
     lease_clients: int = 2
     compaction_interval: float = 4.0
-    """Mean seconds between compactions. 0 disables compaction."""
+    """The average interval between compactions, in seconds. An interval of 0 disables
+    compaction."""
     network: NetworkConditions = field(default_factory=NetworkConditions)
     faults: FaultIntervals = field(default_factory=FaultIntervals)
     corruption: CorruptionScenario | None = None
     slow_disks: int = 0
     """Number of members whose disks are slow for the entire run."""
     sync_ms: int = 0
-    """Extra time per sync on the slow disks."""
+    """The latency that is added to each sync on a slow disk, in milliseconds."""
     disks_stall: bool = False
     """Whether the slow disks also stall periodically for several seconds."""
     clock_offset: float = 0.0
@@ -150,7 +152,7 @@ def generate_scenario(seed: int) -> Scenario:
         scenario.faults.forgery = forgery_rng.choice([0.3, 1.0])
     if forgery_rng.random() < 0.2:
         scenario.faults.etcd_proposal = forgery_rng.choice([0.3, 1.0])
-    disk_rng = Random(f"disks {seed}")  # also a separate generator
+    disk_rng = Random(f"disks {seed}")
     if disk_rng.random() < 0.3:
         scenario.sync_ms = disk_rng.choice([1, 5, 20, 300, 300])
         scenario.disks_stall = disk_rng.random() < 0.2
@@ -158,12 +160,13 @@ def generate_scenario(seed: int) -> Scenario:
         is_very_slow = scenario.sync_ms == 300 or scenario.disks_stall
         scenario.slow_disks = 1 if is_very_slow else disk_rng.choice([1, scenario.members])
         if disk_rng.random() < 0.6:
-            scenario.faults = FaultIntervals()  # a restart would clear the backlog of disk writes
+            # Disable all faults, because a restart would clear the backlog of disk writes.
+            scenario.faults = FaultIntervals()
     corruption_rng = Random(f"decay {seed}")
     if corruption_rng.random() < 0.25:
         scenario.corruption = _generate_corruption_scenario(corruption_rng)
         if scenario.corruption.kinds == ["record"]:
-            # With fewer keys, records are overwritten before they reach the database.
+            # Use enough keys that records reach the database before they are overwritten.
             scenario.keys = 60
         scenario.members = 1 if scenario.corruption.role == "single" else max(scenario.members, 3)
         # If the corruption is silent, disable partitions too, because they could prevent peers from
@@ -181,8 +184,8 @@ def generate_scenario(seed: int) -> Scenario:
     scenario.snapshot_count = random.choice([20, 50, 500])
     scenario.catchup_entries = random.choice([5, 20, 200])
     scenario.pre_vote = random.random() < 0.8
-    # Prefer short timeouts, which cause many elections, unless persisting a vote would take too
-    # long.
+    # Prefer short election timeouts, because they cause many elections. Avoid the shortest timeout
+    # if a slow disk could not persist a vote in time.
     has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
     short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
     scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
@@ -207,13 +210,16 @@ def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
         others, interruption = "healthy", random.choice(["none", "victim"])
         kinds = random.choice(groups[:-1])
     elif kinds is SILENT_CORRUPTION:
-        role = random.choice([role, "leader", "leader"])  # a leader has the most to lose
+        # Favor the leader, because data loss is most dangerous there.
+        role = random.choice([role, "leader", "leader"])
         # The peers that received the lost entries must keep running so that they can detect the
         # loss. Only the lagging member is allowed to be down.
         others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
         interruption = random.choice(["none", "victim"])
     elif others == "damaged, one down":
-        kinds = ("record",)  # no running member could supply an intact database
+        # Only corrupt individual records, because no running member could supply a replacement for
+        # the whole database.
+        kinds = ("record",)
     return CorruptionScenario(
         random.choice(CLUSTER_ORIGINS),
         role,

@@ -58,11 +58,12 @@ class ScheduledEventHandle:
 
 
 class EventScheduler:
-    """The simulated clock and event queue. ``now`` is in seconds since the start of the run.
+    """The simulated clock and event queue. ``now`` is the number of seconds since the start of the
+    run.
 
-    ``after_event`` is called with a process after each of its events. ``failures`` collects
-    unhandled errors. ``processes`` also retains killed processes, so that garbage collection cannot
-    run their tasks' cleanup code in the middle of another event.
+    ``after_event(process)`` is called whenever a process has handled an event. ``failures``
+    collects unhandled errors. Killed processes stay in ``processes``, because the garbage collector
+    could otherwise run their tasks' cleanup code in the middle of an unrelated event.
     """
 
     def __init__(self, seed: int) -> None:

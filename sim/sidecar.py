@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from sim.process import SimProcess
 
 MEAN_LATENCY_SECONDS: Final = 0.001
-"""Mean delay of a message between the server and the sidecar."""
+"""The average latency of messages between the server and the sidecar."""
 ALL_KEYS: Final = (b"\0", b"\0")
 
 
@@ -50,8 +50,8 @@ class SimIpcTransport:
         )
 
     def _deliver_next(self) -> None:
-        # Take messages from a queue, because rounding can reorder events scheduled for the same
-        # time.
+        # Rounding errors can reorder events that are scheduled for the same time, so a queue is
+        # used to keep the messages in order.
         self.peer.connection.data_received(self._in_flight.popleft())
 
     def get_write_buffer_size(self) -> int:
@@ -160,7 +160,8 @@ class SimSidecarProcess:
             try:
                 self._compare_with_server(await self.files.refresh())
             except EtcdError as error:
-                # Only report internal errors. Others are expected while the server is stopping.
+                # Only report internal errors, because other errors are normal while the server is
+                # stopping.
                 if error.code == Code.INTERNAL:
                     self._report_failure(error.message)
 

@@ -1,4 +1,5 @@
-"""Simulated watch clients that resume on any serving member when their stream breaks."""
+"""Simulated watch clients. When a stream breaks, the client resumes its watch on any available
+member."""
 
 from __future__ import annotations
 
@@ -17,11 +18,12 @@ from sim.workload import (
 )
 
 PROGRESS_INTERVAL_SECONDS: Final = 1.0
-"""Interval between progress requests at the end of a run."""
+"""How often to request a progress notification at the end of a run."""
 
 
 class WatchClient:
-    """Watches one key range across reconnects. ``watches`` has one entry per stream."""
+    """Watches one key range, reconnecting as needed. ``watches`` has an entry for each stream that
+    the client has opened."""
 
     def __init__(self, rpc: RpcClient, key: bytes, end: bytes, *, prev: bool) -> None:
         self.stopped = False
@@ -91,8 +93,8 @@ class WatchClient:
             self._call.end(CallResult(CODE_UNAVAILABLE, error="left"))
 
     def start_progress_polling(self) -> None:
-        """Stop reconnecting, and request progress at fixed intervals. With random intervals, the
-        next request might come after the run has ended."""
+        """Stop reconnecting, and start requesting progress notifications at a fixed interval. If
+        the interval were random, the run might end before the next request was sent."""
         self._stays_connected = True
         self._poll_progress()
 

@@ -14,7 +14,8 @@ from contextlib import contextmanager
 
 
 class CpuLimitExceeded(KeyboardInterrupt):
-    """Derives from KeyboardInterrupt so that no code swallows it, not even asyncio tasks."""
+    """Raised when a run exceeds its CPU time limit. It derives from KeyboardInterrupt so that
+    neither ordinary exception handlers nor asyncio tasks swallow it."""
 
 
 @contextmanager

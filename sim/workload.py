@@ -27,13 +27,13 @@ NO_EFFECT_ERRORS: Final = frozenset(
         errors.RequestTooManyRequests,
     )
 )
-"""Errors that guarantee the request was not applied and never will be."""
+"""If a request fails with one of these errors, it has not been applied and never will be."""
 
 
 class RequestGenerator:
     """Generates one client's requests. The set of keys is small, so that clients conflict with each
-    other. ``next_value`` must return unique values, so that every value that is read can be traced
-    to a single write."""
+    other. ``next_value`` must never return the same value twice, so that each read can be traced
+    back to a single write."""
 
     def __init__(
         self, random: Random, keys: int, next_value: Callable[[], bytes], *, read_only: bool = False
@@ -56,7 +56,8 @@ class RequestGenerator:
             self._mod_revisions[operation.request.key] = result.revision
 
     def next_request(self, newest: int = 0) -> Request:
-        """Return a random request. Some reads target a revision shortly before ``newest``."""
+        """Return a random request. Some of the reads ask for a revision slightly older than
+        ``newest``."""
         random = self._random
         key = random.choice(self._keys)
         roll = random.uniform(0.35, 0.65) if self._read_only else random.random()
@@ -105,7 +106,7 @@ class RequestGenerator:
 
 
 def encode_watch_create_request(watch: Watch, random: Random) -> bytes:
-    """Return the encoded WatchRequest that creates a watch, with random options."""
+    """Return an encoded WatchRequest that creates ``watch`` with randomly chosen options."""
     create = pb.WatchCreateRequest(
         key=watch.key,
         range_end=watch.end,
@@ -131,7 +132,8 @@ def record_watch_response(watch: Watch, response: pb.WatchResponse) -> None:
 
 
 def drop_trailing_fragments(responses: Sequence[Response]) -> list[Response]:
-    """Return the responses without the trailing fragments of an incomplete response."""
+    """Return a copy of ``responses``. If the last response is incomplete, its fragments are left
+    out."""
     complete = list(responses)
     while complete and complete[-1].fragment:
         complete.pop()
@@ -141,7 +143,7 @@ def drop_trailing_fragments(responses: Sequence[Response]) -> list[Response]:
 def make_resumed_watch(watch: Watch) -> Watch:
     """Return a new watch that resumes where ``watch`` left off."""
     last = watch.responses[-1] if watch.responses else None
-    if last is not None and last.canceled:  # its history has been compacted
+    if last is not None and last.canceled:  # the watch was canceled by a compaction
         return Watch(watch.key, watch.end, max(last.compacted, 1), prev=watch.prev)
     watch.responses = drop_trailing_fragments(watch.responses)
     resumes = watch if watch.get_last_revision() else None

@@ -1,1 +1,1 @@
-"""The tests. CONTRIBUTING.md explains their layout."""
+"""Kvorum's test suite. CONTRIBUTING.md explains how it is organized."""

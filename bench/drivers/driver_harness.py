@@ -19,9 +19,10 @@ from typing import Final, TypeAlias
 CALLS_IN_FLIGHT: Final = 100
 """The number of concurrent calls for an async client."""
 WARM_UP_SECONDS: Final = 0.3
-"""How long to run before calls are counted."""
+"""The duration of the warm-up, during which calls are not counted."""
 WARM_UP_DIVISOR: Final = 10
-"""The first 1/N of a watch's events serve as a warm-up and are not counted."""
+"""The fraction of a watch's events that are treated as warm-up and not counted. 10 means the first
+tenth."""
 KEY: Final = "clients/one"
 VALUE: Final = b"v" * 256
 KeyValue: TypeAlias = tuple[str | bytes, bytes]
@@ -38,7 +39,8 @@ class BlockingClientDriver(ABC):
 
     @abstractmethod
     def watch_prefix(self, prefix: str, after: int) -> Iterator[KeyValue]:
-        """Yield the keys and values written after a revision, including future writes."""
+        """Yield a (key, value) pair for every write after revision ``after``, including future
+        writes."""
 
 
 class AsyncClientDriver(ABC):

@@ -1,4 +1,4 @@
-"""A frame-level gRPC client for asyncio, for programs that run many different tasks at once."""
+"""A low-level asyncio gRPC client, used by programs that run many different tasks at once."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from bench.loadgen.socket_loop import LoadError
 MessageType = TypeVar("MessageType", bound=Message)
 
 CompletionCallback = Callable[[bytes, StreamFailure | None], None]
-"""Called with the response message, or with an empty message and the failure."""
+"""Receives (response, None) if the call succeeded, or an empty response and a `StreamFailure` if it
+failed."""
 
 
 class BidiStream:
@@ -47,7 +48,7 @@ class BidiStream:
             self._on_message(message)
 
     def write(self, request: Message) -> None:
-        """Send a message as flow control allows."""
+        """Queue a message, to be sent as soon as flow control allows."""
         self._client.connection.send_message(self._stream_id, request.SerializeToString())
         self._client.flush_soon()
 
@@ -59,8 +60,8 @@ class BidiStream:
 
 
 class AsyncGrpcClient(asyncio.Protocol):
-    """A client that uses a single connection. ``error`` is initially empty. When the connection or
-    a bidirectional stream ends, it is set to the reason."""
+    """A client that uses a single connection. ``error`` is empty until the connection or a
+    bidirectional stream ends, and then holds the reason."""
 
     def __init__(self, port: int) -> None:
         self.connection = Http2Connection()
@@ -114,8 +115,8 @@ class AsyncGrpcClient(asyncio.Protocol):
         *,
         limit_seconds: float = 60.0,
     ) -> MessageType:
-        """Send a request and return the response. Raises RpcError, or TimeoutError after
-        ``limit_seconds``."""
+        """Send a request and return the response. Raises RpcError if the call fails, or
+        TimeoutError if there is no response within ``limit_seconds``."""
         future: asyncio.Future[bytes] = self._loop.create_future()
 
         def on_done(message: bytes, failure: StreamFailure | None) -> None:

@@ -58,8 +58,8 @@ class RpcCall:
         self.ended_at: float | None = None
 
     def parse_response(self, response_type: type[MessageType]) -> MessageType:
-        """Return the decoded response. Raises RpcError if the call failed, and LoadError unless
-        there is exactly one message."""
+        """Return the decoded response. Raises RpcError if the call failed, or LoadError if the
+        response does not consist of exactly one message."""
         if self.failure is not None:
             raise RpcError(self.failure)
         messages = self.body.parse_messages()
@@ -87,13 +87,15 @@ class GrpcClient:
     def start_call(
         self, path: str, request: Message, body: BufferingResponseSink | None = None
     ) -> RpcCall:
-        """Queue a call. The caller must flush and poll the channel, and call `complete_calls`."""
+        """Queue a call without waiting for it. The caller is responsible for flushing and polling
+        the channel, and then for invoking `complete_calls`."""
         call = self.open_stream(path, BufferingResponseSink() if body is None else body)
         self.channel.connection.send_message(call.stream, request.SerializeToString(), end=True)
         return call
 
     def open_stream(self, path: str, body: BufferingResponseSink) -> RpcCall:
-        """Queue the headers of a call. The caller writes the messages."""
+        """Start a call by queuing its headers. The caller is responsible for sending the request
+        messages."""
         block = encode_stateless_headers(build_request_headers(path, self._authority, self._token))
         stream = self.channel.connection.open_stream(block, body)
         call = self._calls[stream] = RpcCall(stream, body)
@@ -128,15 +130,18 @@ class GrpcClient:
         *,
         timeout: float = 60.0,
     ) -> MessageType:
-        """Make a blocking call. Raises RpcError, or LoadError after ``timeout`` seconds."""
+        """Make a blocking call. Raises RpcError if the call fails, or LoadError if there is no
+        response within ``timeout`` seconds."""
         call = self.start_call(path, request)
         self.wait_until(lambda: call.ended_at is not None, path, timeout)
         return call.parse_response(response_type)
 
     def wait_until(self, is_done: Callable[[], bool], path: str, timeout: float = 60.0) -> None:
-        """Send and receive until ``is_done`` returns true. ``is_done`` may queue more data.
+        """Send and receive data until ``is_done`` returns true. The callback is allowed to queue
+        more data.
 
-        Raises LoadError after ``timeout`` seconds. ``path`` is only used in the error message.
+        Raises LoadError if this takes more than ``timeout`` seconds. ``path`` is only used in the
+        error message.
         """
         if self._loop is None:
             self._loop = EpollLoop()

@@ -23,7 +23,8 @@ RECEIVE_WINDOW_BYTES: Final = 16 * 2**20
 window update."""
 
 INITIAL_HEADERS: Final = -1
-"""Marks the initial headers of a valid response: status 200, gRPC content, no grpc-status yet."""
+"""A sentinel code for the initial headers of a valid response, which have HTTP status 200 and a
+gRPC content type, but no grpc-status."""
 
 NO_STATUS: Final = -2
 
@@ -81,7 +82,7 @@ class BufferingResponseSink:
 
 
 class _PendingRequestBody:
-    """A request body that waits for flow-control credit."""
+    """A request body that is waiting for flow-control credit."""
 
     __slots__ = ("credit", "end", "unsent")
 
@@ -92,12 +93,13 @@ class _PendingRequestBody:
 
 
 class Http2Connection:
-    """The state of one connection. The owner sends the result of `take_output` to the peer, and
+    """The state of one connection. The caller sends the result of `take_output` to the peer, and
     passes received bytes to `feed`.
 
     ``window`` is the connection's send window. Code that appends requests directly to ``out`` must
-    subtract their DATA bytes from the window and must not exceed it. ``failures`` grows until the
-    owner clears it. Payloads are only delivered for streams in ``sinks``.
+    check that their DATA payloads fit in the window, and then reduce the window by that amount.
+    Failed streams accumulate in ``failures`` until the caller clears it. Payloads are discarded
+    unless their stream has an entry in ``sinks``.
     """
 
     __slots__ = (
@@ -165,7 +167,7 @@ class Http2Connection:
         return stream
 
     def send_message(self, stream: int, message: bytes, *, end: bool = False) -> None:
-        """Send one message, now or as the peer's flow control allows."""
+        """Queue a message, to be sent as soon as flow control allows."""
         upload = self._uploads[stream]
         upload.unsent += http2_frames.add_grpc_prefix(message)
         upload.end = end
@@ -226,9 +228,9 @@ class Http2Connection:
     # Receiving
 
     def feed(self, data: bytes) -> list[int]:
-        """Process bytes from the peer, and return the streams that ended with grpc-status 0.
+        """Process bytes from the server, and return the streams that ended with grpc-status 0.
 
-        Raises ProtocolError if the bytes are not valid HTTP/2 from a server.
+        Raises ProtocolError if the server violates HTTP/2.
         """
         if self._tail:
             data = self._tail + data
@@ -397,7 +399,8 @@ class Http2Connection:
 
 
 def classify_response_headers(fields: dict[str, str]) -> tuple[int, str]:
-    """Return a gRPC code, `INITIAL_HEADERS` or `NO_STATUS`, together with any error message."""
+    """Return (code, error message). The code is either a gRPC status code or one of the sentinels
+    `INITIAL_HEADERS` and `NO_STATUS`."""
     status = fields.get(":status")
     if status not in (None, "200"):
         return NO_STATUS, f"HTTP status {status}"

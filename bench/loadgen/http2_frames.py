@@ -129,13 +129,13 @@ def encode_stateless_headers(headers: Sequence[tuple[str, str]]) -> bytes:
 
 
 class RequestHeaderBlocks:
-    """The encoded headers for each path: one block for the first request, and one for all later
-    requests.
+    """Holds two encoded header blocks for each path: one for the first request, and one for all
+    later requests.
 
     If ``indexed`` is set, the first request adds its fields to the peer's HPACK dynamic table, and
     later requests send only indexes, as real clients do. Otherwise, the dynamic table is not used.
-    Connections can share the blocks if they send their first requests to the same paths in the same
-    order.
+    The indexes depend on the order in which the paths are first used, so connections that share the
+    blocks must all follow the same order.
     """
 
     __slots__ = ("first", "subsequent")

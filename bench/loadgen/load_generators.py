@@ -24,7 +24,7 @@ from bench.loadgen.socket_loop import (
 from bench.loadgen.tls_and_auth import get_auth_token
 
 VALIDATE_EVERY_NTH: Final = 1000
-"""On each connection, one in this many responses is decoded and validated."""
+"""Only every Nth response on each connection is decoded and validated."""
 
 FRAME_HEADERS_BYTES: Final = 2 * FRAME_HEADER.size
 
@@ -95,10 +95,11 @@ class ChannelRequestSender:
 
 
 class LoadConnectionGroup:
-    """A set of connections that send requests from one source, and the results so far.
+    """A group of connections that share one request source and collect their results together.
 
-    ``ok_count`` counts the OK responses, and ``failures`` holds the others. While ``strict`` is
-    set, the first failure raises LoadError. Connections are assigned to ``ports`` round robin.
+    ``ok_count`` is the number of successful requests, and ``failures`` lists the failed ones. If
+    ``strict`` is set, the first failure raises LoadError. Connections are assigned to ``ports`` in
+    round-robin order.
     """
 
     def __init__(
@@ -146,7 +147,8 @@ class LoadConnectionGroup:
         blocks: RequestHeaderBlocks,
         priming_requests: Sequence[tuple[str, bytes]],
     ) -> None:
-        """Complete one request per method, which also fills the peer's HPACK table."""
+        """Send one request for each method and wait for the response. This fills the server's HPACK
+        table."""
         connection = channel.connection
         for path, message in priming_requests:
             body = BufferingResponseSink()
@@ -245,8 +247,8 @@ class ClosedLoopGenerator:
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
     ) -> RequestTimings:
-        """Warm up, measure, and wait for the outstanding requests. ``mark`` is called at the start
-        and end of the measurement."""
+        """Run the warm-up and the measurement, and then wait for outstanding requests to finish.
+        ``mark`` is called at the start and end of the measurement."""
         load = self._load
         with gc_disabled():
             self._budget = 2**62
@@ -333,8 +335,9 @@ class ClosedLoopGenerator:
 class OpenLoopGenerator:
     """Sends ``rate`` evenly spaced requests per second, regardless of how fast the server is.
 
-    Latency is measured from the time a request was due, so a stall affects all requests scheduled
-    during it. ``send_delays`` records how late each request was actually sent.
+    Latency is measured from each request's scheduled send time, so a stall affects every request
+    that should have been sent during the stall. ``send_delays`` records how late each request was
+    actually sent.
     """
 
     def __init__(self, load: LoadConnectionGroup, rate: float) -> None:
@@ -354,7 +357,7 @@ class OpenLoopGenerator:
     def run(
         self, warm_up: float, seconds: float, mark: Callable[[], None] = lambda: None
     ) -> RequestTimings:
-        """Warm up, measure, and wait for the outstanding requests."""
+        """Run the warm-up and the measurement, and then wait for outstanding requests to finish."""
         with gc_disabled():
             self.start()
             self.run_for(warm_up)
@@ -374,7 +377,8 @@ class OpenLoopGenerator:
         self.run_until(lambda: _clock() >= deadline)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Generate load until ``is_done`` returns true. Check it at least once per millisecond."""
+        """Generate load until ``is_done`` returns true. The callback is polled at least once per
+        millisecond."""
         watchdog = ResponseWatchdog()
         while not is_done():
             self._send_due_requests()

@@ -17,7 +17,8 @@ from bench.loadgen.socket_loop import LoadError
 from kvorum.pb import etcdserverpb as pb
 
 BULK_PUTS_PER_TXN: Final = 50
-"""The number of 256-byte puts per transaction, chosen to fit in a 16,384-byte frame."""
+"""The number of 256-byte puts per transaction, chosen so that the transaction fits in a 16,384-byte
+frame."""
 
 RequestEncoder = Callable[[int], bytes]
 """Takes a stream ID and returns the complete encoded request for that stream."""
@@ -141,7 +142,8 @@ class ConstantRequestSource:
 
 
 class MixedReadWriteSource:
-    """Produces one write in every ``period`` requests on a connection. The others are reads.
+    """Produces a mix of reads and writes. On each connection, one out of every ``period`` requests
+    is a write.
 
     ``write_count`` is the number of writes produced so far.
     """
@@ -286,8 +288,8 @@ def _encode_varint(value: int) -> bytes:
 
 
 def _build_cas_template(compare: bytes, success: bytes, version_size: int) -> tuple[bytes, bytes]:
-    """Return the two parts of an encoded TxnRequest that surround the expected key version. The
-    caller inserts the version, which is ``version_size`` bytes long.
+    """Return an encoded TxnRequest, split in two at the point where the key's expected version
+    belongs. The caller inserts the version, which is ``version_size`` bytes long.
 
     Compare.version (field 4) is the last field of the Compare message.
     """
@@ -301,7 +303,8 @@ def sequential_key_numbers(start: int = 0) -> Iterator[bytes]:
 
 
 def shuffled_key_numbers(keys: int) -> Iterator[bytes]:
-    """Cycle through the first ``keys`` 12-digit numbers in a random order."""
+    """Cycle through the numbers from 0 to ``keys - 1`` in random order. Each number is padded to 12
+    digits."""
     order = [b"%012d" % number for number in range(keys)]
     Random(2).shuffle(order)
     return cycle(order)
@@ -360,7 +363,7 @@ def make_range_source(prefix: bytes, keys: int, size: int) -> ConstantRequestSou
 
 
 def make_lease_grant_source(seconds: int) -> ConstantRequestSource:
-    """Return a source of lease grants with server-assigned IDs."""
+    """Return a source of LeaseGrant requests that let the server choose the lease ID."""
     message = pb.LeaseGrantRequest(TTL=seconds).SerializeToString()
     return ConstantRequestSource(grpc_client.LEASE_GRANT, message, check=check_grant_response)
 

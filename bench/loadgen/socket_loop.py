@@ -44,7 +44,8 @@ class Http2SocketChannel:
         self.sock.close()
 
     def receive(self) -> list[int]:
-        """Read once, and return the streams that ended successfully. Raises LoadError at EOF."""
+        """Read from the socket once, and return the streams that ended successfully. Raises
+        LoadError if the server has closed the connection."""
         try:
             data = self.sock.recv(READ_SIZE_BYTES)
         except BlockingIOError:
@@ -104,13 +105,15 @@ class EpollLoop:
         self._epoll.close()
 
     def wait_readable(self, seconds: float) -> bool:
-        """Wait until a channel is ready or time is up. Uses select for sub-millisecond timeouts."""
+        """Wait until a channel is ready or the timeout expires. This uses select() because, unlike
+        epoll, it supports sub-millisecond timeouts."""
         return bool(select.select([self._epoll], [], [], max(0.0, seconds))[0])
 
     def poll(self, timeout: float) -> list[tuple[Http2SocketChannel, list[int]]]:
         """Wait up to ``timeout`` seconds, and read from the channels that are ready.
 
-        Return those channels with their finished streams. The caller must flush them.
+        Return a list of (channel, finished stream IDs) pairs. The caller must flush each of these
+        channels.
         """
         ready = []
         channels = self.channels
@@ -124,7 +127,8 @@ class EpollLoop:
         return ready
 
     def update_write_interest(self, channel: Http2SocketChannel) -> None:
-        """Poll a channel for writability only while it has a backlog. Call this after a flush."""
+        """Subscribe to writability events if the channel has unsent data, and unsubscribe
+        otherwise. Call this after flushing the channel."""
         has_backlog = bool(channel.backlog)
         if has_backlog != channel.awaiting_writable:
             channel.awaiting_writable = has_backlog

@@ -88,7 +88,8 @@ class SequenceNumberedPutSource:
 
 
 class _WatchEventScanner:
-    """Finds tagged events in the raw data of a watch stream."""
+    """Scans the raw bytes of a watch stream for the sequence numbers that
+    `SequenceNumberedPutSource` embeds in its values."""
 
     __slots__ = ("_carry", "_on_events")
 
@@ -107,10 +108,11 @@ class _WatchEventScanner:
 
 
 class WatchFanOutLoad:
-    """Writes to ``keys``, each of which has ``watchers`` watchers.
+    """Writes to a set of watched keys. ``watchers`` is the number of watchers per key.
 
-    ``window`` limits the number of puts whose events have not all been delivered yet. Latency is
-    recorded for every event, from sending the put to receiving the event.
+    ``window`` limits the number of outstanding puts. A put is outstanding until all of its events
+    have been delivered. Latency is recorded for every event, from sending the put to receiving the
+    event.
     """
 
     def __init__(
@@ -136,7 +138,8 @@ class WatchFanOutLoad:
     def _create_watches(
         self, keys: Sequence[bytes], connections: int = 4, streams: int = 4
     ) -> None:
-        """Create the watches, spread over several connections with ``streams`` streams each."""
+        """Create the watches and spread them over several connections. ``streams`` is the number of
+        streams per connection."""
         for number in range(connections):
             channel = Http2SocketChannel(self._port)
             self.loop.add([channel])
@@ -182,7 +185,8 @@ class WatchFanOutLoad:
         self._latencies += [now - send_times[number] for number in numbers]
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, and wait for all events. Each must arrive exactly once per watcher."""
+        """Run the warm-up and the measurement, and then wait for the remaining events. Every
+        watcher must receive each of its events exactly once."""
         with gc_disabled():
             self._run_until(_clock() + warm_up)
             self._latencies.clear()
@@ -262,7 +266,7 @@ class LeaseKeepAliveLoad:
         self.loop.close()
 
     def run(self, warm_up: float, seconds: float, mark: Callable[[], None]) -> RequestTimings:
-        """Warm up, measure, and wait for the outstanding requests."""
+        """Run the warm-up and the measurement, and then wait for outstanding requests to finish."""
         with gc_disabled():
             for stream in self._streams.values():
                 stream.queue_renewals()
@@ -329,7 +333,8 @@ class _KeepAliveStream:
             self.channel.start_times[self._unsent.pop()] = now
 
     def process_responses(self, *, resend: bool) -> list[float]:
-        """Return the latencies of the new responses. With ``resend``, renew those leases again."""
+        """Process the responses that have arrived, and return their latencies. If ``resend`` is
+        set, queue another keepalive for each lease that was just renewed."""
         now = _clock()
         latencies = []
         for message in self._received:

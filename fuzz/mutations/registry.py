@@ -1,4 +1,5 @@
-"""Registers mutations and injects them, one at a time, into processes that run from source."""
+"""The registry of mutations, and helpers for injecting them. Only one mutation is injected at a
+time, and the process must not use compiled modules."""
 
 from __future__ import annotations
 
@@ -10,8 +11,8 @@ Injector = Callable[[], None]
 
 
 class InjectableBug(NamedTuple):
-    """A bug that can be injected. `inject` patches the calling process. `seed` is a random seed
-    with which the fuzzer finds the bug quickly."""
+    """A bug that can be injected. `inject` patches the calling process. `seed` is a fuzzer seed
+    that is known to find the bug quickly."""
 
     name: str
     target: str
@@ -36,7 +37,8 @@ def register_mutation(name: str, target: str, seed: int = 1) -> Callable[[Inject
 
 
 def patch_attribute(owner: Any, name: str, wrap: Callable[[Any], object]) -> None:
-    """Replace an attribute with ``wrap(original)``. Raise KeyError if it no longer exists."""
+    """Replace an attribute with ``wrap(original)``. Raise KeyError if the attribute does not
+    exist."""
     setattr(owner, name, wrap(vars(owner)[name]))
 
 

@@ -34,17 +34,18 @@ from kvorum.sidecar.insight import field_visibility
 
 @register_mutation("any-index", target="files", seed=48)
 def _accept_any_index() -> None:
-    """An index built for a different database is accepted if both end with the same record."""
+    """Make a member accept another database's index if both databases end with the same record."""
     patch_attribute(
         DatabaseIndexPairing, "matches_index", lambda _: lambda self, index_id, write_count: True
     )
-    # The full check of small databases at startup would hide the bug.
+    # Small databases are fully verified at startup. Disable that check, because it would hide the
+    # bug.
     patch_attribute(startup_check, "SMALL_FILE_ROWS", lambda _: -1)
 
 
 @register_mutation("no-worker-timeout", target="files", seed=18)
 def _wait_for_hung_workers() -> None:
-    """A member waits for its subprocesses, even if they hang."""
+    """Make a member wait forever for a hung subprocess."""
     patch_attribute(
         worker_processes._ProcessWatchdog, "check_progress", lambda _: lambda self: None
     )
@@ -53,13 +54,13 @@ def _wait_for_hung_workers() -> None:
 
 @register_mutation("any-signature", target="files", seed=51)
 def _accept_any_backup_signature() -> None:
-    """A backup is restored regardless of who signed it."""
+    """Allow a backup to be restored regardless of who signed it."""
     patch_attribute(signing, "_verify_signature", lambda _: lambda text, signature, key: True)
 
 
 @register_mutation("compression-bombs", target="files", seed=111)
 def _allow_compression_bombs() -> None:
-    """A backup is decompressed into memory all at once."""
+    """Decompress an entire backup into memory at once."""
     patch_everywhere(compression_encryption, "iter_decompressed_chunks", _decompress_at_once)
 
 
@@ -71,13 +72,13 @@ def _decompress_at_once(path: Path) -> Iterator[bytes]:
 
 @register_mutation("bare-lf-rejected", target="http", seed=180)
 def _reject_bare_lf_health_checks() -> None:
-    """Health checks with bare line feeds are refused."""
+    """Reject health check requests whose lines end in LF instead of CRLF."""
     patch_attribute(Http1Connection, "_parse_bare_lf_request", lambda _: lambda self: False)
 
 
 @register_mutation("dns-rebinding", target="http", seed=216)
 def _allow_dns_rebinding() -> None:
-    """An origin is trusted if its host name resolves to the member."""
+    """Trust any origin whose host name resolves to the member's address."""
     patch_attribute(
         SameOriginChecker, "is_trusted_same_origin", lambda _: SameOriginChecker.is_same_origin
     )
@@ -85,7 +86,7 @@ def _allow_dns_rebinding() -> None:
 
 @register_mutation("join-secrets-unencrypted", target="secrets")
 def _store_join_secrets_unencrypted() -> None:
-    """The secrets for joining a cluster remain readable in a key's history."""
+    """Store the secrets for joining a cluster unencrypted, exposing them in the key history."""
     patch_everywhere(
         join_crypto, "encrypt_join_response", lambda content, request, secret: json.dumps(content)
     )
@@ -96,7 +97,7 @@ def _store_join_secrets_unencrypted() -> None:
 
 @register_mutation("key-writers-leaked", target="secrets", seed=95)
 def _leak_key_writers() -> None:
-    """Any user who can read a key can also see who wrote it."""
+    """Let any user who can read a key also see who wrote it."""
     visibility = field_visibility.FIELD_VISIBILITY["insightpb.Writer"]
     _override_field_visibility(
         "insightpb.Writer", visibility._replace(readers=f"{visibility.readers} {visibility.root}")
@@ -105,7 +106,7 @@ def _leak_key_writers() -> None:
 
 @register_mutation("backup-location-leaked", target="secrets", seed=30)
 def _leak_backup_location() -> None:
-    """Every user sees where the backups are."""
+    """Reveal the backup location to every user."""
     visibility = field_visibility.FIELD_VISIBILITY["insightpb.BackupReport"]
     _override_field_visibility(
         "insightpb.BackupReport", visibility._replace(users=f"{visibility.users} {visibility.root}")
@@ -122,19 +123,19 @@ def _override_field_visibility(message: str, visibility: Any) -> None:
 
 @register_mutation("command-line-leaked", target="secrets", seed=11)
 def _leak_command_line() -> None:
-    """/debug/vars shows the command line as it was typed, with its tokens and passwords."""
+    """Make /debug/vars show the unredacted command line, including tokens and passwords."""
     patch_everywhere(redact, "redact_arguments", list)
 
 
 @register_mutation("join-token-reusable", target="secrets", seed=9)
 def _keep_used_join_tokens_valid() -> None:
-    """A join token remains valid after a machine has used it to join the cluster."""
+    """Keep a join token valid after a machine has used it to join the cluster."""
     patch_everywhere(join_approval, "revoke_join_token", lambda client, user: None)
 
 
 @register_mutation("raw-terminal", target="terminal", seed=61)
 def _disable_terminal_escaping() -> None:
-    """Commands print keys without escaping control characters."""
+    """Make commands print keys without escaping control characters."""
     patch_everywhere(stdio, "escape_for_terminal", lambda text: _decode_text(text))
     patch_everywhere(stdio, "escape_lines_for_terminal", lambda text: text)
 
@@ -149,13 +150,13 @@ def _disable_memory_budget() -> None:
 
 @register_mutation("no-memory-budget", target="floods", seed=800)
 def _remove_global_memory_limit() -> None:
-    """Memory is limited per connection, but not in total."""
+    """Remove the global memory limit, leaving only the per-connection limits."""
     _disable_memory_budget()
 
 
 @register_mutation("canceled-calls-leaked", target="floods", seed=19232)
 def _leak_canceled_calls() -> None:
-    """Canceled requests leak through a reference cycle and are not counted as used memory."""
+    """Leak canceled requests through a reference cycle, bypassing the memory budget."""
 
     def spawn_handler(self: TaskManager, caller: Any, work: Any) -> Any:
         async def run_and_report_errors() -> None:
@@ -175,21 +176,21 @@ def _leak_canceled_calls() -> None:
 
 @register_mutation("unlimited-downloads", target="peer-floods", seed=6862)
 def _allow_unlimited_downloads() -> None:
-    """Any number of unauthenticated clients can download the database at once."""
+    """Let any number of unauthenticated clients download the database at once."""
     patch_attribute(serve_db, "MAX_RECEIVERS", lambda _: sys.maxsize)
     _disable_memory_budget()
 
 
 @register_mutation("no-batch-work-limit", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
-    """The cost of each write is limited, but the total cost of a batch of writes is not."""
+    """Remove the cost limit for a batch of writes, leaving only the limit for each write."""
     patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)
     patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
 
 
 @register_mutation("watches-close-at-once", target="floods", seed=7934)
 def _close_watches_at_once() -> None:
-    """When a stream closes, all of its watches are removed at once, blocking the event loop."""
+    """Block the event loop by removing all of a closed stream's watches at once."""
 
     def discard_all(hub: WatchHub, stream: WatchStream) -> None:
         while stream.watchers:
@@ -200,13 +201,13 @@ def _close_watches_at_once() -> None:
 
 @register_mutation("uncounted-fields", target="floods", seed=515)
 def _remove_field_count_limit() -> None:
-    """A request is parsed no matter how many fields it has."""
+    """Remove the limit on the number of fields in a request."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
 
 
 @register_mutation("proxy-rewrites-at-once", target="proxy", seed=582)
 def _remove_proxy_rewrite_limits() -> None:
-    """The proxy blocks its event loop while it adds the namespace to a very large request."""
+    """Make the proxy block its event loop while it adds the namespace to a very large request."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
     patch_attribute(message_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
     patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
@@ -214,13 +215,13 @@ def _remove_proxy_rewrite_limits() -> None:
 
 @register_mutation("proxy-shares-logins", target="proxy", seed=747)
 def _remove_proxy_login_limit() -> None:
-    """The proxy forwards unlimited logins, which the member queues as if one client sent them."""
+    """Let the proxy forward unlimited logins, which all share a single queue on the member."""
     patch_attribute(proxy, "MAX_PASSWORD_CALLS", lambda _: sys.maxsize)
 
 
 @register_mutation("proxy-without-budget", target="proxy", seed=1346)
 def _disable_proxy_memory_budget() -> None:
-    """The proxy buffers requests and responses without limit."""
+    """Let the proxy buffer requests and responses without limit."""
     patch_attribute(
         proxy_commands, "MemoryBudget", lambda _: lambda limit: memory_budget.MemoryBudget()
     )

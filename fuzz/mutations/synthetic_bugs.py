@@ -19,7 +19,7 @@ from kvorum.member.server.kv.txn_compares import CompareEvaluator
 
 @register_mutation("json-decode-crash", target="json")
 def _crash_on_unknown_json_field() -> None:
-    """A request with an unknown field raises an unexpected exception."""
+    """Raise an unexpected exception if a request has an unknown field."""
 
     def wrap_original(fill: Any) -> Any:
         def buggy_fill(message: Any, value: Any) -> None:
@@ -36,7 +36,7 @@ def _crash_on_unknown_json_field() -> None:
 
 @register_mutation("json-encode-crash", target="json")
 def _crash_on_non_ascii_key() -> None:
-    """Encoding a response as JSON fails if it contains a non-ASCII key."""
+    """Make JSON encoding fail for responses that contain a non-ASCII key."""
 
     def wrap_original(to_json: Any) -> Any:
         def buggy_to_json(message: Any) -> Any:
@@ -51,7 +51,7 @@ def _crash_on_non_ascii_key() -> None:
 
 @register_mutation("apply-crash", target="grpc")
 def _crash_on_inverted_range_delete() -> None:
-    """Deleting a range that ends before it starts crashes every member."""
+    """Crash every member when a client deletes a range that ends before it starts."""
 
     def wrap_original(delete_range: Any) -> Any:
         def buggy_delete_range(self: StateMachine, request: Any) -> Any:
@@ -65,7 +65,7 @@ def _crash_on_inverted_range_delete() -> None:
 
 @register_mutation("unparsable-log-entry", target="log")
 def _propose_unparsable_entry() -> None:
-    """A client's raw bytes enter the Raft log, although not every member can parse them."""
+    """Copy a client's raw bytes into the Raft log, even if some members cannot parse them."""
 
     def wrap_original(encode: Any) -> Any:
         def buggy_encode(kind: str, message: bytes, *rest: Any) -> Any:
@@ -80,7 +80,7 @@ def _propose_unparsable_entry() -> None:
 
 @register_mutation("event-loop-blocked", target="grpc", seed=717)
 def _block_loop_on_large_put() -> None:
-    """A large value is scanned byte by byte, blocking the event loop."""
+    """Block the event loop by scanning large values byte by byte."""
 
     def wrap_original(put: Any) -> Any:
         def slow_put(self: StateMachine, request: Any) -> Any:
@@ -95,7 +95,7 @@ def _block_loop_on_large_put() -> None:
 
 @register_mutation("logins-on-the-loop", target="frames")
 def _hash_passwords_on_event_loop() -> None:
-    """Passwords are checked on the event loop, blocking other clients."""
+    """Check passwords on the event loop, which blocks other clients."""
 
     async def run_on_event_loop(
         self: PasswordHasher, work: Callable[[], Any], client: object
@@ -111,7 +111,7 @@ def _hash_passwords_on_event_loop() -> None:
 
 @register_mutation("wrong-compare-result", target="grpc")
 def _match_any_version_of_missing_key() -> None:
-    """Comparing the version of a missing key with any nonzero number always succeeds."""
+    """Make a comparison between a missing key's version and any nonzero number succeed."""
 
     def wrap_original(holds: Any) -> Any:
         def buggy_compare(self: Any, compare: Any) -> Any:
@@ -125,7 +125,7 @@ def _match_any_version_of_missing_key() -> None:
 
 @register_mutation("members-differ", target="log")
 def _corrupt_empty_values() -> None:
-    """An empty value is stored as a zero byte, so the member silently diverges from etcd."""
+    """Store an empty value as a NUL byte, so that the member silently diverges from etcd."""
 
     def wrap_original(put: Any) -> Any:
         def buggy_put(self: Store, key: bytes, value: bytes, lease: Any) -> Any:
@@ -138,13 +138,13 @@ def _corrupt_empty_values() -> None:
 
 @register_mutation("forged-message", target="peers", seed=233)
 def _accept_forged_raft_messages() -> None:
-    """Raft messages are accepted without validation, whoever sends them."""
+    """Accept Raft messages from any sender without validating them."""
     patch_attribute(RaftMessageValidator, "accept", lambda _: lambda self, message: True)
 
 
 @register_mutation("websocket-fragment-crash", target="websocket")
 def _crash_on_fragmented_message() -> None:
-    """A fragmented WebSocket message crashes the member."""
+    """Crash the member when it receives a fragmented WebSocket message."""
 
     def wrap_original(add_fragment: Any) -> Any:
         def buggy_add(self: WebSocketReader, opcode: int, payload: bytes, is_last: bool) -> None:

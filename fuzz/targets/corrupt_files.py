@@ -45,7 +45,8 @@ COMMANDS: Final = (
     *((("snapshot", "status", DATABASE_FILE), DATABASE_FILE), (("verify", "data"), WAL_GLOB)),
     *(((), WAL_GLOB), ((), SNAP_GLOB), ((), DATABASE_FILE), ((), INDEX_FILE)),
 )
-"""Pairs of a kvorumutl command and the file to corrupt. An empty command starts a member."""
+"""(kvorumutl command, file to corrupt) pairs. If the command is empty, the case starts a member
+instead."""
 
 PAGE_BYTES: Final = 4096
 CORRUPTION_SIZES: Final = (1, 8, 100, PAGE_BYTES, 10 * PAGE_BYTES)
@@ -59,10 +60,11 @@ UNRELATED_CONTENTS: Final = (
 )
 CORRUPTION_MODES: Final = ("cut off", "flipped", "zeros", "foreign")
 SWAPPED: Final = "swapped with another member's"
-"""The WAL and the database are never swapped, because the member would then wait for the cluster
-that the other member belongs to."""
+"""The corruption mode that replaces a file with another member's copy. It is never applied to the
+WAL or the database, because the member would then wait for the other member's cluster."""
 DAY_OFFSETS: Final = (0, -1, 1, -400, 27_000)
-"""Backup dates relative to today. Clocks can be wrong, and file names can be forged."""
+"""The dates to give forged backups, in days from today. A backup can have any date, because clocks
+can be wrong and file names can be forged."""
 BOMB_BYTES: Final = 1 << 30
 
 
@@ -95,8 +97,8 @@ class CorruptFileCase:
         return data[:offset] + new + data[offset + self.size :]
 
     def run(self, server: Any) -> tuple[ProcessResult, bool]:
-        """Return the process result, and whether the resulting data differs from the expected
-        data."""
+        """Corrupt the file and run the command. Return the process result and a flag that is true
+        if the data has changed unexpectedly."""
         assert isinstance(server, DataDirFixture)
         expected = server.get_expected_data(self.command)
         server.reset_files()
@@ -114,8 +116,8 @@ class CorruptFileCase:
         return result, self._must_preserve_data() and actual not in (None, expected)
 
     def _must_preserve_data(self) -> bool:
-        """Return whether the resulting data must match the original. Corruption inside an LMDB file
-        is exempt, because LMDB has no checksums to detect it."""
+        """Return whether the resulting data must match the original. This is not required if an
+        LMDB file was corrupted, because LMDB has no checksums and cannot detect the damage."""
         return (
             self.file == INDEX_FILE
             if self.mode == SWAPPED
@@ -146,8 +148,8 @@ class ForgedBackupCase:
     signed: bool
     """Whether the forged backup carries a signature copied from a real one."""
     allow_unsigned: bool
-    """Whether the operator allows unsigned backups to be restored. If so, it is acceptable for the
-    attacker to control the restored data, but not to exhaust memory."""
+    """Whether the operator allows unsigned backups to be restored. In that case, the attacker can
+    control the restored data, but still must not be able to exhaust memory."""
 
     @property
     def description(self) -> str:

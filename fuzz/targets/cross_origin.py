@@ -41,8 +41,8 @@ class CrossOriginCase:
         return Http1Case(("\r\n".join((*lines, "", "")).encode() + RANGE_BODY,))
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """Check that Kvorum accepts only its own origin. etcd accepts any, so its response is
-        ignored."""
+        """Check that Kvorum accepts requests only from its own origin. etcd's response is ignored,
+        because etcd accepts requests from any origin."""
         is_trusted = self.origin == self.host and self.origin in LOCAL_HOSTS
         if isinstance(actual, str) or (actual.status == 200) == is_trusted:
             return ""

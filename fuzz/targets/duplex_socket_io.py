@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 EXCHANGE_TIMEOUT_SECONDS: Final = 5.0
-"""Time limit for the whole exchange, because a server may stop reading from a flooding client."""
+"""The time limit for the whole exchange. It is needed because a server might stop reading from a
+client that floods it."""
 IDLE_TIMEOUT_SECONDS: Final = 0.2
 MAX_RECEIVED_BYTES: Final = 1 << 24
 

@@ -66,8 +66,8 @@ class GrpcCase:
 
 
 def _normalize_reply(path: str, reply: RpcResult) -> Outcome:
-    """Return the comparable parts of a reply, even if it is nested too deeply for protobuf to
-    parse."""
+    """Return the parts of a reply that can be compared between servers. This also handles replies
+    that are nested too deeply for protobuf to parse."""
     try:
         return cast(Outcome, normalize_response(path, reply))
     except DecodeError:

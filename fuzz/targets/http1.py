@@ -23,10 +23,11 @@ UNUSUAL_PATH_PARTS: Final = (
 )
 VERBS: Final = ("GET", "POST", "HEAD", "OPTIONS", "PUT", "DELETE", "PRI", "CONNECT", "get", "\xff")
 MAX_TYPED_PATH_LENGTH: Final = 1_000
-"""Only paths short enough to be typed by hand are sent with bare line feeds."""
+"""Requests that use LF instead of CRLF simulate a person typing, so their paths are limited to this
+length."""
 COMPARED_VERB_COUNT: Final = 6
-"""Responses are compared with etcd's only for this many methods at the start of `VERBS`. The
-servers are allowed to handle the remaining methods differently."""
+"""Responses are compared with etcd's only for the first N methods in `VERBS`. The servers are
+allowed to handle the remaining methods differently."""
 EXTRA_HEADERS: Final = (
     *("Content-Length: 0", "Content-Length: -1", "Content-Length: 5", "Transfer-Encoding: x"),
     *("Transfer-Encoding: chunked", "Expect: 100-continue", "Connection: close", "Host: b"),

@@ -20,7 +20,8 @@ from tests.integration.member.api.gateway.differential_requests import (
 RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 """How long to wait for a response to start."""
 IDLE_TIMEOUT_SECONDS: Final = 0.3
-"""How long to wait for more of a response, or for any response to an incomplete request."""
+"""How long to wait for more data once a response has started. This is also the response timeout for
+requests that are deliberately incomplete."""
 MAX_RESPONSE_BYTES: Final = 1 << 20
 
 
@@ -62,7 +63,7 @@ class Http1Case:
             return type(error).__name__
 
     def _add_auth_header(self, token: str) -> tuple[bytes, ...]:
-        """Return the pieces with an Authorization header, if there is a token."""
+        """Return the pieces of the request, adding an Authorization header if a token is given."""
         if not token:
             return self.pieces
         line, newline, rest = b"".join(self.pieces).partition(b"\r\n")
@@ -83,7 +84,7 @@ class Http1Case:
         ):
             return ""
         if not isinstance(expected, str) and is_malformed(expected):
-            return f"malformed / accepted\n{expected}\n{actual}"  # report all of these as one bug
+            return f"malformed / accepted\n{expected}\n{actual}"  # such mismatches count as one bug
         return (
             f"{_summarize_response(expected)} / {_summarize_response(actual)}\n{expected}\n{actual}"
         )

@@ -88,8 +88,7 @@ class Http2Case:
         return "goes on" if FINAL_PING_ACK in received else "ended"
 
     def describe_mismatch(self, expected: str, actual: str) -> str:
-        """Never report a mismatch, because the servers are allowed to differ in which frames they
-        tolerate."""
+        """Never report a mismatch. The two servers do not have to accept the same frames."""
         return ""
 
     def format_reproducer(self) -> str:
@@ -116,7 +115,7 @@ def _has_goaway(received: bytearray) -> bool:
 
 
 FrameBuilder = Callable[[int], bytes]
-"""Builds the bytes to send for a stream ID."""
+"""A function that takes a stream ID and returns the bytes to send on that stream."""
 
 
 class Http2Target:
@@ -176,7 +175,7 @@ def _generate_ping(choices: ReplayableRandomSource) -> FrameBuilder:
 
 
 def _generate_tiny_data_frame(choices: ReplayableRandomSource) -> FrameBuilder:
-    """Generate a DATA frame of zero or one bytes that leaves its stream open."""
+    """Generate a DATA frame that has at most one byte of payload and does not end the stream."""
     return _make_constant_builder(
         encode_frame(DATA, 0, 1 + choices.int_below(5), b"\0"[: choices.int_below(2)])
     )
@@ -223,7 +222,7 @@ def _generate_garbage(choices: ReplayableRandomSource) -> FrameBuilder:
 
 
 def _make_constant_builder(data: bytes) -> FrameBuilder:
-    """Return a builder that yields `data` regardless of the stream ID."""
+    """Return a builder that ignores the stream ID and always returns `data`."""
     return lambda stream: data
 
 

@@ -21,8 +21,8 @@ class JsonGatewayTarget:
 def generate_gateway_request(
     choices: ReplayableRandomSource, rpc: MethodSpec, user: str = ""
 ) -> Http1Case:
-    """Generate a POST request for `rpc`, sent as `user` if the fixture has authentication
-    enabled."""
+    """Generate a POST request for `rpc`. If authentication is enabled, the request is sent with the
+    auth token for `user`."""
     body = json_encoder.encode_body(
         choices, message_generator.generate_message(choices, rpc.request)
     )

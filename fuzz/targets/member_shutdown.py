@@ -1,4 +1,4 @@
-"""Checks that a member shuts down after some writes, even if its subprocesses hang."""
+"""Writes to a member and then checks that it can be shut down, even if its subprocesses hang."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ KEY_COUNTS: Final = (0, 1_000, 45_000)
 SHUTDOWN_TIMEOUT_SECONDS: Final = 20.0
 """Time limit for shutdown. A member must not wait for hung subprocesses."""
 POLL_INTERVAL_SECONDS: Final = 0.005
-"""Polling interval for new child processes."""
+"""How often to check for new child processes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShutdownCase:
-    """Writes `key_count` keys, then sends SIGTERM to the member. With `freeze_children`, all of the
-    member's subprocesses hang."""
+    """Writes `key_count` keys, and then sends SIGTERM to the member. If `freeze_children` is set,
+    the member's subprocesses are suspended to simulate a hang."""
 
     key_count: int
     freeze_children: bool
@@ -81,7 +81,7 @@ class _ChildProcessFreezer(threading.Thread):
 
     def run(self) -> None:
         while not self._closed.wait(POLL_INTERVAL_SECONDS):
-            with suppress(OSError):  # a thread, a child or the member has exited
+            with suppress(OSError):  # a thread or process can exit during the scan
                 for children in self._task_dir.glob("*/children"):
                     for pid in map(int, children.read_text().split()):
                         os.kill(pid, signal.SIGSTOP)

@@ -12,7 +12,7 @@ from fuzz.targets.grpc import GrpcTarget
 from fuzz.targets.json_gateway import JsonGatewayTarget
 
 ANOMALY_PERCENT: Final = 40
-"""Percentage of messages that contain something a member might fail to parse."""
+"""The percentage of messages that contain an unusual or malformed field."""
 
 MALFORMED_FIELDS: Final = (protobuf_encoder.OVERSIZED_VARINT, *protobuf_encoder.MALFORMED_FIELDS)
 

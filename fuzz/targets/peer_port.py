@@ -49,10 +49,10 @@ EXTRA_HEADERS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class PeerRequestCase:
-    """A request from another member.
+    """A request that appears to come from another member.
 
-    If `addressed` is set, the body is a Raft message to the server under test, with a term that is
-    `term_offset` above the current one.
+    If `addressed` is set, the body is a Raft message addressed to the server under test. The
+    message's term is the server's current term plus `term_offset`.
     """
 
     headers: str
@@ -84,8 +84,7 @@ class PeerRequestCase:
         return Http1Case((request,), verb, compared=False, use_peer_port=True)
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
-        """Never report a mismatch, because the servers are allowed to differ in which peer requests
-        they tolerate."""
+        """Never report a mismatch. The two servers do not have to accept the same peer requests."""
         return ""
 
     def format_reproducer(self) -> str:

@@ -48,9 +48,9 @@ REPEAT_COUNTS: Final = (1, 30, 1_000, 200_000)
 """How many requests to send on each connection, unless the flood's time runs out first."""
 DURATIONS_SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
 STREAM_DURATION_FACTOR: Final = 3
-"""A flood that sends all of its requests on one stream runs this many times longer. The goal is to
-accumulate 200,000 watches on the stream, and a slow machine cannot create that many within
-`DURATIONS_SECONDS`."""
+"""The duration of a flood is multiplied by this factor if all requests are sent on one stream. The
+goal is to accumulate 200,000 watches on the stream, and a slow machine cannot create that many
+within `DURATIONS_SECONDS`."""
 LARGE_REQUEST_BYTES: Final = 1_400_000
 """Just below the maximum request size."""
 BATCH_BYTES: Final = 1 << 16
@@ -96,8 +96,8 @@ class FloodCase:
     seconds: float = 1.0
     is_compressed: bool = False
     accepts_raw_format: bool = False
-    """Whether a request to the peer port declares that the sender can receive a database in
-    Kvorum's own format."""
+    """Whether the request advertises support for Kvorum's native database format. This applies only
+    to requests to the peer port."""
 
     @property
     def description(self) -> str:
@@ -131,7 +131,7 @@ class FloodCase:
         return f"FloodCase({self.path!r}, {body}, {fields}, {rest}).run(server)"
 
     def _send_batches(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
-        """Send on all connections round robin, without blocking on any of them."""
+        """Send data on each connection in turn, without blocking on any of them."""
         with ExitStack() as stack:
             senders = [
                 _FloodConnection(
@@ -193,11 +193,12 @@ class FloodCase:
 
 
 _DISCONNECT: Final = b"<disconnect>"
-"""A sentinel batch that closes the connection, which is the only way to cancel in HTTP/1.1."""
+"""A sentinel batch that tells the sender to close the connection. In HTTP/1.1, that is the only way
+to cancel a request."""
 
 
 class _FloodConnection:
-    """One connection of a flood."""
+    """One of the connections that are used to flood the server."""
 
     def __init__(self, sock: socket.socket, batches: Callable[[], Iterator[Batch]]) -> None:
         sock.setblocking(False)
@@ -248,7 +249,8 @@ def _encode_data_frames(stream: int, data: bytes, *, end: bool) -> bytes:
 
 
 def _pick_key_range(choices: ReplayableRandomSource, large_prefix: bytes) -> dict[str, Any]:
-    """Pick a range that covers one, several or all of the large values, or many small ones."""
+    """Pick a key range. It covers either many small values, or anywhere from one to all of the
+    large values."""
     first = large_prefix + b"000000"
     ranges = (
         (first, b""),
@@ -293,7 +295,7 @@ def _generate_large_read(choices: ReplayableRandomSource, large_prefix: bytes) -
 def _generate_large_request(
     choices: ReplayableRandomSource, large_prefix: bytes
 ) -> tuple[str, bytes]:
-    """Return a request with one long field, or with very many short ones."""
+    """Return a request with either one long field or a large number of short fields."""
     filler = b"x" * choices.pick((LARGE_REQUEST_BYTES, 30_000))
     return choices.pick(
         (

@@ -10,11 +10,11 @@ from kvorum.member.api.method_table import METHODS, MethodSpec
 EXCLUDED_METHODS: Final = frozenset(
     (
         "MemberAdd",  # the new member never starts, so the cluster loses quorum
-        "Lock",  # blocks, and its key contains the lease ID
+        "Lock",  # can block, and the lock key contains the lease ID
         "Campaign",
         "Observe",
-        "Proclaim",  # without a lease, etcd grants one with an unpredictable ID
-        "Alarm",  # a NOSPACE alarm would reject all later writes
+        "Proclaim",  # if the request has no lease, etcd grants one with an unpredictable ID
+        "Alarm",  # a NOSPACE alarm would make all later writes fail
         "Snapshot",
     )
 )

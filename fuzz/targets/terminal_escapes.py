@@ -69,7 +69,8 @@ class CtlFixture:
 
 @dataclass(frozen=True, slots=True)
 class TerminalEscapeCase:
-    """Several writes, followed by a command that displays their results."""
+    """Sends several write requests, and then runs a kvorumctl command that displays the stored
+    data."""
 
     writes: tuple[GrpcCase, ...]
     args: tuple[str, ...]

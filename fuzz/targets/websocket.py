@@ -111,9 +111,10 @@ def encode_frame(payload: bytes, first_byte: int = FINAL | TEXT) -> bytes:
 
 
 def encode_message(choices: ReplayableRandomSource, message: bytes) -> bytes:
-    """Encode a message, occasionally fragmented into several frames.
+    """Encode a message, occasionally splitting it into several frames.
 
-    No pings are sent between the fragments, because etcd may stop responding after one.
+    No pings are sent between the frames, because a ping in the middle of a message can make etcd
+    stop responding.
     """
     if not choices.percent_chance(20):
         return encode_frame(message)

@@ -30,7 +30,7 @@ CLIENT_FILES: Final = {
         " san_verification ssl_contexts"
     ),
     "pb": "__init__ authpb descriptors etcdserverpb mvccpb",
-    # Just enough to report that the server is not installed.
+    # The client includes just enough of these packages to report that the server is not installed.
     "embed": "__init__",
     "testing": "__init__ members process_control pytest_plugin",
 }
@@ -38,14 +38,15 @@ CLIENT_FILES: Final = {
 extension."""
 
 SERVER_VERSION_FILE: Final = "_server.txt"
-"""The file in which the server's wheel records its version, for ``server_install_check.py``."""
+"""The file in which the server's wheel records its version. ``server_install_check.py`` reads this
+file."""
 
 
 def is_client_file(file: Path) -> bool:
     """Return whether a file belongs to the client. The path is relative to ``src/kvorum``.
 
-    The protobuf stubs are left out of the client, because they are large and its public API uses
-    none of their types.
+    The protobuf type stubs are excluded, because they are large and the client's public API does
+    not use any protobuf types.
     """
     return file.suffix != ".pyi" and any(
         fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
@@ -55,16 +56,16 @@ def is_client_file(file: Path) -> bool:
 
 
 class FilteredBuildPyCommand(build_py):
-    """Collects the files of the distribution that is being built, and no others."""
+    """Collects only the files that belong to the distribution being built."""
 
     def run(self) -> None:
-        if self.editable_mode:  # all of src/ is on the path
+        if self.editable_mode:  # an editable install puts all of src/ on sys.path
             return
         package = Path(self.build_lib, "kvorum")
         rmtree(package, ignore_errors=True)  # setuptools would keep files from an earlier build
         super().run()
         is_client = self.distribution.get_name() == "kvorum"
-        for path in sorted(package.rglob("*"), reverse=True):  # files before their directory
+        for path in sorted(package.rglob("*"), reverse=True):  # visit files before their directory
             if path.is_file() and is_client_file(path.relative_to(package)) != is_client:
                 path.unlink()
             elif path.is_dir() and not any(path.iterdir()):

@@ -82,8 +82,9 @@ COMPILED_MODULES = {
     "member/wal": "decoder encoder log reader record seek",
     "pb": "field_count varint wire_encoding",
 }
-"""Modules on the request hot path. Excludes those that define exception classes, or classes that
-are subclassed elsewhere (``raft.storage``) or inherit from C types (``mvcc.index.sorted_set``)."""
+"""The modules to compile, which are those on the hot path for requests. A module is left out if it
+defines an exception class, a class that is subclassed elsewhere (``raft.storage``), or a class that
+inherits from a C type (``mvcc.index.sorted_set``)."""
 
 LENIENT_MYPY_FLAGS = (
     "--no-site-packages",
@@ -93,17 +94,18 @@ LENIENT_MYPY_FLAGS = (
     "--no-warn-return-any",
     "--no-warn-unused-ignores",
 )
-"""Flags that hide Kvorum's dependencies from mypy. The dependencies are not installed when pip
-builds a wheel, so all other builds hide them too. This ensures that the tests run the same machine
+"""Flags that hide Kvorum's dependencies from mypy. When pip builds a wheel, the dependencies are
+not installed. Hiding them in every other build as well ensures that the tests run the same machine
 code as users do. Full type checking is left to ``make check``."""
 
 FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
-"""Compiled code is faster mainly because function calls are cheaper, so -O1 is enough, and it
-halves the build time. Omitting debug information cuts the time by another 20%, and profilers can
-still show function names."""
+"""-O1 halves the build time. It is sufficient because most of the speedup from compiling comes from
+cheaper function calls. Omitting debug information cuts the build time by another 20%, and profilers
+can still show function names."""
 
 MYPY_REQUIREMENT = "mypy==2.4.1"
-"""Must match requirements.lock, because another version may reject code that this one compiles."""
+"""This must match the version in requirements.lock, because mypy versions differ in which code they
+accept."""
 
 COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
 
@@ -115,7 +117,7 @@ def main() -> None:
         "build_ext": BuildExtensionsCommand,
         "translate": MypycCheckCommand,
     }
-    # The build backend runs egg_info to ask what else it has to install.
+    # The build backend runs egg_info to find out which additional build requirements to install.
     requirements = [MYPY_REQUIREMENT] if COMPILE_MODE == "1" and "egg_info" in sys.argv else []
     setup(ext_modules=_generate_extensions(), cmdclass=commands, setup_requires=requirements)
 
@@ -139,7 +141,7 @@ def _generate_extensions() -> list[Extension]:
     try:
         from mypyc.build import mypycify
 
-        gc.disable()  # there is little garbage, and collection takes a sixth of the time
+        gc.disable()  # garbage collection would take a sixth of the time and free very little
         with redirect_stdout(output):
             return list(
                 mypycify(
@@ -155,8 +157,8 @@ def _generate_extensions() -> list[Extension]:
 
 
 def _find_missing_build_tool() -> str:
-    """Return the missing build prerequisite, or "" if there is none. Without this check, the build
-    would run for a minute before failing."""
+    """Return the name of a missing build tool, or an empty string if nothing is missing. Without
+    this check, the build would run for a minute before failing."""
     compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
     if which(compiler) is None:
         return f"C compiler ({compiler})"
@@ -222,7 +224,7 @@ class BuildExtensionsCommand(build_ext):
         """Remove extensions left by earlier builds.
 
         In the checkout, remove all of them so that old and new code never mix. In the build
-        directory, remove only the modules that are no longer listed.
+        directory, remove only the extensions that are no longer part of the build.
         """
         build_dir = Path(self.build_lib)
         expected = {build_dir / self.get_ext_filename(module.name) for module in self.extensions}

@@ -1,6 +1,6 @@
 """Type-check the dashboard's scripts, and verify that its vendored files are unmodified.
 
-If the npm registry is unreachable, this prints a warning and succeeds, except in CI.
+If the npm registry is unreachable, the check fails in CI. Elsewhere, it only prints a warning.
 """
 
 from __future__ import annotations

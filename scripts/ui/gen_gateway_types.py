@@ -84,7 +84,7 @@ def _format_field_type(field: Any) -> str:
         }
         ts_type = names.get(field.type, "string")
     repeated = getattr(field, "is_repeated", None)
-    if repeated is None:  # before protobuf 6
+    if repeated is None:  # older protobuf releases do not have is_repeated
         repeated = field.label == field.LABEL_REPEATED
     return f"({ts_type})[]" if repeated else ts_type
 

@@ -1,5 +1,5 @@
-"""Install the npm packages that the dashboard checks need. They are stored in the project's virtual
-environment."""
+"""Install the npm packages that are needed to check the dashboard. They are stored in the project's
+virtual environment."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def build_node_env() -> dict[str, str]:
 
 
 def install_npm_packages() -> Path:
-    """Install the packages in ``package-lock.json`` if necessary, and return the node_modules
-    directory. Raises NpmInstallError."""
+    """Install the packages listed in ``package-lock.json`` if necessary, and return the
+    node_modules directory. Raises NpmInstallError if the installation fails."""
     INSTALL_DIR.mkdir(exist_ok=True)
     with (INSTALL_DIR / ".flock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests call this at the same time

@@ -1,1 +1,1 @@
-"""Runs etcd's own test suites, unmodified, against Kvorum: ``make conformance``."""
+"""Runs etcd's own unmodified test suites against Kvorum. Use ``make conformance`` to start them."""

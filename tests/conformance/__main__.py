@@ -1,6 +1,6 @@
 """Run etcd's robustness, e2e and common test suites against Kvorum.
 
-If you interrupt a run, the same command resumes it, unless the code has changed.
+To resume an interrupted run, repeat the same command. If the code has changed, the run starts over.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.harness.server_binaries import EtcdBinaries, find_kvorum_binary, get_
 from tests.harness.user_project import ROOT
 
 DEFAULT_ROUNDS: Final = 5
-"""Each round has 8 scenarios. With the 10 regression scenarios, that makes 50 runs."""
+"""Five rounds of 8 scenarios, plus the 10 regression scenarios, add up to 50 runs."""
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -58,20 +58,23 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def get_run_name(options: argparse.Namespace) -> str:
-    """Return the result file's name. A partial run must not replace the results of a full one."""
+    """Return the name of the result file. A partial run gets a different name so that it does not
+    overwrite the results of a full run."""
     name = f"conformance-{options.bug or ('etcd' if options.etcd else 'kvorum')}"
     return f"{name}-partial" if options.tests and not options.bug else name
 
 
 def get_run_dir(options: argparse.Namespace) -> Path:
-    """Return a directory that only runs of the same tests on the same code share."""
+    """Return the directory for this run. Two runs share a directory only if they run the same tests
+    against the same code."""
     code = run_git("rev-parse", "HEAD"), run_git("diff", "HEAD"), os.environ.get("KVORUM_BIN")
     digest = hashlib.sha256(repr((code, options.tests, options.rounds)).encode()).hexdigest()
     return ROOT / "build" / get_run_name(options) / digest[:8]
 
 
 def link_programs(bin_dir: Path, etcd: EtcdBinaries, options: argparse.Namespace) -> None:
-    """Create a directory for each suite, in which ``etcd`` is the server under test."""
+    """Create a directory of executables for each suite. The server under test appears there under
+    the name ``etcd``."""
     server, problem = (etcd.etcd, "") if options.etcd else find_kvorum_binary(None)
     if server is None:
         sys.exit(problem)

@@ -12,15 +12,15 @@ from typing import Final, NamedTuple
 EXPECTED_FAILURES_PATH: Final = Path(__file__).with_name("expected_failures.toml")
 _STATUS_LINE: Final = re.compile(r"^ *--- (PASS|FAIL|SKIP): (\S+) \(", re.MULTILINE)
 _LEAK_AFTER_PASS: Final = "\nPASS\nUnexpected goroutines running after all test(s)"
-"""Some tests do not wait for their server to exit. When such a test runs alone, the suite's final
-leak check finds the goroutine that reads the server's output."""
+"""Some tests do not wait for their server to exit. When such a test runs on its own, the goroutine
+that reads the server's output is still running at the end, and the suite reports it as a leak."""
 _PANIC_LINE: Final = re.compile(r"^panic: ", re.MULTILINE)
 _LATE_FAILURE_LINE: Final = re.compile(r"^panic: Fail in goroutine after (\w+)", re.MULTILINE)
 """If an assertion fails after its subtest has timed out, Go panics without printing any status."""
 
 
 class ExpectedFailure(NamedTuple):
-    """An entry of ``expected_failures.toml``, which explains the fields."""
+    """An entry in ``expected_failures.toml``. The fields are documented in that file."""
 
     tests: list[str]
     output: str
@@ -30,9 +30,9 @@ class ExpectedFailure(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The result of a job. It is as expected if there are no ``problems``.
+    """The result of a job. ``problems`` is empty if the job behaved as expected.
 
-    ``statuses`` maps the names of the test and its subtests to PASS, FAIL or SKIP.
+    ``statuses`` maps the name of each test and subtest to PASS, FAIL or SKIP.
     """
 
     test: str
@@ -50,7 +50,7 @@ class Outcome(NamedTuple):
 
 
 def load_expected_failures(server: str) -> list[ExpectedFailure]:
-    """Return the entries for "kvorum" or "etcd"."""
+    """Return the expected failures for ``server``, which is either "kvorum" or "etcd"."""
     entries = tomllib.loads(EXPECTED_FAILURES_PATH.read_text())["failure"]
     failures = (ExpectedFailure(**entry) for entry in entries)
     return [failure for failure in failures if server in failure.servers]
@@ -62,7 +62,7 @@ def is_within(test: str, parent: str) -> bool:
 
 
 def find_leaves(tests: Iterable[str]) -> list[str]:
-    """Return those tests that have no subtest among ``tests``."""
+    """Filter out every test that is a parent of another test in the list, and return the rest."""
     names = list(tests)
     return [name for name in names if not any(other.startswith(f"{name}/") for other in names)]
 
@@ -101,7 +101,8 @@ def evaluate_output(
 
 
 def count_results(outcomes: Iterable[Outcome]) -> dict[str, Counter[str]]:
-    """Count top-level tests by suite. For ``robustness``, count the runs of its scenarios."""
+    """Count the results for each suite. Each top-level test counts once, except in ``robustness``,
+    where each run of a scenario is counted separately."""
     counts: dict[str, Counter[str]] = {}
     for outcome in outcomes:
         suite = outcome.test.partition("/")[0]

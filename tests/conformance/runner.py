@@ -15,10 +15,10 @@ from tests.conformance.suites import Job
 
 
 class ConformanceRun:
-    """A list of jobs, with their logs and progress in ``directory``.
+    """Runs a list of jobs, and stores their logs and progress in ``directory``.
 
-    If a run was interrupted in that directory, its finished jobs are not repeated, even those that
-    failed. Otherwise, the directory is emptied.
+    If the directory contains an interrupted run, the jobs that already finished are skipped,
+    whether they passed or failed. If there is no run to resume, the directory is emptied first.
     """
 
     def __init__(self, directory: Path, jobs: list[Job], expected: list[ExpectedFailure]) -> None:
@@ -39,7 +39,8 @@ class ConformanceRun:
         return self._directory / f"{job_name.replace('/', '-')}.log"
 
     async def execute(self, bin_dir: Path, workers: int, *, fail_fast: bool) -> None:
-        """Run the remaining jobs. ``bin_dir`` has a directory of programs for each suite."""
+        """Run the remaining jobs. ``bin_dir`` contains a subdirectory of executables for each
+        suite."""
 
         async def work(queue: Iterator[Job]) -> None:
             for job in queue:

@@ -1,7 +1,8 @@
-"""Runs one of etcd's tests in its own directory and namespaces.
+"""Runs one of etcd's tests in its own directory and its own Linux namespaces.
 
-The tests use fixed ports, so each needs a network namespace. The PID namespace ensures that no
-server outlives its test, and the user namespace makes both possible without root.
+The tests use fixed ports, so each one needs a network namespace. A PID namespace ensures that no
+server outlives its test. A user namespace allows the other two to be created without root
+privileges.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from tests.conformance.suites import ROOT_MODULE, TESTS_MODULE, Job, build_suite
 
 TEST_TIMEOUT_MINUTES: Final = 20
 
-# TestEtcdPeerLocalAddr finds its own address by looking up the route to 8.8.8.8. The shell stays
-# alive as process 1, so that it reaps orphans.
+# TestEtcdPeerLocalAddr needs a route to 8.8.8.8, which it uses to find the local IP address. The
+# shell keeps running as PID 1 so that it can reap orphaned processes.
 _INIT_SCRIPT: Final = """
 ip link set lo up &&
 ip address add 192.0.2.1/32 dev lo &&
@@ -47,7 +48,7 @@ def check_sandbox() -> None:
 
 
 async def run_in_sandbox(job: Job, bin_dir: Path, log_path: Path) -> int:
-    """Run a job with the programs in ``bin_dir``, and return its exit code."""
+    """Run a job using the executables in ``bin_dir``, and return its exit code."""
     pattern = "/".join(f"^{re.escape(part)}$" for part in job.test.split("/")[1:])
     flags = ["-test.v", f"-test.run={pattern}", f"-test.timeout={TEST_TIMEOUT_MINUTES}m"]
     with tempfile.TemporaryDirectory(prefix="") as directory, log_path.open("wb") as log:
@@ -57,7 +58,8 @@ async def run_in_sandbox(job: Job, bin_dir: Path, log_path: Path) -> int:
             *flags,
             f"-bin-dir={bin_dir}",
             cwd=_create_working_dir(Path(directory)),
-            # Other variables, such as ETCD_* or a proxy, would change the tests' behavior.
+            # Use a minimal environment, because ETCD_* variables or proxy settings would change the
+            # tests' behavior.
             env={
                 "PATH": os.environ["PATH"],
                 "TMPDIR": directory,
@@ -77,7 +79,8 @@ async def run_in_sandbox(job: Job, bin_dir: Path, log_path: Path) -> int:
 
 
 def _create_working_dir(root: Path) -> Path:
-    """Imitate a checkout of etcd, because the tests open some files by relative paths."""
+    """Create a directory that looks like an etcd checkout, because the tests open some files using
+    relative paths."""
     working_dir = root / "tests" / "suite"
     working_dir.mkdir(parents=True)
     for link, module in (("tests/fixtures", TESTS_MODULE), ("etcd.conf.yml.sample", ROOT_MODULE)):

@@ -15,13 +15,13 @@ from tests.harness.go_build import build_go_binary, run_go
 SUITES: Final = ("robustness", "e2e", "common")
 TESTS_MODULE: Final = "go.etcd.io/etcd/tests/v3"
 ROOT_MODULE: Final = "go.etcd.io/etcd/v3@v3.7.3"
-"""Only needed for its sample configuration file, so it is not in go.mod."""
+"""This module is not listed in go.mod, because we only need its sample configuration file."""
 
 RANDOMIZED_TEST: Final = "robustness/TestRobustnessExploratory"
-"""Chooses different faults and settings each time. It does not accept a seed."""
+"""This test picks different faults and settings on every run, and cannot be given a seed."""
 
 TIMING_SENSITIVE_PREFIXES: Final = ("robustness/", "e2e/TestWatchDelay", "e2e/TestFailoverOnDefrag")
-"""These tests require a minimum throughput or a maximum latency, so they run one at a time."""
+"""These tests fail if throughput is too low or latency is too high, so they run one at a time."""
 
 
 class Job(NamedTuple):
@@ -45,15 +45,17 @@ class Job(NamedTuple):
 
 @functools.cache
 def build_suite(suite: str) -> Path:
-    """Return the test binary of a suite. The tag makes ``common`` start real processes."""
+    """Build a suite's test binary and return its path. The ``e2e`` build tag makes the ``common``
+    suite start real server processes."""
     command = ("test", "-c", "-vet=off", "-tags=e2e")
     return build_go_binary(SOURCE_DIR, f"{suite}.test", f"{TESTS_MODULE}/{suite}", command=command)
 
 
 @functools.cache
 def download_module(module: str) -> dict[str, str]:
-    """Return Go's description of a module, which includes ``Dir`` and ``Version``."""
-    # Inside our module, Go would add a module with an explicit version to go.sum.
+    """Download a Go module and return its metadata, including ``Dir`` and ``Version``."""
+    # If the version is given explicitly, run Go outside our own module so that it does not add the
+    # download to our go.sum.
     directory = SOURCE_DIR.parent if "@" in module else SOURCE_DIR
     return json.loads(run_go(directory, "mod", "download", "-json", module))
 

@@ -23,7 +23,7 @@ ETCD3_DIR = ROOT / "packages" / "kvorum-etcd3"
 is_client_file = run_path(str(SERVER_DIR / "distributions.py"))["is_client_file"]
 
 GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing.members"}
-"""Modules of the client that import the server, but only after checking that it is installed."""
+"""Client modules that check whether the server is installed before they import it."""
 
 INSTALL_HINT = "Run: pip install 'kvorum[server]'"
 

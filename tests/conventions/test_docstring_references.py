@@ -41,7 +41,7 @@ def test_stale_module_reference_is_detected(tmp_path: Path) -> None:
 
 
 def _find_broken_references(path: Path) -> Iterator[str]:
-    """Yield the module references in a file's docstrings that do not resolve."""
+    """Yield the broken module references in a file's docstrings."""
     code, *docstrings = _split_code_and_docstrings(path.read_text())
     for text in docstrings:
         for name in DOTTED_NAME_PATTERN.findall(text):
@@ -60,14 +60,16 @@ def _find_broken_references(path: Path) -> Iterator[str]:
 
 
 def _split_code_and_docstrings(text: str) -> list[str]:
-    """Return the code without docstrings, followed by each docstring."""
+    """Return a list whose first item is the code with its docstrings removed. The remaining items
+    are the docstrings."""
     parts = text.split('"""')
     return ["".join(parts[::2]), *parts[1::2]]
 
 
 def _is_valid_reference(name: str, path: Path) -> bool:
-    """Return whether a file name or dotted name resolves, relative to ``path`` or the source root.
-    Names that do not start with a package are accepted, because they may be attributes."""
+    """Return whether a file name or dotted name can be resolved relative to ``path`` or the source
+    root. If the first part of a dotted name is not a package, the name may refer to an attribute,
+    so it is accepted."""
     if name.endswith(".py"):
         return any(
             (directory / name).exists()

@@ -1,4 +1,4 @@
-"""Tests that the page "How Kvorum is tested" shows what the result files say."""
+"""Checks that the "How Kvorum is tested" page matches the result files."""
 
 from __future__ import annotations
 

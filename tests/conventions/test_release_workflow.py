@@ -1,4 +1,4 @@
-"""The release workflow and `make release` run the same steps."""
+"""Checks that the release workflow and `make release` run the same steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github/workflows/release.yml").r
 
 
 def get_release_steps(job: str) -> set[str]:
-    """Return the steps of the release script that are run by a workflow job."""
+    """Return the names of the steps that a workflow job passes to the release script."""
     commands = "\n".join(step.get("run", "") for step in WORKFLOW_JOBS[job]["steps"])
     return set(" ".join(re.findall(r"scripts/release\.py (.*)", commands)).split())
 

@@ -59,7 +59,7 @@ class GrpcChannel(channel.Channel):
         timeout: float = CALL_TIMEOUT_SECONDS,  # noqa: ASYNC109
         **fields: Any,
     ) -> Any:
-        """Return the parsed response. Raises RpcError."""
+        """Call a unary method and return the parsed response. Raises RpcError if the call fails."""
         message = rpc.request(**fields).SerializeToString()
         return rpc.response.FromString(await self.unary(rpc.path, message, timeout=timeout))
 
@@ -68,7 +68,7 @@ class GrpcChannel(channel.Channel):
         return int((await self.call(PUT, key=key, value=value, **fields)).header.revision)
 
     async def expect_error(self, rpc: RpcMethod, **fields: Any) -> tuple[Code, str]:
-        """Return the status of a call that must fail."""
+        """Make a call that is expected to fail, and return its status code and message."""
         return await self.expect_raw_error(rpc.path, rpc.request(**fields).SerializeToString())
 
     async def expect_raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
@@ -106,6 +106,7 @@ class GrpcChannel(channel.Channel):
         metadata: MetadataPairs = (),
         timeout: float | None = None,  # noqa: ASYNC109 - it is sent to the server
     ) -> StreamCall:
-        """Open a stream. Unlike the base class, this can send a timeout to the server."""
+        """Open a stream. Unlike the base class method, this one can send a timeout to the
+        server."""
         conn = self._get_ready_connection() or await self._wait_for_connection(None)
         return StreamCall(conn, self._header_cache.get(path, (*self._metadata, *metadata), timeout))

@@ -1,4 +1,4 @@
-"""Runs each async test on a fresh uvloop event loop, the same kind that members use."""
+"""Runs each async test on a fresh event loop. It uses uvloop, as real members do."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 import uvloop
 
 TEST_TIMEOUT_SECONDS = 300.0
-"""Long enough even for a heavily loaded machine."""
+"""The time limit for one test. It is long enough even for a heavily loaded machine."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,6 +37,7 @@ def async_test(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None
 
 
 async def poll_until(condition: Callable[[], object]) -> None:
-    """Poll until ``condition`` is true. Only the overall test timeout limits the wait."""
+    """Poll until ``condition`` returns true. There is no timeout other than the one for the whole
+    test."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(0.002)

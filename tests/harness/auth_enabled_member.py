@@ -34,7 +34,8 @@ class AuthEnabledMember:
     clients: list[MemberClient] = field(default_factory=list)
 
     async def add_user(self, name: str, *grants: tuple[Any, bytes, bytes]) -> None:
-        """Add a user, and a role of the same name with these permissions."""
+        """Add a user, along with a role that has the same name and the permissions in
+        ``grants``."""
         await self.root.call(auth_rpc("UserAdd"), name=name, password=PASSWORD)
         await self.root.call(auth_rpc("RoleAdd"), name=name)
         for grant in grants:
@@ -84,4 +85,4 @@ async def run_member_with_auth(
 
 
 FULL_ACCESS = (READWRITE, b"\0", b"\0")
-"""Permission to read and write all keys, without the root role."""
+"""A permission that lets a non-root user read and write all keys."""

@@ -1,4 +1,5 @@
-"""Opens a standalone backend on an event loop, and inspects its database afterward."""
+"""Helpers for running a storage backend without a server, and for inspecting its database
+afterward."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Caches slow builds in the user's cache directory, keyed by a hash of their sources."""
+"""Caches artifacts that are slow to build. They are stored in the user's cache directory, keyed by
+a hash of their source files."""
 
 from __future__ import annotations
 
@@ -34,9 +35,10 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 
 def ensure_virtualenv(requirements: Path) -> tuple[Path | None, str]:
-    """Return the bin directory of a virtualenv with these packages, or None and an error message.
+    """Create a virtualenv from a requirements file, unless it is already cached. A separate
+    virtualenv isolates the dependencies of third-party tools from Kvorum's.
 
-    This keeps the dependencies of third-party tools separate from Kvorum's.
+    Return ``(bin_dir, "")`` on success, or ``(None, error_message)`` on failure.
     """
     directory = get_cache_dir(requirements.stem, [requirements])
     bin_dir, marker = directory / "bin", directory / "installed"
@@ -53,7 +55,8 @@ def _create_virtualenv(requirements: Path, directory: Path) -> str:
     venv.create(directory, symlinks=True)
     target = f"--python={directory / 'bin' / 'python'}"
     install = ["install", "--quiet", "--no-deps", f"--requirement={requirements}"]
-    # uv is much faster than pip, but does not read pip's settings, such as a private registry.
+    # Try uv first, because it is much faster. Fall back to pip, because uv ignores pip's settings,
+    # such as the URL of a private registry.
     for installer in (["uv", "pip", *install, target], ["pip", target, *install]):
         try:
             result = subprocess.run(

@@ -1,12 +1,13 @@
 """Hides Linux APIs and server packages from the client if ``KVORUM_PORTABLE=1`` is set.
 
-Only the client's own modules are affected: the client, the recipes and the part of ``common`` that
-they load. Their imports are checked, and they get restricted versions of modules such as ``os``.
-The tests and the standard library still need Linux to run servers, so they see everything. Servers
-run in other processes, where nothing is hidden.
+The restrictions apply only to the client, the recipes and the parts of ``common`` that they import.
+Each import in those modules is checked, and modules such as ``os`` are replaced with restricted
+versions. The tests and the standard library are unaffected, because they need Linux APIs to start
+servers. The servers are also unaffected, because they run in other processes.
 
-This is an environment variable rather than a pytest option because it must take effect before any
-``conftest.py`` imports the client. Use `make_python_command` to start a client in another process.
+This mode is enabled by an environment variable rather than a pytest option, because it must take
+effect before any ``conftest.py`` imports the client. Use `make_python_command` to start a client in
+another process.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ _SERVER_PACKAGES: Final = (
 _CLOCK_RESOLUTION_SECONDS: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
 CLOCK_TOLERANCE_SECONDS: Final = _CLOCK_RESOLUTION_SECONDS if PORTABLE_MODE else 0.0
-"""How early a client timeout may fire."""
+"""A client timeout is allowed to fire this many seconds early."""
 
 
 def posix_only(feature: str) -> pytest.MarkDecorator:
@@ -74,17 +75,18 @@ def posix_only(feature: str) -> pytest.MarkDecorator:
 
 
 def make_python_command(source: str, *, portable: bool = PORTABLE_MODE) -> list[str]:
-    """Return the command that runs a client program, given as source code."""
+    """Return a command line that runs the Python code in ``source`` as a client program."""
     if portable:
         setup = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide_nonportable_apis']()"
         source = f"{setup}\n{source}"
-    elif "gevent.monkey" in sys.modules:  # the tests run under gevent
+    elif "gevent.monkey" in sys.modules:  # If the tests run under gevent, the program should too.
         source = f"from gevent import monkey; monkey.patch_all()\n{source}"
     return [sys.executable, "-c", source]
 
 
 def hide_nonportable_apis() -> None:
-    """Install the restrictions permanently, and import all client modules under them."""
+    """Install the restrictions for the lifetime of the process, and then import all client
+    modules."""
     assert "kvorum.client" not in sys.modules, "the client was imported too early"
     before = set(sys.modules)
     client_modules: set[str] = set()
@@ -93,12 +95,13 @@ def hide_nonportable_apis() -> None:
         # While the client is loading, treat every Kvorum module as part of it.
         return module in client_modules if client_modules else module.startswith("kvorum.")
 
-    # pytest adds an import of itself to the modules whose assertions it rewrites.
+    # Allow `_pytest`, because pytest inserts that import when it rewrites a module's assertions.
     allowed = (_ALLOWED_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
     builtins.__import__ = _make_import_guard(is_client, allowed)
     for package in ("kvorum.client", "kvorum.recipes"):
         for module_info in walk_packages(import_module(package).__path__, f"{package}."):
-            if module_info.name != "kvorum.client.tracing":  # it would turn tracing on
+            # Skip the tracing module, because importing it would turn tracing on.
+            if module_info.name != "kvorum.client.tracing":
                 import_module(module_info.name)
     loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
     assert not any(_is_server_module(name) for name in loaded), loaded
@@ -152,7 +155,8 @@ def _make_restricted_module(name: str, names: list[str]) -> ModuleType:
             raise AttributeError(
                 f"{name}.{attribute} is hidden from the client: see PORTABLE_NAMES"
             )
-        return getattr(module, attribute)  # not cached, because tests patch some attributes
+        # Look up the attribute every time, because tests patch some attributes.
+        return getattr(module, attribute)
 
     vars(proxy)["__getattr__"] = get_attribute
     return proxy

@@ -19,7 +19,8 @@ async def run_compaction(job: Compaction, **settings: Any) -> None:
 
 
 def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIMIT) -> None:
-    """Compact synchronously, skipping the hash. For backends that have no event loop."""
+    """Compact synchronously, without computing the hash. Use this for backends that have no event
+    loop."""
     store = job._store
     store.index_manager.flush_blocking()
     if not job.abandoned:

@@ -1,4 +1,5 @@
-"""A DNS server for tests that serves a table of records over UDP on the loopback address."""
+"""A DNS server for tests. It listens on a loopback UDP port, and answers queries from a table of
+records."""
 
 from __future__ import annotations
 
@@ -18,8 +19,10 @@ from kvorum.member.bootstrap.dns_resolver import DnsLookupError, DnsResolver
 from kvorum.net.urls import is_ip
 
 DnsRecords = Mapping[tuple[str, str], list[str]]
-"""Maps keys like ``("_etcd-server._tcp.example.", "SRV")`` to values like ``0 0 2380
-a.example.``"""
+"""Maps each (name, record type) pair to a list of records.
+
+For example, ``("_etcd-server._tcp.example.", "SRV")`` could map to ``["0 0 2380 a.example."]``.
+"""
 
 
 class _DnsServerProtocol(asyncio.DatagramProtocol):

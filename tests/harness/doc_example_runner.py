@@ -1,14 +1,14 @@
 """Runs the examples on a documentation page in an empty directory, as a reader would.
 
-- ``python`` starting with ``# name.py``: saved under that name. A ``conftest.py`` applies to the
-  next test.
-- ``python`` with ``def test_`` and no filename: saved for pytest, which runs at the end.
-- Other ``python``: run in a namespace shared with earlier examples. Top-level ``await`` works.
-- ``sh``: run to completion.
-- ``sh title="Terminal 2"``: run in the background in that terminal. ``^C`` interrupts it.
-- ``text`` or ``json``: compared with the output of the last example, or of the named terminal.
-- A table with a ``new code`` column: the code in that column is run row by row.
-- ``--8<-- "examples/..."``: skipped, because those programs have their own tests.
+- A ``python`` block that starts with ``# name.py`` is saved under that name. A ``conftest.py``
+  applies to the next test.
+- A ``python`` block with ``def test_`` and no filename is saved, and run by pytest at the end.
+- All other ``python`` blocks run in one shared namespace, and can use top-level ``await``.
+- An ``sh`` block runs to completion.
+- An ``sh title="Terminal 2"`` block runs in the background in that terminal. ``^C`` interrupts it.
+- A ``text`` or ``json`` block must match the output of the last example or the named terminal.
+- If a table has a ``new code`` column, the code in that column is run row by row.
+- An ``--8<-- "examples/..."`` include is skipped, because those programs have their own tests.
 
 Any other block is an error, because it would go untested.
 """
@@ -89,7 +89,8 @@ class BackgroundShellCommand:
     def __init__(self, command: str, directory: Path, environment: Mapping[str, str]) -> None:
         self._read_offset = 0
         self._output_path = directory / ".output"
-        with self._output_path.open("w") as output:  # a pipe could fill up
+        # Send the output to a file, because a pipe could fill up and block the command.
+        with self._output_path.open("w") as output:
             self._process = subprocess.Popen(
                 ["sh", "-c", command],
                 cwd=directory,
@@ -153,7 +154,7 @@ class DocExampleRunner:
             terminal.close()
         for value in self._globals.values():
             if hasattr(value, "namespace") and not isinstance(value, type):
-                result = value.close()  # a client that the example left open
+                result = value.close()  # Close any client that an example left open.
                 if iscoroutine(result):
                     self._loop.run(result)
         self._loop.close()

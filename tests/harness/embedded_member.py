@@ -61,7 +61,7 @@ def make_inprocess_member(config: ServerConfig) -> Member:
 
 
 async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberClient]:
-    """Start a member and return it with a client. The caller must stop the member."""
+    """Start a member and return ``(member, client)``. The caller must stop the member."""
     member = make_inprocess_member(config)
     await member.start()
     return member, MemberClient(config)
@@ -71,8 +71,9 @@ async def start_member_and_client(config: ServerConfig) -> tuple[Member, MemberC
 async def run_member_with_config(
     config: ServerConfig,
 ) -> AsyncIterator[tuple[Member, MemberClient]]:
-    """Run a member, and yield it with a client once the cluster version is set."""
-    # Avoid ``async with``: it would raise on exit in tests that make the member fail on purpose.
+    """Run a member, wait until the cluster version is set, and yield ``(member, client)``."""
+    # Do not use the member as a context manager. Some tests make it fail on purpose, and leaving
+    # the ``async with`` block would then raise an exception.
     member, client = await start_member_and_client(config)
     try:
         await poll_until(lambda: member.server.state.cluster.version)
@@ -86,7 +87,7 @@ async def run_member_with_config(
 async def run_embedded_member(
     directory: Path, **settings: Any
 ) -> AsyncIterator[tuple[Member, MemberClient]]:
-    """Run a member with its data in ``directory``, and yield it with a client."""
+    """Run a member that stores its data in ``directory``, and yield ``(member, client)``."""
     async with run_member_with_config(make_member_config(directory, **settings)) as pair:
         yield pair
 

@@ -16,11 +16,12 @@ from tests.harness.user_project import ROOT
 
 SOURCE_DIR = ROOT / "tests/interop/etcd37"
 PREBUILT_ENV_VAR = "KVORUM_ETCD37"
-"""Points to a prebuilt etcd binary. etcdctl and etcdutl must be in the same directory."""
+"""The environment variable that holds the path to a prebuilt etcd binary. etcdctl and etcdutl must
+be in the same directory as that binary."""
 GO_PACKAGES = {
     "etcdctl": "go.etcd.io/etcd/etcdctl/v3",
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
-    "etcd": ".",  # built last, so if it exists, the others do too
+    "etcd": ".",  # etcd is built last, so its presence means that the build is complete.
 }
 
 
@@ -37,7 +38,10 @@ def is_etcd37_built() -> bool:
 
 
 def ensure_etcd37() -> tuple[Path | None, str]:
-    """Build etcd unless it is cached. Return its path, or None and an error message."""
+    """Build etcd unless it is already cached.
+
+    Return ``(path, "")`` on success, or ``(None, error_message)`` on failure.
+    """
     prebuilt = os.environ.get(PREBUILT_ENV_VAR)
     if prebuilt:
         return Path(prebuilt), ""
@@ -51,7 +55,10 @@ def ensure_etcd37() -> tuple[Path | None, str]:
 
 
 def ensure_etcd37_binaries() -> tuple[EtcdBinaries | None, str]:
-    """Return the etcd, etcdctl and etcdutl 3.7 binaries, or None and an error message."""
+    """Build version 3.7 of etcd, etcdctl and etcdutl, unless they are already cached.
+
+    Return ``(binaries, "")`` on success, or ``(None, error_message)`` on failure.
+    """
     binary, error = ensure_etcd37()
     if binary is None:
         return None, error

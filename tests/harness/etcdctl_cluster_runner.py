@@ -27,8 +27,8 @@ _TRANSIENT_ERRORS = (b"unhealthy cluster", b"not enough started members", b"in s
 
 
 class ClusterEtcdctlRunner(EtcdctlRunner):
-    """Runs etcdctl against a cluster. Commands target all running members, unless the first
-    argument selects some by name (``@a,b``)."""
+    """Runs etcdctl against a cluster. By default, commands target all running members. To target
+    specific members, pass their names as the first argument, as in ``@a,b``."""
 
     def __init__(
         self, member_factory: MemberFactory, binary: Path, etcdctl: Path, directory: Path
@@ -120,6 +120,6 @@ class ClusterEtcdctlComparator:
             assert actual == expected, f"etcdctl {' '.join(step.args)}\n{expected}\n---\n{actual}"
 
     def compare_with_retry(self, step: EtcdctlCommand) -> None:
-        """Compare the output of a command that may fail until the cluster is stable."""
+        """Run a command on both clusters, retrying on transient errors, and compare the outputs."""
         expected, actual = self.run_on_both(lambda runner: runner.run_with_retry(step))
         assert actual == expected, f"etcdctl {' '.join(step.args)}\n{expected}\n---\n{actual}"

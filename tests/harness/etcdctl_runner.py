@@ -1,4 +1,5 @@
-"""Runs etcdctl against a server, and masks the output that may differ between servers."""
+"""Runs etcdctl against a server, and masks the parts of the output that can differ between
+servers."""
 
 from __future__ import annotations
 
@@ -25,9 +26,9 @@ class EtcdctlCommand:
     - ``save``: a name for the first ID in the output, available as ``{name}`` in later commands.
     - ``during``: commands to run while this one is running.
     - ``ready_metric``: a metric (or ``revision``) that must increase before ``during`` starts.
-    - ``lines``: interrupt the command once it has printed this many lines.
+    - ``lines``: the number of output lines after which the command is interrupted.
     - ``masks``: extra patterns to mask in this command's output.
-    - ``unordered``: ignore the order of lines and of comma-separated items, such as random IDs.
+    - ``unordered``: whether to ignore the order of lines and of comma-separated items.
     """
 
     args: tuple[str, ...]
@@ -53,7 +54,7 @@ class CommandOutput:
     stderr: str
 
 
-# Masked in all output: timestamps, durations, Go pointers, Raft terms and column widths.
+# Timestamps, durations, Go pointers, Raft terms and column widths are masked in all output.
 _DEFAULT_MASKS = [
     (r'"ts":("[^"]*"|[0-9.]+)', '"ts":"<time>"'),
     (r"0x?[0-9a-f]{8,12}/", "<pointer>/"),
@@ -95,8 +96,8 @@ class EtcdctlRunner:
         return [str(self.etcdctl), f"--endpoints={self.member.endpoint}", *expanded_args]
 
     def run_command(self, step: EtcdctlCommand) -> list[CommandOutput]:
-        """Run a command, run the commands in ``step.during`` while it is active, and return the
-        output of each."""
+        """Run a command, and run the commands in ``step.during`` while the first one is still
+        running. Return the output of each command."""
         if not step.during and not step.lines:
             return [self._normalize_result(step, self._run_process(step))]
         return self._run_streaming_command(step)

@@ -12,7 +12,8 @@ from types import FrameType
 from typing import Final
 
 MAX_CALLS_PER_ITERATION: Final = 150_000
-"""For scale, half a second corresponds to a few million calls."""
+"""The maximum number of function calls allowed in one iteration. For comparison, Python makes a few
+million calls in half a second."""
 
 
 class LoopIterationCounter:

@@ -70,7 +70,8 @@ class ExampleProcess:
         try:
             self.process.wait(EXIT_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
-            self.process.send_signal(signal.SIGABRT)  # faulthandler prints where it hangs
+            # Make faulthandler print a traceback that shows where the program is stuck.
+            self.process.send_signal(signal.SIGABRT)
         output = self._output.read()
         assert wait_for_exit_code(self.process, EXIT_TIMEOUT_SECONDS) == -signal.SIGINT, output
         assert "KeyboardInterrupt" in output

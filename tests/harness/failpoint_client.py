@@ -9,9 +9,10 @@ from tests.harness.member_process import MemberProcess
 
 
 class FailpointClient:
-    """Controls one member's failpoints. Must be created before the member starts.
+    """Controls one member's failpoints. Create this client before starting the member.
 
-    Call `fetch_names` first, because servers may prefix failpoint names with a package path.
+    Call `fetch_names` before setting a failpoint. It looks up the full names, which include a
+    package path on some servers.
     """
 
     def __init__(self, member: MemberProcess) -> None:
@@ -29,7 +30,8 @@ class FailpointClient:
             connection.close()
 
     def fetch_names(self) -> set[str]:
-        """Return the server's failpoint names, or an empty set if it has no listener."""
+        """Return the server's failpoint names, or an empty set if the server is not listening for
+        failpoint requests."""
         try:
             status, text = self._send_request("GET", "/")
         except OSError:

@@ -1,4 +1,5 @@
-"""An in-memory backend for components that store only a few records, such as members or alarms."""
+"""An in-memory backend for testing components that store only a few records, such as the member
+list or the active alarms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""HTTP between in-process members. It uses no sockets, but honors the fake network's partitions."""
+"""Simulates HTTP requests between in-process members without using sockets. Partitions in the fake
+network also block these requests."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Starts test processes by forking, to avoid the cost of imports.
 
-Starting a member takes 0.45 s of CPU time, but only 0.07 s without imports. A fork server imports
-everything once, then forks for each member and each kvorumctl or kvorumutl command. The child
-handles flags, environment variables and signals just like a normally started process.
+Starting a member takes 0.45 s of CPU time, or only 0.07 s if its modules are already imported. The
+fork server imports everything once, and then forks a child for each member and each kvorumctl or
+kvorumutl command. The child handles flags, environment variables and signals just like a normally
+started process.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: flo
     """Return as soon as the process has exited, or after ``timeout`` seconds."""
     if process.poll() is not None:
         return
-    if not hasattr(os, "pidfd_open"):  # missing in conda's Python
+    if not hasattr(os, "pidfd_open"):  # Conda's build of Python lacks this function.
         deadline = time.monotonic() + timeout
         while process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -87,7 +88,10 @@ class ForkedProcess:
         return self.returncode
 
     def wait(self, timeout: float = TIMEOUT_SECONDS) -> int:
-        """Wait for the process and return its exit code. Raises subprocess.TimeoutExpired."""
+        """Wait for the process to exit, and return its exit code.
+
+        Raises subprocess.TimeoutExpired if it is still running after ``timeout`` seconds.
+        """
         wait_for_exit(self, timeout)
         code = self.poll()
         if code is None:
@@ -114,7 +118,7 @@ class ForkServer:
                 [sys.executable, "-P", __file__, str(child_end.fileno())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[child_end.fileno()],
-                # Ctrl-C must not kill members before the tests are torn down.
+                # Use a new session, so that Ctrl-C does not kill the members before test teardown.
                 start_new_session=True,
             )
 
@@ -165,7 +169,10 @@ class ProcessResult(NamedTuple):
 def run_cli_tool(
     command: Sequence[str], env: Mapping[str, str], *, cwd: Path | None = None
 ) -> ProcessResult:
-    """Run a kvorumctl or kvorumutl command. Raises subprocess.TimeoutExpired."""
+    """Run a kvorumctl or kvorumutl command.
+
+    Raises subprocess.TimeoutExpired if the command does not finish in time.
+    """
     with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
         tool = get_fork_server().spawn(command, env, stdout, stderr=stderr, cwd=cwd)
         try:
@@ -203,7 +210,7 @@ def _serve_fork_requests(control: socket.socket) -> None:
     assert threading.active_count() == 1, "cannot fork while other threads are running"
     while True:
         request, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
-        if not request:  # the test process has exited, possibly leaving members running
+        if not request:  # The test process has exited, so kill any members that it left running.
             os.killpg(0, signal.SIGKILL)
         command, env, cwd = json.loads(request)
         main = load_entry_point(Path(command[0]).name)
@@ -218,7 +225,8 @@ def _serve_fork_requests(control: socket.socket) -> None:
                 _run_forked_child(main, fds, command, env)
             os.write(write_fd, b"%d" % pid)
             os._exit(0)
-        os.waitpid(intermediate_pid, 0)  # the test process has now adopted the member
+        # Once the intermediate process exits, the test process becomes the member's parent.
+        os.waitpid(intermediate_pid, 0)
         control.send(os.read(read_fd, 100))
         for fd in (*fds, read_fd, write_fd):
             os.close(fd)
@@ -259,7 +267,8 @@ def load_entry_point(program: str) -> Callable[[], int]:
     """Return a program's main function, and preload the modules of its subcommands."""
     if program.startswith("python"):
         return _exec_code_from_argv
-    if program == "env":  # the fuzzer injects its mutations into a new interpreter
+    # The fuzzer runs `env`, because it needs a fresh interpreter to inject its mutations.
+    if program == "env":
         return lambda: os.execvp(program, sys.argv)
     package = _TOOL_PACKAGES.get(program)
     if package is None:
@@ -272,9 +281,11 @@ def load_entry_point(program: str) -> Callable[[], int]:
 def _fork_sidecar() -> None:
     """Fork the member's first sidecar process before the member starts any threads.
 
-    The sidecar stays idle until the member needs it. In a new interpreter, its imports alone would
-    cost four times as much as starting a forked member. A sidecar still starts in the normal way if
-    it is restarted, or if its member was not forked.
+    The sidecar stays idle until the member needs it. Forking saves the time spent on its imports,
+    which would take four times as long as starting a forked member.
+
+    A sidecar is still started in a new interpreter when it is restarted, or when its member was not
+    forked.
     """
     from kvorum.common import worker_processes
     from kvorum.member.server.sidecar.supervisor import SIDECAR_MODULE
@@ -288,7 +299,9 @@ def _fork_sidecar() -> None:
         environ, fds, _, _ = socket.recv_fds(child_end, 1 << 20, 1)
         if fds:
             os.environ.clear()
-            os.environ.update(json.loads(environ))  # `kvorum up` adds the archive's credentials
+            # Use the member's current environment, because `kvorum up` adds the credentials for the
+            # backup archive after the fork.
+            os.environ.update(json.loads(environ))
             main(str(fds[0]))
         os._exit(0)
     child_end.close()

@@ -1,4 +1,4 @@
-"""Free TCP ports on the loopback address."""
+"""Finds unused TCP ports on the loopback address."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from tests.harness.build_cache import get_cache_dir, lock_directory
 
 GO_TIMEOUT_SECONDS: Final = 900.0
 _BUILD_FLAGS: Final = ("-trimpath", "-gcflags=all=-dwarf=false", "-ldflags=-w")
-"""Omit debug information, which makes builds faster."""
+"""These flags omit debug information to speed up builds."""
 
 
 class GoError(Exception):
@@ -19,7 +19,10 @@ class GoError(Exception):
 
 
 def run_go(directory: Path, *arguments: str) -> str:
-    """Run a Go command in a directory, and return its output. Raises GoError."""
+    """Run a Go command in a directory, and return its output.
+
+    Raises GoError if Go is not installed or the command fails.
+    """
     if shutil.which("go") is None:
         raise GoError("Go toolchain not found")
     try:
@@ -38,14 +41,18 @@ def run_go(directory: Path, *arguments: str) -> str:
 
 
 def get_go_build_dir(module_dir: Path) -> Path:
-    """Return the directory for a module's binaries. It changes whenever the module's files do."""
+    """Return the cache directory for a Go module's binaries. The path depends on the contents of
+    the module's files."""
     return get_cache_dir(module_dir.name, module_dir.iterdir())
 
 
 def build_go_binary(
     module_dir: Path, name: str, package: str = ".", *, command: tuple[str, ...] = ("build",)
 ) -> Path:
-    """Build a package unless it is cached, and return the binary's path. Raises GoError."""
+    """Build a package unless it is already cached, and return the path to the binary.
+
+    Raises GoError if the build fails.
+    """
     binary = get_go_build_dir(module_dir) / name
     with lock_directory(binary.parent):
         if not binary.exists():

@@ -114,8 +114,8 @@ class GrpcClient:
     def wait_connected(self, timeout: float = 20.0) -> GrpcClient:
         """Wait for any response from the server.
 
-        grpcio's own readiness check is avoided because it leaves a thread that delays closing by
-        0.2 s.
+        This does not use grpcio's own readiness check, because that check starts a thread that
+        makes closing the channel take an extra 0.2 s.
         """
         check = self._channel.unary_unary(_HEALTH_PATH)
         try:
@@ -161,7 +161,10 @@ class GrpcClient:
         return replies
 
     def call(self, rpc: RpcMethod, *, timeout: float = CALL_TIMEOUT_SECONDS, **fields: Any) -> Any:
-        """Return the parsed response. Raises `RpcFailedError` unless the status is OK."""
+        """Call a unary method and return the parsed response.
+
+        Raises `RpcFailedError` if the status is not OK.
+        """
         reply = self.call_raw(rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout)
         if not reply.ok:
             raise RpcFailedError(reply)
@@ -175,7 +178,7 @@ class GrpcClient:
         timeout: float = CALL_TIMEOUT_SECONDS,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> list[bytes]:
-        """Return all messages of a server stream."""
+        """Make a server-streaming call, and return all of the response messages."""
         return list(self._channel.unary_stream(path)(request, timeout=timeout, metadata=metadata))
 
     def open_stream(self, path: str, *, metadata: Sequence[tuple[str, str]] = ()) -> BidiStream:
@@ -254,7 +257,8 @@ class BidiStream:
         self._requests.put(request)
 
     def half_close(self) -> None:
-        """Close the request side of the stream. Depending on the method, responses may continue."""
+        """Close the request side of the stream. For some methods, the server keeps sending
+        responses afterward."""
         self._requests.put(None)
 
     def close(self, timeout: float = 10.0) -> None:

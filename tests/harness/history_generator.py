@@ -1,4 +1,4 @@
-"""Generates valid histories for the tests of linearizability checkers."""
+"""Generates valid histories for testing the linearizability checkers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class HistoryGenerator:
         self.applied: dict[int, tuple[Event, ...]] = {}
 
     def generate(self, count: int, *, overlap: float = 3.0) -> list[Operation]:
-        """Return ``count`` operations, about ``overlap`` of which are in flight at any time."""
+        """Return ``count`` operations. At any given time, roughly ``overlap`` operations are in
+        flight."""
         rng = self.rng
         history = []
         for number in range(count):

@@ -1,6 +1,7 @@
-"""Runs Kvorum with a bug, to show that ``make conformance`` and ``make kubernetes`` can fail.
+"""Runs Kvorum with a deliberately injected bug, to show that ``make conformance`` and ``make
+kubernetes`` can detect it.
 
-Usage: ``python -m tests.harness.injected_bugs BUG [FLAGS]``, with ``KVORUM_NO_EXTENSIONS=1``.
+Set ``KVORUM_NO_EXTENSIONS=1``, and run ``python -m tests.harness.injected_bugs BUG [FLAGS]``.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final
 from kvorum.entry_points import kvorum
 
 BUG_INTERVAL: Final = 50
-"""One in this many revisions or log entries is affected."""
+"""A bug affects every Nth revision or log entry, where N is this value."""
 
 
 def _inject_stale_reads() -> None:
@@ -25,7 +26,7 @@ def _inject_stale_reads() -> None:
 
 
 def _inject_dropped_events() -> None:
-    """Hide some revisions from the watchers that are up to date."""
+    """Drop the events for some revisions instead of sending them to synced watchers."""
     from kvorum.member.mvcc.watch.hub import WatchHub
 
     notify = WatchHub._notify_synced
@@ -38,7 +39,8 @@ def _inject_dropped_events() -> None:
 
 
 def _inject_unlogged_writes() -> None:
-    """Apply and acknowledge every write, but log an empty entry for some of them."""
+    """Replace some writes with empty entries in the WAL, while still applying and acknowledging
+    them."""
     from kvorum.member.raft.types import Entry
     from kvorum.member.wal.log import WAL
 
@@ -63,7 +65,7 @@ BUGS: Final = {
 
 def write_buggy_server(path: Path, bug: str) -> Path:
     """Create an executable at ``path`` that runs Kvorum with one of `BUGS`, and return the path."""
-    # Compiled modules cannot be patched.
+    # Disable the compiled modules, because they cannot be patched.
     environment = ["KVORUM_NO_EXTENSIONS=1", f"PYTHONPATH={Path(__file__).parents[2]}"]
     command = ["/usr/bin/env", *environment, sys.executable, "-m", __name__, bug]
     path.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')

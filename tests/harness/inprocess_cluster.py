@@ -32,7 +32,7 @@ class RequestFailedError(Exception):
 
 
 class FutureBackedCaller:
-    """Stands in for a client's call, and stores the server's response in a future."""
+    """A fake client call that stores the server's response in a future."""
 
     principal = ANONYMOUS
 
@@ -223,7 +223,8 @@ class InProcessCluster:
         return "\n".join(lines)
 
     async def wait_for_leader(self, *among: InProcessNode) -> InProcessNode:
-        """Wait until these nodes (default: all running nodes) agree on a leader, and return it."""
+        """Wait until the given nodes agree on a leader, and return the leader. If no nodes are
+        given, all running nodes must agree."""
         nodes = among or tuple(self.running_nodes)
         agreed_leaders: list[InProcessNode] = []
 
@@ -263,7 +264,9 @@ class InProcessCluster:
                 and len({n.server.state.store.rev for n in nodes}) == 1
             ),
         )
-        revision = nodes[0].server.state.store.rev  # may still advance after a restart
+        # Hash all stores at the same revision, because they may still be applying entries after a
+        # restart.
+        revision = nodes[0].server.state.store.rev
         hashes = {await node.hash_kv(revision) for node in nodes}
         assert len(hashes) == 1, hashes
 
@@ -272,7 +275,7 @@ class InProcessCluster:
 async def run_inprocess_cluster(
     directory: Path, names: str = "abc", **settings: Any
 ) -> AsyncIterator[InProcessCluster]:
-    """Start and yield a cluster, without waiting for a leader."""
+    """Start a cluster and yield it, without waiting for a leader to be elected."""
     cluster = InProcessCluster(directory, names, settings)
     try:
         await cluster.start()

@@ -1,4 +1,5 @@
-"""Applies lease operations as a member does: first the state change, then its side effects."""
+"""Helpers that apply lease operations the way a member does. Each one changes the lessor's state
+and then triggers the side effects."""
 
 from __future__ import annotations
 

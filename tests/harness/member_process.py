@@ -28,11 +28,16 @@ FAST_ELECTION_FLAGS = ["--heartbeat-interval=10", "--election-timeout=100"]
 
 KVORUM_BINARY = Path(sys.executable).parent / "kvorum"
 _NO_FORK_ENV_PREFIXES = ("LD_", "PYTHON", "KVORUM_")
-"""Prefixes of variables that affect how a program is loaded. A forked process would ignore them."""
+"""Prefixes of environment variables that are read when a program is loaded. A member that sets one
+of these cannot be forked, because the variable would have no effect."""
 
 
 def wait_for_exit_code(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> int:
-    """Wait for the exit code without Popen's 50 ms polling. Raises subprocess.TimeoutExpired."""
+    """Wait for the process to exit, and return its exit code. This is faster than ``Popen.wait``,
+    which polls every 50 ms.
+
+    Raises subprocess.TimeoutExpired if the process is still running after ``timeout`` seconds.
+    """
     wait_for_exit(process, timeout)
     return process.wait(0)
 
@@ -151,7 +156,8 @@ class MemberProcess:
         return status == 200 and json.loads(body).get("health") == "true"
 
     def http_get(self, path: str, *, timeout: float = 10.0) -> tuple[int, bytes]:
-        """Send an HTTP/1.1 GET request. The status is 0 if the server does not respond."""
+        """Send an HTTP/1.1 GET request, and return ``(status, body)``. The status is 0 if the
+        server does not respond."""
         connection = http.client.HTTPConnection("127.0.0.1", self.client_port, timeout=timeout)
         try:
             connection.request("GET", path)
@@ -167,7 +173,8 @@ class MemberProcess:
         return None if self.process is None else self.process.poll()
 
     def wait_exit(self, *, timeout: float = STOP_TIMEOUT_SECONDS) -> int:
-        """Wait for the exit code, which is negative if a signal killed the process."""
+        """Wait for the process to exit, and return its exit code. The code is negative if the
+        process was killed by a signal."""
         assert self.process is not None
         return wait_for_exit_code(self.process, timeout)
 
@@ -243,7 +250,7 @@ class MemberProcess:
 
 
 class MemberFactory:
-    """Creates members in subdirectories, and kills them all when closed."""
+    """Creates members, each in its own subdirectory. Closing the factory kills all of them."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -267,6 +274,6 @@ class MemberFactory:
         for member in self.members:
             if member.running:
                 member.kill()
-            # Each member preallocates 64 MB WAL files, which would use a lot of disk space over a
-            # whole test run.
+            # Delete the data now. Each member preallocates 64 MB WAL files, which would add up to a
+            # lot of disk space over a whole test run.
             shutil.rmtree(member.data_dir, ignore_errors=True)

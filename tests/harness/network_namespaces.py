@@ -28,7 +28,8 @@ _network_ids = itertools.count()
 
 @dataclass(frozen=True, slots=True)
 class NamespaceHost:
-    """A member's namespace, and the addresses at which the test and its peers reach it."""
+    """A member's network namespace and its two IP addresses. The test connects to one address, and
+    the other members connect to the other."""
 
     namespace: str
     client_ip: str
@@ -86,7 +87,8 @@ class NamespaceNetwork:
             _run_ip_command("-n", namespace, "link", "set", device, "up")
 
     def _create_tun_device(self, index: int, namespace: str) -> None:
-        """Create a TUN device and move it into the namespace, keeping its file descriptor."""
+        """Create a TUN device and move it into the namespace. The device's file descriptor stays
+        open in this process."""
         device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC)
         self._devices.append(device)
         name = f"kt{self._serial}{index}".replace("-", ".")[:15]
@@ -113,8 +115,8 @@ class NamespaceNetwork:
     def limit_tcp_retransmit_timeout(self) -> None:
         """Cap the TCP retransmission timeout at 1 s, if the kernel supports it.
 
-        Otherwise, after a partition heals, backoff stalls etcd's connections for about as long as
-        the partition lasted.
+        Without the cap, exponential backoff keeps etcd's connections stalled after a partition
+        heals, for about as long as the partition lasted.
         """
         args = ["sysctl", "-q", "-w", "net.ipv4.tcp_rto_max_ms=1000"]
         for host in self.hosts:
@@ -147,7 +149,7 @@ class NamespaceNetwork:
         delay: tuple[float, float] = (0.0, 0.0),
         loss: float = 0.0,
     ) -> None:
-        """Replace all current faults with these.
+        """Set the network faults, replacing any that were set before.
 
         ``cut`` and ``closed`` contain (source, target) links. A cut link drops all packets, while a
         closed link only blocks new connections.

@@ -18,7 +18,8 @@ TIMEOUT_SECONDS = 240.0
 def run_clients_in_threads(
     endpoint: str, action: Callable[[Client, A], T], arguments: Iterable[A]
 ) -> list[T]:
-    """Call ``action`` once per argument, each in its own thread with its own client."""
+    """Call ``action`` once per argument. Each call runs in its own thread and has its own
+    client."""
 
     def run_client(argument: A) -> T:
         with Client(endpoint, timeout=30) as db:
@@ -32,7 +33,7 @@ def run_clients_in_threads(
 def run_clients_in_tasks(
     endpoint: str, action: Callable[[AsyncClient, A], Awaitable[T]], arguments: Iterable[A]
 ) -> list[T]:
-    """Call ``action`` once per argument, each in its own task with its own client."""
+    """Call ``action`` once per argument. Each call runs in its own task and has its own client."""
 
     async def run_client(argument: A) -> T:
         async with AsyncClient(endpoint, timeout=30) as db:

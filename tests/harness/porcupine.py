@@ -1,6 +1,8 @@
-"""Gets a second opinion on histories from Porcupine, with the model in ``tests/interop/porcupine``.
+"""Cross-checks histories with Porcupine, an independent linearizability checker. The model that it
+uses is in ``tests/interop/porcupine``.
 
-``python -m tests.harness.porcupine`` builds the checker. Otherwise, its first use does.
+The checker is built on first use. To build it in advance, run ``python -m
+tests.harness.porcupine``.
 """
 
 from __future__ import annotations
@@ -33,9 +35,11 @@ from tests.harness.prerequisites import require_prerequisite
 
 MODULE_DIR: Final = Path(__file__).parents[1] / "interop" / "porcupine"
 TIMEOUT_SECONDS: Final = 120.0
-"""Ends a runaway search. A valid round of a chaos test takes about a second."""
+"""The time limit for one Porcupine run. For comparison, checking a valid history from one round of
+a chaos test takes about a second."""
 MAX_HEAP_BYTES: Final = 1 << 30
-"""Porcupine needs at least n * n bits for n operations, so this allows about 50,000."""
+"""Porcupine's memory limit. Checking n operations takes at least n * n bits, and this limit is
+enough for about 50,000 operations."""
 
 
 class SecondOpinionError(AssertionError):
@@ -43,7 +47,8 @@ class SecondOpinionError(AssertionError):
 
 
 class RecordedHistory(NamedTuple):
-    """The arguments of `kvorum.testing.linearizability.check`. All results need a revision."""
+    """The arguments for `kvorum.testing.linearizability.check`. Every operation result must include
+    a revision."""
 
     operations: Sequence[Operation]
     initial: KeyspaceState = KeyspaceState()
@@ -60,13 +65,15 @@ def build_porcupine() -> Path:
 
 
 def check_with_both_checkers(history: RecordedHistory) -> LinearizabilityResult:
-    """Return our checker's result if Porcupine confirms it.
+    """Check a history with both our checker and Porcupine, and return our checker's result.
 
-    Finding out which unanswered writes took effect can take exponential time. So if our checker
-    accepts the history, Porcupine only tries the ones that it chose. This takes nothing on trust,
-    because no choice can make an invalid history pass. A rejection is confirmed without any help.
+    A write that got no response may or may not have taken effect, and trying every combination can
+    take exponential time. So when our checker accepts a history, it tells Porcupine which of those
+    writes it assumed to have taken effect. This hint is safe, because even a wrong hint cannot make
+    an invalid history pass. When our checker rejects a history, Porcupine gets no hint.
 
-    Raises SecondOpinionError, or SearchLimitExceededError if our checker gives up.
+    Raises SecondOpinionError if Porcupine disagrees or cannot finish, and SearchLimitExceededError
+    if our checker gives up.
     """
     result = check(
         history.operations, initial=history.initial, events=history.events, applied=history.applied
@@ -84,9 +91,12 @@ def check_with_both_checkers(history: RecordedHistory) -> LinearizabilityResult:
 
 
 def run_porcupine(history: RecordedHistory, hint: Sequence[Operation] | None = None) -> bool:
-    """Return whether the history is linearizable. Raises SecondOpinionError without a verdict.
+    """Return whether Porcupine considers the history linearizable.
 
-    With a ``hint``, only these unanswered operations can take effect, and only in this order.
+    ``hint`` narrows the search. Of the operations that got no response, only those listed in
+    ``hint`` can take effect, and only in the listed order.
+
+    Raises SecondOpinionError if Porcupine times out or fails.
     """
     require_porcupine()
     try:
@@ -125,7 +135,8 @@ def _encode_history(history: RecordedHistory, hint: Sequence[Operation] | None) 
 
 
 def _encode_operations(operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    # Porcupine's times are integers. Unlike rounding, ranking preserves the exact order.
+    # Porcupine requires integer timestamps, so replace each timestamp with its position in sorted
+    # order. Rounding could make distinct timestamps equal.
     times = sorted({time for op in operations for time in (op.start, op.end)})
     ranks = {time: rank for rank, time in enumerate(times, 1)}
     return [
@@ -136,7 +147,7 @@ def _encode_operations(operations: Sequence[Operation]) -> list[dict[str, Any]]:
 
 def _encode_object(value: bytes | Compare | Request | Result) -> object:
     if isinstance(value, bytes):
-        return value.decode("latin-1")  # preserves the order of keys
+        return value.decode("latin-1")  # Latin-1 preserves the sort order of keys.
     kind = type(value).__name__.removesuffix("Result")
     if isinstance(value, Result):
         return {"kind": kind, "revision": value.revision, **_encode_result_body(value)}

@@ -1,4 +1,5 @@
-"""Checks test prerequisites. A missing one skips the test locally, but fails it in CI."""
+"""Checks test prerequisites. If one is missing, the test is skipped on a developer's machine but
+fails in CI."""
 
 from __future__ import annotations
 
@@ -14,7 +15,8 @@ def is_in_ci() -> bool:
 
 
 def require_prerequisite(present: bool, reason: str) -> None:
-    """Skip the test unless ``present``. In CI, which must run everything, fail instead."""
+    """Skip the test if ``present`` is false. In CI, fail the test instead, because CI must run
+    every test."""
     if present:
         return
     if is_in_ci():
@@ -23,6 +25,7 @@ def require_prerequisite(present: bool, reason: str) -> None:
 
 
 def skip_unless(possible: bool, reason: str) -> None:
-    """Skip the test, even in CI, if the machine forbids an operation such as mounting."""
+    """Skip the test if ``possible`` is false, even in CI. Use this for operations that some
+    machines do not permit, such as mounting a file system."""
     if not possible:
         pytest.skip(reason)

@@ -1,7 +1,8 @@
-"""Starts and operates clusters of real processes: Kvorum, etcd, or both.
+"""Starts and manages clusters of real server processes. The members can be Kvorum, etcd, or a mix
+of both.
 
-A cluster is a list of `MemberProcess` objects. Each function waits for any ongoing election to
-finish, and ignores members that are stopped or paused.
+A cluster is a list of `MemberProcess` objects. The functions that find the leader or compare state
+ignore members that are stopped or paused.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from tests.harness.polling import WaitTimeoutError, wait_for
 
 
 def call_member(member: MemberProcess, rpc: RpcMethod, **fields: Any) -> Any:
-    """Make one call on a new connection. Raises `RpcFailedError`."""
+    """Make one call on a new connection. Raises `RpcFailedError` if the call fails."""
     with GrpcClient(member.endpoint) as client:
         return client.call(rpc, **fields)
 
@@ -76,12 +77,14 @@ def start_cluster(cluster: Sequence[MemberProcess], *flags: str) -> list[MemberP
 
 
 def wait_for_cluster_version(member: MemberProcess) -> None:
-    """Wait for the cluster version, which etcd may set several seconds after becoming healthy."""
+    """Wait until the cluster version is set. With etcd, this can happen several seconds after the
+    member becomes healthy."""
     wait_for(lambda: b"not_decided" not in member.http_get("/version")[1], "cluster version")
 
 
 def wait_for_storage_version(member: MemberProcess) -> None:
-    """Wait for the storage version, which etcd 3.7 writes up to four seconds after startup."""
+    """Wait until the storage version is set. With etcd 3.7, this can take up to four seconds after
+    startup."""
     wait_for(lambda: b'"storage":"3.7' in member.http_get("/version")[1], "storage version")
 
 
@@ -113,7 +116,8 @@ def join_cluster(
         f"start of {new_member.name}",
         interval=0.1,
     )
-    # A learner publishes its name early, but does not respond until it has received the log.
+    # Wait for the new member to respond. A learner can appear by name in the member list before it
+    # has received the log and can serve requests.
     get_member_id(new_member)
     return new_member
 
@@ -131,7 +135,7 @@ def wait_for_promotion(learner: MemberProcess) -> None:
 
 
 def get_learner_flags(member: MemberProcess) -> dict[str, bool]:
-    """Map the name of each started member to whether it is a learner."""
+    """Return ``{name: is_learner}`` for all members that have started."""
     return {
         peer.name: peer.isLearner for peer in call_member(member, MEMBER_LIST).members if peer.name
     }
@@ -182,7 +186,7 @@ def assert_same_state(cluster: Iterable[MemberProcess]) -> int:
     for member in serving:
         call_with_retry(
             member, RANGE, "UNAVAILABLE", key=b"x"
-        )  # waits for compactions to be applied, too
+        )  # This read also waits until the member has applied any compactions.
         hashes[member.name] = call_with_retry(
             member, HASH_KV, "UNAVAILABLE", revision=revision
         ).hash

@@ -1,7 +1,7 @@
-"""The options and hooks of the test suite.
+"""Command-line options and pytest hooks for the test suite.
 
-pytest loads this module before Kvorum's own pytest plugin. Kvorum has not been imported at that
-point, so this module can control how it is imported.
+pytest loads this module before Kvorum's own pytest plugin, and therefore before anything has
+imported Kvorum. This lets the module control how Kvorum is imported.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.option.seed = random_seeds.get_session_seed()
     config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
     _configure_hypothesis(examples=20 if _is_quick_run(config) else 50)
-    # A shell's background jobs ignore SIGINT, and the programs under test would inherit that.
+    # If pytest runs as a background job, the shell starts it with SIGINT ignored. Restore the
+    # default handler, or the programs under test would ignore SIGINT too.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(config, "workerinput"):
@@ -115,7 +116,8 @@ def _kill_process_group_on_exit() -> None:
 
 
 def pytest_sessionstart() -> None:
-    """Check that the installed, compiled wheels are in use when `make release` requires them."""
+    """When run by `make release`, check that the tests use the installed, compiled wheels instead
+    of the source tree."""
     from kvorum import compiled_modules
 
     if not os.environ.get("INSTALLED"):
@@ -202,7 +204,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Show the seed of a failed test, and the logs that were written while it ran."""
+    """When a test fails, add its random seed and the logs from that test to the report."""
     report = yield
     started_at = item.stash.setdefault(_START_TIME_KEY, call.start)
     if report.failed:

@@ -1,4 +1,5 @@
-"""The seed shared by all randomized tests in a run. Failed tests print it; ``--seed`` sets it."""
+"""Manages the seed that all randomized tests in a run share. The seed is printed when a test fails,
+and can be set with ``--seed``."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from typing import Final
 import pytest
 
 SEED_ENV_VAR: Final = "KVORUM_TEST_SEED"
-"""Passes the seed to pytest-xdist workers."""
+"""The environment variable that passes the seed to pytest-xdist workers."""
 
 
 def get_session_seed() -> int:
@@ -19,7 +20,8 @@ def get_session_seed() -> int:
 
 
 def make_rng() -> random.Random:
-    """Return an independent generator. The global one is seeded before each test."""
+    """Return a new random number generator. It is reproducible, because its seed comes from the
+    global generator, which is seeded before each test."""
     return random.Random(random.getrandbits(64))
 
 

@@ -16,7 +16,8 @@ RESULTS_DIR: Final = ROOT / "build" / "results"
 
 
 def run_git(*arguments: str) -> str:
-    """Return the output of a Git command, or an empty string outside of a clone."""
+    """Return the output of a Git command, or an empty string if the source tree is not a Git
+    repository."""
     try:
         output = subprocess.check_output(["git", *arguments], cwd=ROOT, stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
@@ -25,7 +26,8 @@ def run_git(*arguments: str) -> str:
 
 
 def describe_run() -> dict[str, Any]:
-    """Return the date, commit and machine. Call it first, because the commit may change later."""
+    """Return the date, the current commit and a description of the machine. Call this at the start
+    of a run, in case a new commit is made during the run."""
     return {
         "date": datetime.now(UTC).date().isoformat(),
         "commit": run_git("describe", "--always", "--dirty", "--exclude=*") or "unknown",

@@ -16,8 +16,9 @@ import pytest
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
 
-# With shorter intervals, each idle server uses 2% of a CPU. With longer ones, the minimum lease TTL
-# would exceed the TTLs that the tests request.
+# The heartbeat interval and election timeout are a compromise. With lower values, each idle server
+# would use 2% of a CPU. With higher values, the minimum lease TTL would exceed the TTLs that the
+# tests request.
 _SERVER_FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
 
 

@@ -105,7 +105,7 @@ class SimulatedHost:
 
 
 class SimulatedHostFactory:
-    """Creates the hosts for a test, and kills their processes when closed."""
+    """Creates the hosts for a test. Closing the factory kills their processes."""
 
     def __init__(self, directory: Path, program: Sequence[str] = (str(KVORUM_BINARY),)) -> None:
         self._directory = directory

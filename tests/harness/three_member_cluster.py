@@ -40,7 +40,8 @@ class ThreeMemberCluster:
         )
 
     def update_config(self, name: str, **settings: Any) -> None:
-        """Change a member's settings for its next start, keeping its client port."""
+        """Change a member's settings. The changes take effect the next time it starts, and its
+        client port stays the same."""
         client_urls = self.configs[name].listen_client_urls
         self.configs[name] = self._make_config(
             name, listen_client_urls=client_urls, advertise_client_urls=client_urls, **settings

@@ -12,7 +12,10 @@ from kvorum.net.tls_credentials import TlsCredentials
 def do_tls_handshake(
     client: ssl.SSLContext, server: ssl.SSLContext, name: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Return both ends of the connection. Raises SSLError if either end rejects the other."""
+    """Perform a handshake, and return the client and server ends of the connection.
+
+    Raises SSLError if either end rejects the other.
+    """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     sides = (
         client.wrap_bio(to_client, to_server, server_hostname=name),

@@ -26,7 +26,7 @@ _SNI_DOMAIN: Final = "ports.test"
 
 @contextmanager
 def force_client_tls(directory: Path) -> Iterator[None]:
-    """Encrypt all connections that the client would open without TLS."""
+    """Make the client use TLS for connections that would otherwise be plaintext."""
     from tests.harness.certificates import CertificateAuthority
 
     ca = CertificateAuthority(directory)
@@ -64,9 +64,9 @@ def _redirect_connections(patch: pytest.MonkeyPatch, port: int, ca: str) -> None
         )
 
     def should_redirect(url: URL) -> bool:
-        """Return whether the URL points to a local plaintext port that is listening.
+        """Return whether the URL points to a local plaintext port on which a server is listening.
 
-        Connections to closed ports are not redirected, so that they fail with the usual errors.
+        Connections to closed ports bypass the proxy, so that they fail with the usual errors.
         """
         if (url.scheme, url.host) != ("http", "127.0.0.1"):
             return False

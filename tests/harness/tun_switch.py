@@ -1,6 +1,6 @@
 """A process that connects network namespaces by forwarding packets between TUN devices.
 
-Kernel tools are not used because they are often missing (``netem`` is a module, ``nft`` a package),
+It does not use the ``netem`` kernel module or the ``nft`` tool, because they are often unavailable,
 and each change would require starting a process. This switch can instantly cut a link in either
 direction, delay packets or drop them.
 
@@ -9,7 +9,7 @@ replaces the entire state:
 
     {"cut": [[from, to]...], "closed": [[from, to]...], "delay": [min, max], "loss": p}
 
-Hosts are indexes, delays are in seconds, and loss is a probability. A closed link blocks new TCP
+Hosts are given by index, delays in seconds, and loss as a probability. A closed link blocks new TCP
 connections but not established ones. The switch prints ``ok`` once the new state is in effect.
 """
 
@@ -28,7 +28,7 @@ from typing import Any
 _MAX_PACKET_BYTES = 65536
 _MAX_PACKETS_PER_READ = 64
 _MAX_DELAYED_PACKETS = 20_000
-"""Packets beyond this limit are dropped, as in a real queue."""
+"""The capacity of the delay queue. When it is full, packets are dropped, as in a real switch."""
 
 
 class PacketSwitch:
@@ -96,7 +96,8 @@ class PacketSwitch:
             self._arm_timer()
 
     def _deliver_packet(self, target: int, packet: bytes) -> None:
-        with contextlib.suppress(OSError):  # the device is down or full: the packet is lost
+        # Drop the packet if the device is down or its queue is full.
+        with contextlib.suppress(OSError):
             os.write(self._devices[target], packet)
 
 

@@ -1,4 +1,5 @@
-"""A temporary user project in which this checkout appears to be installed."""
+"""Creates a temporary project like a user's, in which this checkout of Kvorum appears to be an
+installed package."""
 
 from __future__ import annotations
 
@@ -31,7 +32,8 @@ class TempUserProject:
 
     def run_pytest(self, *arguments: str) -> str:
         """Run pytest and return its output."""
-        # Reading a pipe would block until every child process had closed it.
+        # Capture the output in a file. Reading from a pipe would block until every child process
+        # had closed it.
         output_path = self.directory / "output"
         with output_path.open("w") as output:
             subprocess.run(

@@ -49,7 +49,8 @@ class WalSegmentEditor:
             file.truncate(size)
 
     def make_next_frame(self, size: int = 100) -> bytes:
-        """Return a valid frame with an uncommitted entry that could follow the last one."""
+        """Return a valid frame that could be appended to the WAL. It contains an uncommitted entry
+        with the next index."""
         last = raftpb.Entry.FromString(self.get_entry_frames()[-1].data)
         entry = raftpb.Entry(Term=last.Term, Index=last.Index + 1, Data=b"x" * size)
         return encode_wal_frame(self.frames[-1].crc, ENTRY, entry.SerializeToString())
@@ -89,7 +90,7 @@ def append_torn_large_record(log: WalSegmentEditor) -> None:
 
 
 def append_record_with_missing_sector(log: WalSegmentEditor) -> None:
-    """Append a record with one sector in the middle zeroed."""
+    """Append a record, with one of its middle sectors replaced by zeros."""
     frame = bytearray(log.make_next_frame(4000))
     hole = -log.end_offset % 512 + 1024
     frame[hole : hole + 512] = bytes(512)
@@ -157,7 +158,7 @@ def zero_last_entries(log: WalSegmentEditor) -> None:
 
 
 def zero_middle_length_field(log: WalSegmentEditor) -> None:
-    """Zero a length field, so that all later records appear unwritten."""
+    """Set a length field in the middle of the WAL to zero, so that the log appears to end there."""
     entries = log.get_entry_frames()
     log.write(entries[len(entries) // 2].start, bytes(8))
 
@@ -196,12 +197,14 @@ WAL_CORRUPTIONS = [
 
 
 def copy_sparse_directory(source: Path, target: Path) -> None:
-    """Copy a directory as sparse files, to avoid writing out preallocated zeros."""
+    """Copy a directory. The copies are sparse files, so preallocated space is not written to
+    disk."""
 
     def try_copy() -> bool:
         shutil.rmtree(target, ignore_errors=True)
         return subprocess.call(["cp", "-r", "--sparse=always", source, target]) == 0
 
     target.parent.mkdir(parents=True, exist_ok=True)
-    # The sidecar of a paused member keeps running, and may rename a file that cp has listed.
+    # Retry if the copy fails. A paused member's sidecar keeps running, and may rename a file just
+    # before cp copies it.
     wait_for(try_copy, f"copy of {source}", timeout=10, interval=0.2)

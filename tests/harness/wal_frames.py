@@ -1,9 +1,9 @@
 """Reads and encodes WAL frames, independently of the server's implementation.
 
-The layout is etcd's: an 8-byte little-endian length field, the record (type, crc, data), and zero
-padding to a multiple of 8 bytes. The low 56 bits of the length field hold the record's length. If
-there is padding, the top byte is 0x80 plus its size. Each record's CRC-32C continues from that of
-the previous record.
+As in etcd, a frame consists of an 8-byte little-endian length field, the record (type, crc, data),
+and zero padding to a multiple of 8 bytes. The low 56 bits of the length field hold the record's
+length. If there is padding, the top byte is 0x80 plus the number of padding bytes. Each record's
+CRC-32C is computed with the previous record's CRC as the initial value.
 """
 
 from __future__ import annotations

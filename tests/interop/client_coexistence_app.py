@@ -48,7 +48,8 @@ async def use_both_clients() -> None:
 
 with Client(ENDPOINT) as db:
     db.delete(prefix="by/")
-    for _ in range(2):  # the second pass runs with grpcio's leftover threads
+    # During the second pass, the threads that grpcio started in the first pass are still running.
+    for _ in range(2):
         asyncio.run(use_both_clients())
         with db.lock("side by side") as lock:
             has_value: Condition = Key("by/kvorum").value == "1"

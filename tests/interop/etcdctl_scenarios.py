@@ -154,7 +154,8 @@ LEASE = [
 ]
 
 WATCH = [
-    # This comes first, because the metric may still count the watcher of a previous command.
+    # This command must run first. It uses the watcher count metric to tell when its watch is ready,
+    # and a watcher left over from an earlier command would distort that count.
     ctl_command(
         "watch",
         "watched",

@@ -1,7 +1,7 @@
 """A grpcio client and a grpcio server for the interop tests.
 
-grpcio's threads and event engine interfere with a test's event loop, so each runs in a subprocess
-and prints its results as JSON lines.
+grpcio's threads and event engine would interfere with a test's event loop, so the client and the
+server run in subprocesses and print their results as JSON lines.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Scenarios for every service of the gRPC proxy, and the known bugs that make etcd's proxy respond
-differently from a member.
+"""Test scenarios for every service of the gRPC proxy.
 
-Each scenario cleans up after itself, so it can be repeated on the same cluster.
+This module also lists the known bugs that make etcd's proxy respond differently from a member. Each
+scenario cleans up after itself, so it can be repeated on the same cluster.
 """
 
 from __future__ import annotations
@@ -54,9 +54,10 @@ _NONDETERMINISTIC_FIELDS |= {"raftIndex", "raftAppliedIndex", "dbSize", "dbSizeI
 
 
 class ResponseRecordingClient:
-    """A client that records every response, with revisions relative to `start_revision`.
+    """A client that records every response. Revisions are recorded relative to `start_revision`.
 
-    ``direct`` is connected to the member itself, where the keys start with ``prefix``.
+    ``direct`` is a client that bypasses the proxy and connects to the member. On the member, the
+    keys start with ``prefix``.
     """
 
     def __init__(
@@ -161,7 +162,8 @@ class RecordingWatchStream:
 def strip_cancel_header(reply: RpcResult) -> RpcResult:
     """Remove the header from a response that cancels or rejects a watch.
 
-    Neither proxy fetches a current header for these, because no client resumes from it.
+    Neither proxy puts an up-to-date header in such a response, because clients never use its
+    revision to resume a watch.
     """
     response = pb.WatchResponse.FromString(reply.body)
     if response.canceled:
@@ -228,13 +230,15 @@ def exercise_leases(recorder: ResponseRecordingClient) -> None:
 
 
 def _renew_lease(recorder: ResponseRecordingClient, bug: EtcdProxyBug | None = None) -> None:
-    """Renew lease 1. Unlike `ResponseRecordingClient.call`, keep the stream open until the response
-    arrives."""
+    """Renew lease 1. Unlike `ResponseRecordingClient.call`, this function keeps the stream open
+    until the response arrives."""
     reply = _send_keepalive(recorder, bug)
     # etcd's proxy starts the renewal before it registers the request as pending. If the member
     # responds between those two steps, the proxy drops the response, so retry once.
     if recorder.is_etcd_proxy and bug is None and reply.code == "no response":
-        time.sleep(1)  # or the proxy would merge the new stream with the closing one
+        # Without this delay, the proxy would merge the new stream with the one that is still
+        # closing.
+        time.sleep(1)
         reply = _send_keepalive(recorder, bug)
     recorder.record_reply("LeaseKeepAlive", reply, bug)
 
@@ -307,7 +311,8 @@ def exercise_membership(recorder: ResponseRecordingClient) -> None:
 
 
 def exercise_maintenance(recorder: ResponseRecordingClient) -> None:
-    # etcd can take 4 s after startup to set its storage version, which changes the status.
+    # etcd can take 4 s after startup to set its storage version. Wait for that, so that the status
+    # does not change during the scenario.
     wait_for(lambda: recorder.call_directly("Status").storageVersion == "3.7.0", "storage version")
     member = recorder.call("Status").header.member_id
     recorder.call_directly("Compact", revision=recorder.start_revision, physical=True)

@@ -20,7 +20,8 @@ from tests.harness.prerequisites import require_prerequisite
 from tests.harness.user_project import ROOT
 
 LOCKED_REQUIREMENTS = (ROOT / "requirements.lock").read_text().splitlines()
-AETCD_VERSION_BY_PROTOBUF = {  # one release per major version, with a compatible aetcd
+# Maps one release of each major protobuf version to a compatible release of aetcd.
+AETCD_VERSION_BY_PROTOBUF = {
     "4.21.12": "1.0.0a4",
     "5.29.6": "1.0.0",
     "6.33.6": "1.0.0",
@@ -31,7 +32,8 @@ MODULES = ("kvorum.client", "aetcd", "grpc")
 
 
 def test_all_protobuf_major_versions_are_covered() -> None:
-    """The list spans from the oldest supported version to the one in the lock file."""
+    """The tested protobuf versions range from the oldest supported one to the one in the lock
+    file."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert f"protobuf>={next(iter(AETCD_VERSION_BY_PROTOBUF))}" in project["dependencies"]
     [newest] = [

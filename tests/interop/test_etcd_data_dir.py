@@ -57,7 +57,8 @@ LEASE_ID = 0x5A4AA206751F080E
 
 @dataclass
 class KilledEtcdState:
-    """The data directory of a killed etcd, and the state that it reported before the kill."""
+    """The data directory of an etcd server that was killed, and the last state that the server
+    reported."""
 
     data_dir: Path
     compact_revision: int = 250
@@ -73,10 +74,10 @@ class KilledEtcdState:
 
 @pytest.fixture(scope="module")
 def etcd_state(etcd35: EtcdBinaries, module_members: MemberFactory) -> KilledEtcdState:
-    """A data directory from which etcd itself recovers every write.
+    """A data directory from which etcd itself can recover every write.
 
-    This may take several attempts: etcd 3.5.0 to 3.5.4 can lose an acknowledged write when killed
-    (etcd-io/etcd#13766 and #14370).
+    Creating one may take several attempts, because etcd 3.5.0 to 3.5.4 can lose an acknowledged
+    write when killed (etcd-io/etcd#13766 and #14370).
     """
     for _ in range(5):
         state = populate_and_kill_etcd(etcd35, module_members)
@@ -145,10 +146,12 @@ def record_state(client: EtcdClient, state: KilledEtcdState) -> None:
 
 @pytest.fixture
 def takeover_config(etcd_state: KilledEtcdState, tmp_path: Path) -> Iterator[ServerConfig]:
-    """A config for a copy of etcd's data directory. The settings need not match etcd's."""
+    """A configuration that runs Kvorum on a copy of etcd's data directory. The settings do not have
+    to match etcd's."""
     shutil.copytree(etcd_state.data_dir, tmp_path / "data")
     yield make_member_config(tmp_path, snapshot_count=1_000_000)
-    shutil.rmtree(tmp_path / "data", ignore_errors=True)  # 64 MB WAL segments add up
+    # Free the disk space, because each WAL segment takes up 64 MB.
+    shutil.rmtree(tmp_path / "data", ignore_errors=True)
 
 
 async def assert_state_matches(client: MemberClient, etcd_state: KilledEtcdState) -> None:
@@ -221,9 +224,9 @@ def remove_files(directory: Path, pattern: str) -> int:
 
 @async_test
 async def test_start_fails_without_etcd_database(takeover_config: ServerConfig) -> None:
-    """The database cannot be rebuilt from the log, even if the log starts at entry 1. A member that
-    was restored from a backup also has such a log, but the restored data is only in its database.
-    """
+    """The database cannot safely be rebuilt from the log, even if the log starts at entry 1. The
+    log also starts there after a restore from a backup, and in that case the restored data exists
+    only in the database."""
     assert remove_files(get_snap_dir(takeover_config), "db") == 1
     with pytest.raises(UnusableDatabaseError, match=r"is missing.*restore a backup"):
         await Member(takeover_config).start()
@@ -313,8 +316,8 @@ async def test_etcd_replays_entries_appended_by_kvorum(
 ) -> None:
     """etcd can read every type of entry that Kvorum writes.
 
-    Switching back works only while the cluster version is not newer than etcd's, and etcd's
-    database is not older than the latest snapshot.
+    Switching back has two requirements: etcd's version must be at least the cluster version, and
+    etcd's database must be at least as recent as the latest snapshot.
     """
     monkeypatch.setattr("kvorum.member.server.cluster.cluster_version.ETCD_VERSION", "3.5.1")
     async with run_member_with_config(takeover_config) as (_, client):
@@ -344,7 +347,7 @@ async def test_etcd_replays_entries_appended_by_kvorum(
         etcd_hash = etcd_client.call(HASH_KV, revision=hash_kv.hash_revision)
     etcd.kill()
     remove_files(get_snap_dir(takeover_config), "kvorum.mdb*")
-    # Kvorum reads what etcd appended.
+    # Kvorum can also read the log entries that etcd has appended.
     async with run_member_with_config(takeover_config) as (_, client):
         kvorum_hash = await client.call(HASH_KV, revision=hash_kv.hash_revision)
         assert (kvorum_hash.hash, kvorum_hash.compact_revision) == (

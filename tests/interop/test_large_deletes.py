@@ -1,4 +1,5 @@
-"""Large deletes produce the same history as in etcd, even if members are killed midway."""
+"""Tests that deleting a large range produces the same history as in etcd, even if members are
+killed partway through."""
 
 from __future__ import annotations
 

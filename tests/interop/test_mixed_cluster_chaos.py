@@ -31,7 +31,8 @@ from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 DURATION_SECONDS = 12.0
 MAX_ROUND_SECONDS = 150.0
-"""Porcupine's memory grows with the square of a history's length."""
+"""The length of a round is limited because Porcupine's memory usage grows quadratically with the
+length of the history."""
 MAX_RECOVERY_SECONDS = 3 * ELECTION_TIMEOUT_SECONDS
 """Recovery can take several election timeouts. If an etcd member receives delayed heartbeats from a
 leader that has since stepped down, it assumes that the leader is still active. It then rejects vote
@@ -61,7 +62,8 @@ def etcd(request: pytest.FixtureRequest) -> Path:
 def scenario_runner(
     tmp_path: Path, network: NamespaceNetwork, seed: int
 ) -> Callable[[dict[str, Path], Scenario], None]:
-    """A function that runs a scenario on a cluster of the given binaries."""
+    """A function that runs a scenario on a cluster, given the binary that each member should
+    run."""
     print(f"--seed {seed}")
     network.limit_tcp_retransmit_timeout()
 
@@ -69,7 +71,8 @@ def scenario_runner(
         cluster = ChaosCluster(tmp_path, binaries, network, SETTINGS)
         try:
             await cluster.start()
-            # Compaction keeps different records in etcd 3.5.1 than in later releases.
+            # etcd 3.5.1 and later releases disagree about which records survive a compaction, so do
+            # not compact if any member runs 3.5.
             compacts = all(get_etcd_major_minor(path) > (3, 5) for path in binaries.values())
             run = ChaosRunner(
                 cluster,
@@ -173,10 +176,11 @@ def test_follower_catches_up_from_snapshot(
 def test_rolling_migration_to_kvorum_and_back(
     scenario_runner: Callable[[dict[str, Path], Scenario], None], kvorum: Path, etcd: Path
 ) -> None:
-    """Each member switches to Kvorum on the same data directory, and is then replaced by etcd.
+    """Each member is restarted as Kvorum on the same data directory, and is later replaced by a new
+    etcd member.
 
-    With 3.5, this is done one member at a time, because the cluster version rises to 3.7 as soon as
-    only Kvorum members are left.
+    With etcd 3.5, each member is replaced before the next one is migrated. If all members ran
+    Kvorum at once, the cluster version would rise to 3.7, and etcd 3.5 could no longer join.
     """
 
     async def migrate_all_then_revert(cluster: ChaosCluster, run: ChaosRunner) -> None:

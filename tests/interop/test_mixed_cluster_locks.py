@@ -1,4 +1,5 @@
-"""Locks and elections share one queue, whether they go through Kvorum, etcd or etcdctl."""
+"""Tests that lock and election requests wait in the same queue, whether they are made through
+Kvorum, etcd or etcdctl."""
 
 from __future__ import annotations
 
@@ -40,7 +41,8 @@ RESIGN = RpcMethod(
 
 
 class AcquiredLockOrLeadership(NamedTuple):
-    """A lock that a client holds, or an election that it has won, with a function to release it."""
+    """A lock that a client holds, or an election that it has won. Calling ``release`` unlocks or
+    resigns."""
 
     key: bytes
     release: Callable[[], object]
@@ -109,7 +111,7 @@ class LockWorkload:
             self.call(number, LEASE_GRANT, ID=lease, TTL=120)
             held_lock = acquire(number, lease)
             self.record_holder(number, self.verify_holder(held_lock))
-            time.sleep(0.002)  # long enough to detect a second holder
+            time.sleep(0.002)  # hold the lock long enough to notice if another client also holds it
             self.holders.remove(number)
             if (number + round_) % 3:
                 held_lock.release()

@@ -146,8 +146,9 @@ def test_statuses_without_quorum_match_etcd(
         kvorum_future = pool.submit(collect_statuses_without_quorum, members, kvorum, scenario)
     expected, actual = etcd_future.result(), kvorum_future.result()
     if scenario == "a leader steps down meanwhile":
-        # In both etcd and Kvorum, the leader renews a lease without a quorum check unless its
-        # recent ticks were delayed, which depends on machine load.
+        # Either response is valid. In both etcd and Kvorum, the leader checks for a quorum before
+        # renewing a lease only if its recent ticks were delayed, and that depends on how busy the
+        # machine is.
         allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
         assert {statuses.pop(KEEPALIVE_LABEL) for statuses in (expected, actual)} <= allowed
     differences = {

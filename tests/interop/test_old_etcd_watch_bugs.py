@@ -1,7 +1,8 @@
-"""Reproduce two watch bugs of etcd before 3.5.8, and check that Kvorum has neither.
+"""Reproduce two watch bugs in etcd releases before 3.5.8, and check that Kvorum has neither.
 
-Old etcd resends events after it installs a snapshot, and can send a progress notification before
-the events that it covers. `tests.e2e.chaos.watch_attribution` tolerates both.
+Those releases send events again after installing a snapshot. They can also report progress up to a
+revision before they have sent that revision's events. `tests.e2e.chaos.watch_attribution` tolerates
+both bugs.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries, get_etcd_full_version
 
 MESSAGES_TO_FILL_WINDOW = 600
-"""More than a leader's maximum number of in-flight messages, which is 512 in etcd."""
+"""This exceeds the number of messages that a leader can have in flight, which is 512 in etcd."""
 INITIAL_VALUES = [b"1", b"2", b"3"]
 
 
@@ -118,7 +119,8 @@ def test_only_old_etcd_resends_events_after_snapshot(
 
 
 async def record_response_order(cluster: ChaosCluster) -> list[str]:
-    """Watch from a past revision, request progress immediately, and return the response order."""
+    """Start a watch at a past revision and immediately request a progress notification. Return the
+    order in which the responses arrive."""
     member = await cluster.find_leader()
     assert member is not None
     await put_values(member, *INITIAL_VALUES)

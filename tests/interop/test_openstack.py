@@ -1,4 +1,5 @@
-"""Run the unmodified test suites of etcd3gw and tooz, OpenStack's JSON gateway clients."""
+"""Run the unmodified test suites of etcd3gw and tooz, two OpenStack libraries that use the JSON
+gateway."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20
 """How long an unresponsive primary keeps its role. This is the minimum that Patroni allows."""
 PSQL_CONNECTION_FAILED = 2
-"""psql's exit code."""
+"""The exit code that psql returns when its connection to the server fails."""
 
 # PostgreSQL refuses to run as root, so run it as the user "nobody", but let it access the files
 # that root created.
@@ -65,7 +65,8 @@ class PatroniNode:
                     "ttl": LEASE_SECONDS,
                     "loop_wait": 1,
                     "retry_timeout": 3,
-                    "synchronous_mode": True,  # acknowledged writes are on both nodes
+                    # A write is acknowledged only after it has reached both nodes.
+                    "synchronous_mode": True,
                 },
                 "initdb": ["no-sync", {"auth": "trust"}],
             },
@@ -136,7 +137,7 @@ class PatroniCluster:
         return result.stdout.strip() or None
 
     def find_primary_and_replica(self) -> tuple[PatroniNode, PatroniNode] | None:
-        """Return the primary and the replica, or None until the replica is in sync."""
+        """Return the primary and the replica, or None if the replica is not in sync yet."""
         for primary, replica in (self.nodes, self.nodes[::-1]):
             if primary.fetch_status("primary") and replica.fetch_status("synchronous"):
                 return primary, replica

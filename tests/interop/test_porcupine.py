@@ -41,10 +41,10 @@ from tests.harness.porcupine import (
     run_porcupine,
 )
 
-pytestmark = pytest.mark.slow  # needs Go
+pytestmark = pytest.mark.slow  # building Porcupine requires Go
 
 LATER_SECONDS = 1e9
-"""Moves an operation beyond the end of any history."""
+"""A time offset that is large enough to move an operation past the end of any history."""
 
 
 def change_result(op: Operation, **changes: Any) -> Operation:
@@ -74,11 +74,13 @@ MUTATIONS: dict[str, tuple[type, Callable[[Operation], list[Operation]]]] = {
     ),
     "wrong branch": (Txn, lambda op: [change_result(op, succeeded=not op.result.succeeded)]),
 }
-"""For each violation, the type of request to pick, and the operations that replace it."""
+"""Maps each violation to a (request type, function) pair. The function takes an operation of that
+type and returns the operations to put in its place."""
 
 
 def pick_victim(history: RecordedHistory, kind: type) -> Operation:
-    """Return an answered operation from the first half, so that writes follow it."""
+    """Return a completed operation of the given kind. It is taken from the first half of the
+    history, so that there are writes after it."""
     matching = [op for op in history.operations if op.result and isinstance(op.request, kind)]
     if kind is Get:
         matching = [op for op in matching if op.result.kvs and not op.request.serializable]
@@ -104,7 +106,8 @@ def test_checkers_agree_on_generated_history(unknown_rate: float) -> None:
     assert_only_mutants_are_rejected(generate_history(1, 150, unknown_rate))
 
 
-@pytest.mark.interpreted_only  # the simulation replaces parts of the modules
+# The simulator monkeypatches modules, which does not work if they are compiled.
+@pytest.mark.interpreted_only
 def test_checkers_agree_on_simulated_disk_repair() -> None:
     seed = next(seed for seed in count(1) if generate_scenario(seed).corruption)
     with patch.object(final_checks, "check", wraps=check) as spy:
@@ -208,7 +211,8 @@ def test_wrong_verdict_of_our_checker_is_reported(operations: list[Operation], o
     [("TIMEOUT_SECONDS", 0.05, "timed out"), ("MAX_HEAP_BYTES", 1 << 20, "memory")],
 )
 def test_giving_up_is_not_agreement(limit: str, value: float, reason: str) -> None:
-    """Our checker sees the stale read at once, but Porcupine tries any 20 of 40 writes first."""
+    """Our checker detects the stale read immediately. Porcupine gives up, because it first has to
+    try every way of choosing 20 of the 40 unacknowledged writes."""
     unanswered = [Operation(number, Put(b"b", b"%d" % number), 0) for number in range(40)]
     stale = [change_result(WRITE, revision=22), change_result(STALE_READ, revision=21)]
     with (

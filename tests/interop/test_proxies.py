@@ -1,7 +1,7 @@
-"""Compare Kvorum's proxies with those of etcd 3.7, in front of etcd 3.7 members.
+"""Compare Kvorum's proxies with those of etcd 3.7. All proxies forward to etcd 3.7 members.
 
-Both gRPC proxies must respond as the member does, except for the known etcd bugs listed in
-`proxy_scenarios`. The tests also fail if one of those bugs no longer occurs.
+Both gRPC proxies must give the same responses as the member, except for the known etcd bugs listed
+in `proxy_scenarios`. The tests also fail if one of those bugs no longer occurs.
 """
 
 from __future__ import annotations
@@ -143,8 +143,8 @@ def test_scenarios_call_every_method() -> None:
 
 
 class ProxyRequestGenerator(RequestGenerator):
-    """Generate random requests, except those to which a proxy cannot give the same response as the
-    member."""
+    """Generates random requests, but skips any request for which a proxy's response is expected to
+    differ from the member's."""
 
     def __init__(self, seed: int, namespace: str) -> None:
         super().__init__(seed)
@@ -155,7 +155,9 @@ class ProxyRequestGenerator(RequestGenerator):
         return list(filter(self._is_comparable, super().generate_batch(count)))
 
     def _is_comparable(self, step: RequestStep) -> bool:
-        if _is_cacheable(step):  # a response from the cache has the revision of the first read
+        # Send each cacheable read only once. A repeated read would be served from the cache, and
+        # would report the revision of the first read.
+        if _is_cacheable(step):
             is_new = step.request not in self._reads
             self._reads.add(step.request)
             return is_new
@@ -163,7 +165,8 @@ class ProxyRequestGenerator(RequestGenerator):
         # ranges. A proxy with a namespace turns them into bounded ranges, which are checked.
         if self._namespace and _has_put_in_open_delete_range(step):
             return False
-        # Hashes include the namespace, and large requests exceed --max-send-bytes.
+        # Skip HashKV, because the namespace prefix changes the hash. Also skip large requests,
+        # because they exceed the proxy's --max-send-bytes.
         return step.path != HASH_KV.path and len(step.request) < 1 << 20
 
 
@@ -184,7 +187,7 @@ def _has_put_in_open_delete_range(step: RequestStep) -> bool:
 
 
 class ProxyStepRunner(ServerStepRunner):
-    """A member or a proxy that gets the random requests."""
+    """Runs the randomly generated steps on a member or a proxy."""
 
     def run_step(self, step: RequestStep) -> RpcResult:
         reply = super().run_step(step)
@@ -196,8 +199,8 @@ class ProxyStepRunner(ServerStepRunner):
 def test_proxy_responses_match_member_for_random_requests(
     harness: ProxyHarness, namespace: str, pytestconfig: pytest.Config
 ) -> None:
-    """Each request is sent directly, through etcd's proxy and through Kvorum's proxy. Each of these
-    routes has its own member, so that all three see the same revisions."""
+    """Each request is sent by three routes: directly to a member, through etcd's proxy, and through
+    Kvorum's proxy. Each route has its own member, so that all three see the same revisions."""
     skip_unless(bool(namespace) or pytestconfig.getoption("long"), "needs --long")
     seed = get_session_seed()
     steps = pytestconfig.getoption("diff_steps") or 250
@@ -211,7 +214,9 @@ def test_proxy_responses_match_member_for_random_requests(
         has_empty_key = (
             namespace and step.path == TXN.path and "key is not provided" in reply.details
         )
-        if not (has_empty_key or _has_empty_operation(step)):  # see EMPTY_KEY and the next test
+        # etcd's proxy mishandles empty keys (see EtcdProxyBug.EMPTY_KEY) and crashes on empty
+        # operations (see the next test), so do not send it those requests.
+        if not (has_empty_key or _has_empty_operation(step)):
             etcd_reply = etcd_client.call_raw(step.path, step.request)
             same = runner.comparator.normalize_reply(
                 step, reply

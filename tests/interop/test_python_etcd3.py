@@ -1,4 +1,5 @@
-"""Run python-etcd3 0.12.0's unmodified test suite on kvorum-etcd3, against Kvorum and etcd."""
+"""Run the unmodified test suite of python-etcd3 0.12.0 with kvorum-etcd3 as the client library. The
+suite runs against both Kvorum and etcd."""
 
 from __future__ import annotations
 
@@ -69,7 +70,8 @@ def python(pytestconfig: pytest.Config) -> Path:
 
 
 def unpack_suite(python: Path, directory: Path) -> None:
-    """Extract only the release's tests into ``directory``."""
+    """Extract the tests, and nothing else, from python-etcd3's source distribution into
+    ``directory``."""
     cache = python.parents[1]
     sdist = cache / f"{RELEASE}.tar.gz"
     with lock_directory(cache):
@@ -89,7 +91,8 @@ def start_suite(
 ) -> subprocess.Popen[bytes]:
     (directory / "conftest.py").write_text(CONFTEST)
     (directory / "etcdctl").symlink_to(etcdctl)
-    # The suite pauses whatever pgrep finds, so make pgrep list only this cluster's members.
+    # The suite pauses the processes that pgrep finds, so replace pgrep with a script that lists
+    # only members of this cluster.
     pids = [str(member.process.pid) for member in cluster[1:] if member.process]
     (directory / "pgrep").write_text(f"#!/bin/sh\nprintf '%s\\n' {' '.join(pids)}\n")
     (directory / "pgrep").chmod(0o755)

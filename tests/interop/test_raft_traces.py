@@ -29,7 +29,8 @@ from tests.unit.member.raft.rafttest.trace_interpreter import TraceInterpreter, 
 
 @pytest.fixture(scope="module")
 def raft_source(pytestconfig: pytest.Config) -> Path:
-    """A checkout of etcd-io/raft, or else the Go module that etcd 3.7 depends on."""
+    """The source directory of etcd-io/raft. This is the checkout given by ``--raft-traces``, and
+    defaults to the Go module that etcd 3.7 depends on."""
     if checkout := pytestconfig.getoption("raft_traces"):
         return Path(checkout)
     require_prerequisite(which("go") is not None, "the Raft traces need Go, or --raft-traces")
@@ -142,7 +143,8 @@ def _handle_committed(incoming: Voters, outgoing: Voters, acks: Acks, joint: boo
 
 
 def _check_majority(voters: Voters, acks: Acks, index: int) -> None:
-    """Cross-check the index with a naive implementation and equivalent joint configurations."""
+    """Check that a naive implementation computes the same commit index, and that equivalent joint
+    configurations do too."""
     assert naive_quorum.compute_committed_index(voters, acks) == index
     assert compute_joint_quorum_index(voters, frozenset(), acks) == index
     assert compute_joint_quorum_index(voters, voters, acks) == index

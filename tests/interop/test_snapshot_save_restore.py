@@ -1,4 +1,5 @@
-"""Save and restore snapshots across Kvorum and etcd with the stock etcdctl and etcdutl 3.5."""
+"""Test that Kvorum and etcd can restore each other's snapshots, using the stock etcdctl and etcdutl
+3.5."""
 
 from __future__ import annotations
 
@@ -217,9 +218,9 @@ def test_etcd_starts_from_kvorum_snapshot_of_mixed_cluster(
     tool_runner: ToolRunner,
     tmp_path: Path,
 ) -> None:
-    """The snapshot is taken in a mixed cluster, because its cluster version stays at 3.5. A
-    snapshot of a Kvorum-only cluster would have a newer version, and etcd 3.5 would refuse to start
-    from it."""
+    """The snapshot is taken in a mixed cluster, where the cluster version stays at 3.5. A snapshot
+    of a Kvorum-only cluster would have a newer version, and etcd 3.5 would refuse to start from it.
+    """
     etcd = members(etcd35.etcd, flags=FLAGS, name="etcd").start()
     with GrpcClient(etcd.endpoint).wait_connected() as client:
         write_history(client)

@@ -81,7 +81,8 @@ class CurlClient:
         self.path = require_tool("curl", "curl")
 
     def get(self, member: MemberProcess, path: str, *options: str) -> tuple[str, str]:
-        """Return two strings: the response's status code and content type, and its body."""
+        """Return a (status, body) pair, where the status consists of the HTTP status code and the
+        content type."""
         write_out = "%{http_code} %{content_type}"
         url = f"http://{member.endpoint}{path}"
         text = run_command(self.path, "-s", "-w", f"\n{write_out}", *options, url)
@@ -113,7 +114,7 @@ def test_curl_uses_the_json_gateway(
     def send_request(member: MemberProcess) -> tuple[str, Any]:
         status, text = curl.get(member, path, "-d", json.dumps(body))
         response = json.loads(text)
-        response.pop("error", None)  # duplicates "message"; removed in etcd 3.6
+        response.pop("error", None)  # this field duplicates "message" and was removed in etcd 3.6
         for name in ("cluster_id", "member_id", "raft_term"):
             response.get("header", {}).pop(name, None)
         return status, response
@@ -140,7 +141,8 @@ def test_curl_speaks_grpc_with_prior_knowledge(
 
 
 def _fetch_grpc_headers(curl: CurlClient, member: MemberProcess, request: str) -> dict[str, str]:
-    """Return the deterministic headers and trailers of a Range call."""
+    """Make a Range call, and return the response headers and trailers that do not vary between
+    runs."""
     url = f"http://{member.endpoint}/etcdserverpb.KV/Range"
     text = run_command(
         curl.path,

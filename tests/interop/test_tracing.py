@@ -77,7 +77,8 @@ class FakeOtlpCollector:
         return trace_service.ExportTraceServiceResponse()
 
     def list_spans(self) -> list[SpanSummary]:
-        """Return the spans of `TRACE_ID`, parents before children."""
+        """Return the spans that belong to `TRACE_ID`, sorted so that parents come before their
+        children."""
         spans = [span for span in self._received if span.trace_id.hex() == TRACE_ID]
         names = {span.span_id: span.name for span in spans}
         spans.sort(key=lambda span: (span.start_time_unix_nano, span.kind != 2))
@@ -135,8 +136,8 @@ def send_requests(member: MemberProcess) -> None:
     with grpc.insecure_channel(member.endpoint.removeprefix("http://")) as channel:
         call_rpc(channel, PUT, key=b"a", value=b"secret")
         call_rpc(channel, RANGE, key=b"a", range_end=b"b", limit=3, keys_only=True)
-        call_rpc(channel, PUT)  # no key
-        call_rpc(channel, PUT, key=b"x", lease=5)  # no such lease
+        call_rpc(channel, PUT)  # fails because the key is missing
+        call_rpc(channel, PUT, key=b"x", lease=5)  # fails because the lease does not exist
         call_rpc(channel, RANGE, key=b"a", revision=999)
         call_rpc(channel, TXN, compare=[exists], success=[txn_op("put", key=b"z")])
         call_rpc(
@@ -201,7 +202,8 @@ def test_startup_error_names_missing_tracing_extra(
 def test_client_propagates_trace_context(
     members: MemberFactory, kvorum: Path, collectors: tuple[FakeOtlpCollector, FakeOtlpCollector]
 ) -> None:
-    """Each call is a child of the application's span, and the parent of the server's span.
+    """The span of each client call is a child of the application's span, and the parent of the
+    server's span.
 
     Background work, such as lease renewal, is not traced.
     """

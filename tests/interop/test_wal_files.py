@@ -159,7 +159,8 @@ def small_data_dir(module_members: MemberFactory, etcd35: EtcdBinaries) -> Path:
 def test_etcd_applies_entries_appended_by_kvorum(
     small_data_dir: Path, members: MemberFactory, etcd35: EtcdBinaries
 ) -> None:
-    """Kvorum appends committed puts across a segment boundary, and etcd resumes from that log."""
+    """Kvorum appends enough committed put requests to start a new WAL segment, and etcd then starts
+    from the resulting log."""
     member = members(etcd35.etcd, flags=FLAGS)
     shutil.copytree(small_data_dir, member.data_dir)
     directory = member.wal_dir()
@@ -188,7 +189,7 @@ def test_etcd_applies_entries_appended_by_kvorum(
     assert any(b"after" in entry.data for entry in new)
 
 
-# File locks. The log is small so that the server starts quickly.
+# File locks. These tests use a small log, so that the server starts quickly.
 
 
 def test_etcd_and_kvorum_respect_each_others_wal_locks(

@@ -1,5 +1,5 @@
-"""Generates random requests for every method. Their keys fall inside, outside and on the boundaries
-of the ranges that users are allowed to access."""
+"""Generates random requests for every gRPC method. The requests use keys inside the users'
+permitted ranges, outside them, and on their boundaries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ USER_PERMISSIONS: Final = {
     "prefix": (WRITE, b"p/", b"p0"),
     "open": (READWRITE, b"t", b"\0"),
 }
-"""Each user's only permission, granted through a role of the same name."""
+"""Each of these users has a single permission, which is granted through a role with the same name
+as the user."""
 USERS: Final = ("root", *USER_PERMISSIONS, "roleless", "deleted")
 
 KEYS: Final = (b"k", b"k\0", b"j", b"l", b"p/", b"p/a", b"p", b"p.", b"p0", b"s\xff", b"t", b"z")
@@ -48,7 +49,7 @@ class RandomAuthRequestGenerator:
     def __init__(
         self, rng: random.Random, callers: Sequence[str], methods: Collection[str] = ()
     ) -> None:
-        """If ``methods`` is not empty, generate requests only for the methods it names."""
+        """If ``methods`` is given, only generate requests for those methods."""
         self._rng = rng
         self._callers = callers
         self._paths = [
@@ -95,7 +96,8 @@ class RandomAuthRequestGenerator:
         )
 
     def make_txn(self, depth: int = 0) -> pb.TxnRequest:
-        """Return a small transaction. Its operations are often in the branch that is not taken."""
+        """Return a small transaction. The operations often end up in the branch that is not
+        executed."""
         txn = pb.TxnRequest()
         if self.random_bool(50):
             txn.compare.add(

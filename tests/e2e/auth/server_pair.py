@@ -1,4 +1,5 @@
-"""Runs etcd and Kvorum with identical users, so that their responses can be compared."""
+"""Runs etcd and Kvorum with the same set of users, so that the two servers' responses can be
+compared."""
 
 from __future__ import annotations
 
@@ -78,8 +79,8 @@ class AuthTestServer:
         return client.get_first_stream_response(case.path, message, metadata=metadata)
 
     def dump_auth_buckets(self) -> dict[str, list[tuple[bytes, bytes]]]:
-        """Return the auth buckets from a snapshot. Password hashes are salted, so only their prefix
-        is kept."""
+        """Take a snapshot and return its auth buckets. Only the prefix of each password hash is
+        kept, because the rest depends on a random salt."""
         path = "/etcdserverpb.Maintenance/Snapshot"
         metadata = [("token", self.tokens["root"])]
         parts = self.client.collect_stream(path, b"", metadata=metadata)

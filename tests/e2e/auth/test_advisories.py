@@ -1,7 +1,8 @@
-"""Maps etcd's known security issues to the tests that show Kvorum is not affected.
+"""Maps each of etcd's known security issues to tests showing that it does not affect Kvorum.
 
 `TESTS_BY_VULNERABILITY` lists every advisory, every published audit finding, and every class of bad
-input related to auth and TLS. This module also contains the tests that fit nowhere else.
+input related to auth and TLS. This module also contains the security tests that do not belong
+anywhere else.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         f"{THIS_FILE}::test_jwts_are_never_logged",
         "api/test_membership_rpcs.py::test_learner_is_added_updated_and_removed",
     ),
-    # Findings of the 2020 audit, by number
+    # Findings from the 2020 audit, numbered as in the report
     "1, 2, 4, 5: the TCP gateway": (_GATEWAY_LOOP_TEST, _SRV_TLS_TEST),
     "3: permissions of existing directories": (
         "bootstrap/test_datadir_states.py::test_world_readable_directory_logs_warning",
@@ -151,7 +152,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     "17: unverified certificates": (
         f"{THIS_FILE}::test_dialer_rejects_invalid_server_certificates",
     ),
-    # Findings of the 2022 fuzzing audit
+    # Findings from the 2022 fuzzing audit
     "unknown sort targets and other invalid enum values": (
         "api/test_kv_validation.py::test_invalid_ranges_are_rejected",
         "api/test_random_requests.py::test_random_requests_do_not_crash_member_or_break_restart",
@@ -341,8 +342,8 @@ async def test_dialer_rejects_invalid_server_certificates(tmp_path: Path) -> Non
 
 @async_test
 async def test_non_utf8_client_version_does_not_break_metrics(tmp_path: Path) -> None:
-    """The API version that a client sends is used as a metric label, so the member must cope with
-    invalid UTF-8 in it."""
+    """The client's API version is used as a metric label, so the member must handle a version
+    string that is not valid UTF-8."""
     async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
         port = member.config.listen_client_urls[0].port
         headers = {"Grpc-Metadata-Client-Api-Version": '3.7\xff\xfe"\\'}

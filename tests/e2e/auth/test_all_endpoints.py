@@ -1,7 +1,7 @@
-"""Calls every method and HTTP path with no token, an invalid token, and an unauthorized user's
-token. No call may read, change or reveal any data.
+"""Calls every gRPC method and HTTP path without a token, with an invalid token, and with an
+unauthorized user's token. These calls must not read, change or reveal any data.
 
-The list of methods comes from the server, so a new method cannot be missed.
+The list of methods comes from the server, so new methods cannot be overlooked.
 """
 
 from __future__ import annotations
@@ -103,8 +103,8 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Health/List": None,
     "Health/Watch": None,
 }
-"""Maps each short method name to a request that must be rejected if the caller is unauthorized. The
-value is None for methods that every user is allowed to call. Their requests are in
+"""Maps each short method name to a request that must be rejected if the caller is unauthorized.
+Methods that any user can call map to None, and the requests for those methods are in
 `UNPRIVILEGED_REQUESTS`."""
 
 UNPRIVILEGED_REQUESTS: Final[dict[str, Any]] = {
@@ -127,8 +127,8 @@ AUTH_ERROR_CODES: Final = {Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PER
 AUTH_ERROR_MESSAGES: Final = {
     error.message for error in (errors.UserEmpty, errors.InvalidAuthToken, errors.PermissionDenied)
 }
-"""The messages of auth errors. As in etcd, the Lock and Election services return these errors with
-the code UNKNOWN, so only the message identifies them."""
+"""The auth error messages. As in etcd, the Lock and Election services return auth errors with
+status code UNKNOWN, so the errors can only be recognized by their messages."""
 
 
 def short_method_name(path: str) -> str:
@@ -143,7 +143,8 @@ def test_request_table_covers_every_method() -> None:
 
 
 async def call_method(client: MemberClient, path: str, request: Any) -> Any:
-    """Return the parsed response. Raise RpcError if the call fails or the watch is rejected."""
+    """Call a method and return the parsed response. Raise RpcError if the call fails, or if it is a
+    Watch call and the server rejects the watch."""
     rpc = METHODS[path]
     message = request.SerializeToString()
     if rpc.kind is StreamingKind.UNARY:
@@ -226,7 +227,8 @@ async def test_unprivileged_methods_do_not_leak_keys(tmp_path: Path) -> None:
 
 @async_test
 async def test_http_paths_do_not_leak_data(tmp_path: Path) -> None:
-    """As in etcd, HTTP paths on the client port need no token, so they must not expose any data."""
+    """As in etcd, the HTTP endpoints on the client port do not require a token, so they must not
+    expose any data."""
     async with run_member_with_auth(tmp_path) as env:
         await write_secret_key(env)
         server = env.member.server
@@ -235,7 +237,7 @@ async def test_http_paths_do_not_leak_data(tmp_path: Path) -> None:
         assert len(service._routes) > 10
         for path in service._routes:
             if "/pprof/" in path or path == "/debug/pprof":
-                continue  # profiling is opt-in and takes seconds
+                continue  # profiling is opt-in and takes several seconds
             for method in ("GET", "POST"):
                 result = service.handle(make_http_request(method, path))
                 response = result if isinstance(result, HttpResponse) else await result
@@ -252,7 +254,8 @@ def make_http_request(method: str, path: str) -> HttpRequest:
 
 @async_test
 async def test_anonymous_flood_does_not_starve_users(tmp_path: Path) -> None:
-    """A thousand concurrent anonymous puts have no effect, and root is still served."""
+    """A flood of 1,000 concurrent anonymous puts changes nothing, and requests from root still
+    succeed."""
     async with run_member_with_auth(tmp_path) as env:
         applied = env.member.server.consensus.applier.index
         put = pb.PutRequest(key=b"k", value=b"v" * 10_000).SerializeToString()

@@ -1,5 +1,5 @@
-"""Tests a member against the auth vulnerabilities found in etcd and similar systems: published
-advisories, audit findings and bad input."""
+"""Tests a member for the auth vulnerabilities that have been found in etcd and similar systems. The
+tests cover published advisories, audit findings and bad input."""
 
 from __future__ import annotations
 
@@ -250,8 +250,8 @@ async def test_token_expires_only_when_unused(tmp_path: Path) -> None:
 
 @async_test
 async def test_unknown_token_with_future_index_is_eventually_rejected(tmp_path: Path) -> None:
-    """The token might have been created by a log entry that the member has not applied yet, so the
-    member waits for a limited time before rejecting it."""
+    """The token might come from a log entry that has not been applied yet, so the member waits for
+    a while before it rejects the token."""
     async with run_member_with_auth(tmp_path) as env:
         index = env.member.server.consensus.applier.index
         early_client = env.client_with_token(f"AbcdefghijklmnoP.{index}")
@@ -289,9 +289,11 @@ async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
 async def test_login_does_not_reveal_which_users_exist(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failed login returns the same error and takes the same time for every user. Instead of
-    measuring time, the test checks the bcrypt cost of the hash that the password is compared with.
-    Unlike Kvorum, etcd returns a different error for users without a password."""
+    """A failed login returns the same error and takes equally long, regardless of the user name.
+    (etcd returns a different error for users without a password.)
+
+    Instead of measuring time, the test checks the bcrypt cost of each password comparison.
+    """
     compared: list[bytes] = []
 
     def record_comparison(password: str, hashed: bytes) -> bool:
@@ -314,8 +316,8 @@ async def test_login_does_not_reveal_which_users_exist(
 
 @async_test
 async def test_passwords_are_limited_to_72_bytes(tmp_path: Path) -> None:
-    """bcrypt uses at most 72 bytes. As in etcd, setting a longer password fails, and extra bytes
-    are ignored at login."""
+    """bcrypt only uses the first 72 bytes of a password. As in etcd, setting a longer password
+    fails, and any extra bytes are ignored at login."""
     async with run_member_with_auth(tmp_path) as env:
         code, text = await env.root.expect_error(
             auth_rpc("UserAdd"), name="long", password="x" * 73
@@ -355,7 +357,8 @@ async def test_login_flood_does_not_stall_writes(tmp_path: Path) -> None:
 
 @async_test
 async def test_unauthorized_request_does_not_trigger_password_hashing(tmp_path: Path) -> None:
-    """Hashing costs about 100 ms of CPU time, which etcd spends even on unauthorized callers."""
+    """Hashing a password takes about 100 ms of CPU time. Unlike etcd, Kvorum does not do this work
+    for unauthorized callers."""
     async with run_member_with_auth(tmp_path) as env:
         passwords = env.member.server.authn.logins.hasher
         passwords.cost = 31  # hashing at this cost would hang the test
@@ -386,7 +389,8 @@ async def test_watch_continues_after_user_is_deleted(tmp_path: Path) -> None:
 
 @async_test
 async def test_enabling_auth_applies_to_open_streams(tmp_path: Path) -> None:
-    """New requests on existing streams must be authenticated too."""
+    """Once auth is enabled, new requests must be authenticated even if their stream was already
+    open."""
     async with run_member_with_config(make_member_config(tmp_path, **FAST_AUTH_SETTINGS)) as (
         member,
         client,

@@ -1,9 +1,9 @@
-"""Sends the same requests to etcd and Kvorum, using every kind of caller. Compares the responses
-and the resulting users, roles and keys.
+"""Sends the same requests to etcd and Kvorum on behalf of every kind of caller. Compares the
+responses and the resulting users, roles and keys.
 
-The main reference is etcd 3.7, which must be built with Go. etcd 3.5 lacks the newer permission
-checks, many of which were added in response to security advisories. The comparison with 3.5 is
-therefore limited to simple KV requests and most user and role requests.
+The main reference is etcd 3.7, which has to be built from source. etcd 3.5 lacks the newer
+permission checks, many of which were added in response to security advisories. The comparison with
+3.5 is therefore limited to simple KV requests and most of the requests that manage users and roles.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ from tests.harness.server_binaries import EtcdBinaries
 CASE_COUNT: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
 JWT_SECRET: Final = b"a secret of at least thirty-two bytes"
 INVALID_TOKENS: Final = {"garbage": "garbage", "unknown": "AbcdefghijklmnoP.5"}
-"""Callers with invalid tokens. The caller named "nobody" sends no token."""
+"""Maps caller names to the invalid tokens that they send. Another caller, "nobody", does not send a
+token at all."""
 
 ALL_CALLERS: Final = [
     *("root", "root", "one", "prefix", "open", "open", "roleless", "deleted", "nobody"),
@@ -133,8 +134,8 @@ def test_simple_token_responses_match_etcd(
 def test_jwt_responses_match_etcd(
     members: MemberFactory, etcd37_binary: Path, kvorum: Path, seed: int, tmp_path: Path
 ) -> None:
-    """Includes tokens with stale or future auth revisions, tokens without expiry, and expired
-    tokens."""
+    """The test includes tokens that have expired, tokens that never expire, and tokens whose auth
+    revision is too old or too new."""
     (tmp_path / "secret").write_bytes(JWT_SECRET)
     flag = f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'secret'}"
     now = int(time.time())

@@ -1,4 +1,4 @@
-"""Repeats the checks of `test_all_endpoints` on the JSON gateway and the peer port."""
+"""Runs the checks from `test_all_endpoints` against the JSON gateway and the peer port."""
 
 from __future__ import annotations
 
@@ -90,8 +90,8 @@ def list_peer_paths(env: AuthEnabledMember) -> list[str]:
 @pytest.mark.parametrize("caller", ["nobody", "garbage", "one"])
 @async_test
 async def test_peer_paths_do_not_leak_or_change_data(tmp_path: Path, caller: str) -> None:
-    """This does not test valid requests in the peer protocol. As in etcd, access to that protocol
-    is controlled only by peer certificates."""
+    """Valid peer protocol requests are out of scope for this test. As in etcd, only peer
+    certificates protect that protocol."""
     async with run_member_with_auth(tmp_path) as env:
         await write_secret_key(env)
         port = env.member.config.listen_peer_urls[0].port

@@ -1,4 +1,4 @@
-"""Loading and rotating JWT signing keys."""
+"""Tests loading and rotating JWT signing keys."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ def test_keys_are_reloaded_when_file_changes(tmp_path: Path) -> None:
     provider.reload_keys_if_changed()
     assert tokens.find_principal(old_token, 3, provider.clock()) == Principal("ann", 3)
     write_atomically(str(provider.file), NEW_KEY)
-    assert tokens.find_principal(old_token, 3, provider.clock()) is not None  # not reloaded yet
+    # The old token still works, because the key has not been reloaded yet.
+    assert tokens.find_principal(old_token, 3, provider.clock()) is not None
     provider.reload_keys_if_changed()
     assert tokens.find_principal(old_token, 3, provider.clock()) is None
     new_token = tokens.sign("ann", 3, provider.clock())
@@ -78,13 +79,14 @@ def test_missing_key_file_prevents_startup(tmp_path: Path) -> None:
 async def test_running_member_picks_up_rotated_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Old tokens become invalid, and new logins work."""
+    """After the key is rotated, old tokens are rejected and users can log in again."""
     monkeypatch.setattr(server_module, "KEY_RELOAD_INTERVAL_SECONDS", 0.01)
     file = tmp_path / "key"
     write_atomically(str(file), OLD_KEY)
     options = f"jwt,sign-method=HS256,priv-key={file}"
     async with run_member_with_auth(tmp_path, auth_token=options) as env:
-        env.root = await env.login("root")  # users have changed since the first login
+        # Log in again, because setting up the users has made root's first token stale.
+        env.root = await env.login("root")
         await env.root.call(PUT, key=b"k")
         write_atomically(str(file), NEW_KEY)
         while await can_read(env.root):  # noqa: ASYNC110 - tokens are cached for a second

@@ -1,4 +1,4 @@
-"""Auth in a cluster of two Kvorum members and one etcd member."""
+"""Tests auth in a cluster with two Kvorum members and one etcd member."""
 
 from __future__ import annotations
 
@@ -47,8 +47,9 @@ def test_members_converge_after_requests_to_random_members(
 def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestServer]) -> None:
     """Log in on a random member and check that all members accept the token.
 
-    The request to etcd may have to be retried. Before checking a token, etcd waits for its log to
-    be applied, but it stops waiting one entry before the entry that creates the token.
+    The request to etcd may have to be retried. Before etcd checks a token, it is supposed to wait
+    until it has applied the log entry that created the token, but it stops waiting one entry too
+    early.
     """
     token = rng.choice(servers).log_in("open")
     status = RequestWithCaller("open", STATUS.path, STATUS.request())

@@ -1,4 +1,5 @@
-"""Fair scheduling of password hashing. The tests control when each job finishes."""
+"""Tests that password hashing jobs are scheduled fairly among clients. The tests control when each
+job finishes."""
 
 from __future__ import annotations
 
@@ -18,8 +19,8 @@ CPU_COUNT = os.cpu_count() or 1
 
 
 class GatedPasswordHasher:
-    """Runs fake hashing jobs that block until their gate is opened. ``completed`` lists the client
-    of each finished job."""
+    """Runs fake hashing jobs, each of which blocks until the test sets its event in ``gates``. When
+    a job finishes, the name of its client is appended to ``completed``."""
 
     def __init__(self) -> None:
         self.completed: list[str] = []
@@ -59,8 +60,8 @@ async def test_hashing_threads_are_shared_fairly_between_clients() -> None:
     flood = [hasher.submit_job("many") for _ in range(50)]
     await hasher.wait_until_started(CPU_COUNT)
     normal_job = hasher.submit_job("one")
-    # Release one job at a time. Otherwise, many could finish while the normal job's thread is
-    # waiting for a CPU.
+    # Release the jobs one at a time. Otherwise, many of them could finish while the thread that
+    # runs ``normal_job`` is still waiting for a CPU.
     while not normal_job.done() and len(hasher.completed) <= 3 * CPU_COUNT:
         started = len(hasher.gates)
         hasher.gates[started - CPU_COUNT].set()

@@ -19,23 +19,24 @@ from tests.harness.polling import wait_for
 from tests.harness.random_seeds import make_rng
 
 FAILOVER_TOLERANCE_SECONDS: Final = 60
-"""How stale a backup's leases and auth data may be while another member takes over the backups."""
+"""While backups are failing over to another member, the leases and auth data in a backup are
+allowed to be this many seconds out of date."""
 WRITE_INTERVAL_SECONDS: Final = 0.02
-"""The delay between writes. It is short enough that most faults hit a write in flight, but long
-enough not to saturate the CPU."""
+"""The delay between writes. It is short enough that a write is usually in flight when a fault
+occurs, but long enough to avoid saturating the CPU."""
 MAX_LIVE_RESOURCES: Final = 6
-"""The number of leases, and of roles, that exist at the same time."""
+"""The workload keeps this many leases and this many roles at a time."""
 
 NameT = TypeVar("NameT")
 KeyspaceState = dict[bytes, tuple[bytes, int]]
-"""Value and lease of each key."""
+"""Maps each key to a (value, lease ID) pair."""
 
 
 class LeaseOrRoleLifetime(NamedTuple):
-    """The lifetime of a lease or role: the revisions observed just before and after its creation,
-    and just before and after its deletion.
+    """Records when a lease or role existed. The fields are the revisions observed just before and
+    after it was created, and just before and after it was deleted.
 
-    An ``after_*`` field is set to infinity if the request got no response.
+    If a request received no response, the corresponding ``after_*`` field is infinity.
     """
 
     before_create: int
@@ -57,12 +58,13 @@ class StateRecordingWorkload:
         self._rng = make_rng()
         self._churn_interval = churn_interval
         self.changes: list[tuple[int, bytes, tuple[bytes, int] | None]] = []
-        """The revision, key and (value, lease) of each change. The last item is None for a
-        deletion."""
+        """The changes so far, as (revision, key, state) tuples. ``state`` is a (value, lease ID)
+        pair, or None if the key was deleted."""
         self._change_times: list[float] = []
         self.leases: dict[int, LeaseOrRoleLifetime] = {}
         self.roles: dict[str, LeaseOrRoleLifetime] = {}
-        # Watch from a fixed revision, because the first writes may precede the watch's creation.
+        # Watch from a fixed revision, because the first writes might happen before the watch is
+        # created.
         self._watch = self._client.watch(prefix="", after=self._client.revision())
         targets = (
             self._record_changes,
@@ -112,7 +114,7 @@ class StateRecordingWorkload:
         self._churn_resources(names, self.roles, auth.add_role, auth.delete_role)
 
     def _call_any_member(self, rpc: RpcMethod, **fields: Any) -> None:
-        """Send a request to one member after another until it succeeds."""
+        """Try a request on each member in turn until it succeeds."""
         for _ in range(9):
             for client in self._rpc_clients:
                 reply = client.call_raw(
@@ -192,7 +194,8 @@ class StateRecordingWorkload:
         return self.changes[first][0], self.changes[min(last, len(self.changes) - 1)][0]
 
     def get_lag_seconds(self, revision: int) -> float:
-        """Return the age of the oldest change after a revision, or 0 if there is none."""
+        """Return how many seconds have passed since the first change after ``revision``, or 0 if
+        nothing has changed since that revision."""
         index = bisect_left(self.changes, (revision + 1,))
         return time.time() - self._change_times[index] if index < len(self._change_times) else 0.0
 
@@ -200,7 +203,8 @@ class StateRecordingWorkload:
 def find_certainly_existing(
     lifetimes: Mapping[NameT, LeaseOrRoleLifetime], first: int, last: int
 ) -> set[NameT]:
-    """Return the leases or roles that certainly existed throughout a range of revisions."""
+    """Return the leases or roles that definitely existed at every revision from ``first`` to
+    ``last``."""
     return {
         name
         for name, lifetime in lifetimes.items()

@@ -1,4 +1,4 @@
-"""Tests backing up to a real S3 server while members crash and the connection to S3 fails."""
+"""Tests backups to a real S3 server while injecting member crashes and S3 connection failures."""
 
 from __future__ import annotations
 
@@ -97,7 +97,8 @@ def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
 
 
 def find_member_taking_backups(cluster: Cluster) -> Member:
-    """Return the member that is currently taking backups, or the first member if none is."""
+    """Return the member that is currently taking backups. If there is none, return the first
+    member."""
     names = [report.name for report in fetch_backup_reports(cluster) if report.taking]
     return next((member for member in cluster.members if member.name in names), cluster.members[0])
 
@@ -208,7 +209,8 @@ def read_all_key_values(client: Client) -> KeyspaceState:
 
 
 def restore_and_start_etcd(etcd: Server, url: str, *flags: str) -> None:
-    """Restore an archive into the data directory of a real etcd, and start that etcd."""
+    """Restore an archive into the data directory of a real etcd server, and then start the
+    server."""
     peer = f"http://127.0.0.1:{etcd.peer_port}"
     cluster_flags = (f"--name={etcd.name}", f"--initial-cluster={etcd.name}={peer}")
     member_flags = (f"--initial-advertise-peer-urls={peer}", f"--data-dir={etcd.data_dir}")
@@ -239,8 +241,8 @@ def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator
 def test_etcd_is_backed_up_and_restored(
     s3_bucket: ProxiedS3Bucket, tmp_path: Path, etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """`kvorumctl backup run` backs up a real etcd, and the backup can be restored into another
-    etcd."""
+    """`kvorumctl backup run` can back up a real etcd server, and the backup can be restored to a
+    second etcd server."""
     etcd = members(etcd37.etcd, flags=FAST_ELECTION_FLAGS).start()
     with Client(etcd.endpoint) as client:
         client.auth.add_role("reader")

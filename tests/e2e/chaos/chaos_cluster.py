@@ -1,4 +1,4 @@
-"""A cluster for chaos tests: its members, its network, and queries for its state."""
+"""Manages the members and network of a chaos test cluster, and queries the cluster's state."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ def build_member_flags(binary: Path, settings: SnapshotSettings) -> list[str]:
             if has_catchup_entries_flag(binary)
             else []
         ),
-        # Otherwise, membership changes fail until all members have been connected for 5 seconds.
+        # Without this flag, membership changes fail until all members have been connected for 5
+        # seconds.
         "--strict-reconfig-check=false",
     ]
 
@@ -48,7 +49,7 @@ def has_catchup_entries_flag(binary: Path) -> bool:
 
 
 class ChaosCluster:
-    """A cluster of member processes, keyed by name and ordered by member number."""
+    """A cluster of member processes. ``members`` is keyed by name and ordered by member number."""
 
     def __init__(
         self,
@@ -149,7 +150,8 @@ class ChaosCluster:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def wait_for_leader(self, seconds: float) -> float:
-        """Wait until a majority follows a leader, and return the elapsed seconds."""
+        """Wait until a majority of the members agree on a leader. Return how long that took, in
+        seconds."""
         loop = asyncio.get_running_loop()
         start = loop.time()
         while await self.find_leader() is None:

@@ -1,4 +1,5 @@
-"""A member process that chaos tests can query, pause, kill and set failpoints on."""
+"""A member process for chaos tests. Tests can query it, pause it, kill it and set its
+failpoints."""
 
 from __future__ import annotations
 
@@ -146,7 +147,7 @@ class ChaosMember(MemberProcess):
         timeout: float = RPC_TIMEOUT_SECONDS,  # noqa: ASYNC109
         **fields: Any,
     ) -> Any | None:
-        """Make a call, and return the response, or None if the call fails or times out."""
+        """Make an RPC and return the response. Return None if the call fails or times out."""
         if not self.serving:
             return None
         if self._channel is None:

@@ -1,4 +1,5 @@
-"""Runs rounds of workload, fault injection and consistency checks on one cluster."""
+"""Runs a chaos test in rounds. Each round runs a workload, injects faults and then checks
+consistency."""
 
 from __future__ import annotations
 
@@ -24,7 +25,8 @@ KEY_COUNT = 12
 COMPACTION_INTERVAL_SECONDS = 1.5
 """The mean interval between compactions."""
 MAX_LEADER_RECOVERY_SECONDS = 2 * ELECTION_TIMEOUT_SECONDS
-"""How soon a healed cluster must have a leader, unless there is a split vote."""
+"""Once a fault is healed, the cluster must elect a leader within this time, unless there is a split
+vote."""
 
 
 @dataclass
@@ -67,8 +69,11 @@ class ChaosRunner:
         compacts: bool = True,
         max_recovery_seconds: float = MAX_LEADER_RECOVERY_SECONDS,
     ) -> None:
-        """``max_recovery_seconds`` is how long a healed cluster may take to elect a leader."""
-        require_porcupine()  # now, because a skip after a round would hide its violations
+        """``max_recovery_seconds`` is the time limit for electing a leader after a fault is
+        healed."""
+        # Check for Porcupine up front. Skipping the test after a round would hide any violations
+        # found in that round.
+        require_porcupine()
         self.cluster = cluster
         self.rng = Random(seed)
         self._client_count = clients
@@ -76,13 +81,13 @@ class ChaosRunner:
         self._compacts = compacts
         self._max_recovery_seconds = max_recovery_seconds
         self._unresolved_ops: list[Operation] = []
-        """Requests from earlier rounds whose outcome is unknown."""
+        """Requests that were sent in earlier rounds and may or may not have been applied."""
         self._rounds = 0
 
     @asynccontextmanager
     async def run_workload(self, report: RoundReport) -> AsyncIterator[OperationHistory]:
-        """Run clients and watchers during the block, then compare the members and check the
-        history."""
+        """Run clients and watchers for the duration of the ``with`` block. Afterward, compare the
+        members' data and check the history."""
         initial = await self.fetch_kv_state()
         self._rounds += 1
         history = OperationHistory()
@@ -184,7 +189,7 @@ class ChaosRunner:
         )
 
     async def fetch_kv_state(self) -> KeyspaceState:
-        """Return the revision and all keys. No client may be writing during this call."""
+        """Return the current revision and all keys. Clients must not write during this call."""
         await self.cluster.wait_for_leader(30.0)
         for _ in range(100):
             for member in self.cluster.serving_members:

@@ -36,10 +36,10 @@ def find_history_violations(
     *,
     compacted: bool,
 ) -> list[str]:
-    """Return the violations in the responses that clients and watchers received.
+    """Check the responses that clients and watchers received, and return any violations.
 
-    All watchers must have had time to reach ``revision``. Set ``compacted`` if the run included
-    compactions.
+    Before calling this, give all watchers time to reach ``revision``. Set ``compacted`` if the run
+    included compactions.
     """
     watches = [
         remove_tolerated_duplicates(watcher, watch)
@@ -90,12 +90,11 @@ def find_history_violations(
 
 
 def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
-    """Return the events of every revision that is known to be complete, because a watch on all keys
-    received the entire revision.
+    """Return the events for each revision that was received in full by a watch on all keys.
 
-    After many rounds, hundreds of requests have an unknown outcome. Unless the checker knows all of
-    a revision's events, it could attribute one of them to a request whose other writes never
-    happened.
+    After many rounds, hundreds of requests have an unknown outcome. If the checker saw only some of
+    a revision's events, it could wrongly match them to one of these requests, and assume that the
+    request's other writes had happened too.
     """
     return group_events_by_revision(
         [
@@ -107,7 +106,8 @@ def collect_complete_revisions(watches: Sequence[Watch]) -> EventsByRevision:
 
 
 def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event, ...]]:
-    """Merge the events of all watches, without duplicates, ordered by revision and key."""
+    """Merge the events from all watches, remove duplicates, and group the events by revision. Each
+    group is sorted by key."""
     unique = {(event.kv.mod, event.kv.key): event for watch in watches for event in watch.events()}
     ordered = sorted(unique.items())
     return {
@@ -117,8 +117,8 @@ def group_events_by_revision(watches: Sequence[Watch]) -> dict[int, tuple[Event,
 
 
 def remove_tolerated_duplicates(watcher: ResumingWatcher, watch: Watch) -> Watch:
-    """Return the watch with duplicate events removed, if they were caused by a known bug in the
-    etcd release that served the watch."""
+    """If the watch was served by an etcd release that is known to resend events, return the watch
+    without the resent events. Otherwise, return it unchanged."""
     attribution = watcher.attributions.get(watch.name)
     return (
         remove_resent_events(watch, attribution.count_allowed_resends()) if attribution else watch

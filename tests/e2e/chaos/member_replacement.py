@@ -15,7 +15,7 @@ _MAX_ATTEMPTS = 30
 
 
 async def restart_with_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) -> None:
-    """Restart a member with another binary on the same data directory."""
+    """Restart a member with a different binary, keeping its data directory."""
     await asyncio.to_thread(member.stop)
     set_member_binary(cluster, member, binary)
     member.spawn()
@@ -42,7 +42,8 @@ def set_member_binary(cluster: ChaosCluster, member: ChaosMember, binary: Path) 
 
 
 async def call_until_success(member: ChaosMember, rpc: RpcMethod, **fields: Any) -> Any:
-    """Retry a call until it succeeds. Calls can fail during elections or right after a start."""
+    """Retry a call until it succeeds. Calls can fail during an election or just after a member has
+    started."""
     for _ in range(_MAX_ATTEMPTS):
         reply = await member.try_call(rpc, timeout=5.0, **fields)
         if reply is not None:

@@ -1,4 +1,4 @@
-"""Process and network faults for chaos tests. Each fault is injected, left for a while, and
+"""Process and network faults for chaos tests. Each fault stays in effect for a while and is then
 healed."""
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Nemesis:
         self.faults = faults
         self.can_kill = can_kill
         self.event_log: list[str] = []
-        """Timestamped descriptions of the actions so far, for failure reports."""
+        """A timestamped log of the actions taken so far. It is included in failure reports."""
         self._duration_range = duration_range
         self._remaining_faults: list[str] = []
 
@@ -173,7 +173,7 @@ async def pause_follower(nemesis: Nemesis) -> None:
 
 
 async def pause_members_briefly(nemesis: Nemesis) -> None:
-    """Briefly pause random members, as an overcommitted machine would."""
+    """Briefly pause random members to simulate an overloaded machine."""
     for _ in range(6):
         victim = nemesis.rng.choice(nemesis.cluster.all_members)
         victim.pause()
@@ -182,14 +182,14 @@ async def pause_members_briefly(nemesis: Nemesis) -> None:
 
 
 async def panic_at_failpoint(nemesis: Nemesis) -> None:
-    """Set a random failpoint on a random member, so that the member panics if it gets there."""
+    """Set a random failpoint on a random member. The member panics if it hits the failpoint."""
     victim = nemesis.rng.choice(nemesis.cluster.all_members)
     failpoint = nemesis.rng.choice(PANIC_FAILPOINTS)
     if await asyncio.to_thread(victim.set_failpoint, failpoint, "panic"):
         nemesis.log_event(f"{victim.name} will panic at {failpoint}")
         await nemesis.wait_fault_duration(0.5)
-        # An unresponsive member might be in the middle of exiting. Wait until it either responds or
-        # exits, so that it is restarted if necessary.
+        # If the member does not respond, it might be in the middle of exiting. Wait until it either
+        # responds or exits, so that we know whether it needs to be restarted.
         while victim.running:
             if await asyncio.to_thread(victim.set_failpoint, failpoint, "off"):
                 return
@@ -247,7 +247,7 @@ async def isolate_all(nemesis: Nemesis) -> None:
 
 
 async def drop_traffic_from_leader(nemesis: Nemesis) -> None:
-    """Drop the packets that the leader sends to its peers, but not those that it receives."""
+    """Drop the packets that the leader sends to its peers. The leader can still receive packets."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut={(leader.number, other) for other in nemesis.get_peer_numbers(leader)}
@@ -256,7 +256,7 @@ async def drop_traffic_from_leader(nemesis: Nemesis) -> None:
 
 
 async def drop_traffic_to_leader(nemesis: Nemesis) -> None:
-    """Drop the packets that peers send to the leader, but not those that it sends."""
+    """Drop the packets that peers send to the leader. The leader can still send packets."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut={(other, leader.number) for other in nemesis.get_peer_numbers(leader)}
@@ -314,7 +314,7 @@ async def drop_random_packets(nemesis: Nemesis) -> None:
 
 
 async def isolate_leader_and_kill_follower(nemesis: Nemesis) -> None:
-    """Isolate the leader, then kill one of the members that elect its replacement."""
+    """Isolate the leader, then kill one of the followers that have to elect a new leader."""
     leader = await nemesis.wait_for_leader()
     nemesis.network.set_faults(
         cut=make_bidirectional_links(leader.number, *nemesis.get_peer_numbers(leader))

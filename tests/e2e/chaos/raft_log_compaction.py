@@ -11,7 +11,8 @@ from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.harness.grpc_client import STATUS
 
 NOOP_DELETE_REQUEST = pb.DeleteRangeRequest(key=b"nothing").SerializeToString()
-"""Adds a log entry without changing any key, so the history does not need to record it."""
+"""This request adds a log entry without changing any keys, so it does not need to be recorded in
+the history."""
 
 
 async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSettings) -> None:
@@ -29,11 +30,11 @@ async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSetti
 
 
 def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) -> int:
-    """Return an index up to which the member's Raft log has certainly been compacted.
+    """Return a lower bound on how far the member's Raft log has been compacted.
 
-    etcd 3.5 compacts in the background and may take further snapshots in the meantime, so the index
-    is read from its log output. Newer etcd releases and Kvorum finish compacting before they take
-    the next snapshot.
+    Kvorum and newer etcd releases finish compacting before they take the next snapshot, so the
+    index can be derived from their snapshots. etcd 3.5 compacts in the background and can take more
+    snapshots in the meantime, so the index has to be read from its log messages.
     """
     if has_catchup_entries_flag(member.binary):
         return get_last_snapshot_indexes(member)[-2] - settings.catchup_entries
@@ -42,9 +43,10 @@ def _get_compacted_log_index(member: ChaosMember, settings: SnapshotSettings) ->
 
 
 def get_last_snapshot_indexes(member: ChaosMember) -> list[int]:
-    """Return the indexes of the member's two newest snapshots, with 0 for a missing snapshot.
+    """Return the indexes of the member's two newest snapshots. If there are fewer than two, pad the
+    start of the list with zeros.
 
-    The name of a complete snapshot file contains its term and index.
+    The indexes are parsed from the snapshots' file names.
     """
     paths = member.snap_dir().glob("0*-*.snap")
     return [0, 0, *sorted(int(path.stem[17:], 16) for path in paths)][-2:]

@@ -23,18 +23,19 @@ from tests.e2e.chaos.watch_attribution import WatchServingMember
 from tests.e2e.chaos.workload_clients import RETRY_DELAY_SECONDS, MemberChannelPool
 
 IDLE_TIMEOUT_SECONDS: Final = 3.0
-"""A watcher abandons its stream after receiving nothing for this long. After half this time, it
-requests a progress notification."""
+"""A watcher gives up on its stream if it receives nothing for this long. Halfway through the
+timeout, it requests a progress notification."""
 
 BROADCAST_WATCH_ID: Final = -1
 """The watch ID of a progress notification that applies to all watches on a stream."""
 
 
 class ResumingWatcher:
-    """Watches one range with a series of watches, each resuming where the previous one ended.
+    """Follows one key range by creating a series of watches, each of which resumes where the
+    previous one ended.
 
-    ``watches`` lists them all, and ``attributions`` maps their names to the members that served
-    them.
+    ``watches`` lists the watches created so far. ``attributions`` maps the name of each watch to
+    the member that served it.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class ResumingWatcher:
                 return  # occasionally disconnect to test resuming
 
     def _handle_response(self, watch: Watch, message: bytes) -> bool:
-        """Record a response, and return whether it cancels the watch."""
+        """Record a response, and return True if it says that the watch was canceled."""
         response = pb.WatchResponse.FromString(message)
         if (
             response.watch_id == BROADCAST_WATCH_ID

@@ -1,4 +1,4 @@
-"""Tests that the checks of a chaos run detect each kind of violation."""
+"""Tests that the chaos tests' history checker detects each kind of violation."""
 
 from __future__ import annotations
 
@@ -109,8 +109,8 @@ def make_watch_attribution(
 
 
 def check_attributed_watch(attribution: WatchServingMember, numbers: list[int]) -> str:
-    """Check a watch that received the given puts from the given member, and return the violations
-    found."""
+    """Build a watch that received the puts in ``numbers`` from the member described by
+    ``attribution``. Check the watch and return any violations."""
 
     async def run_checks() -> str:
         watcher = make_watcher(numbers)

@@ -1,8 +1,8 @@
-"""Tests a member that accepts peer connections but cannot open any.
+"""Tests a member that accepts connections from its peers but cannot connect to them.
 
 This happens if the member is behind a one-way firewall, or if its peers reject its certificate. The
-streams that the peers open carry messages in both directions, so the member can still serve
-requests.
+member can still serve requests, because messages can travel in both directions over a stream that a
+peer has opened.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ TIMEOUT_SECONDS = 60.0
 
 @pytest.fixture(params=["kvorum", "etcd37_binary"])
 def server_binary(request: pytest.FixtureRequest) -> Path:
-    """Kvorum or etcd. Both must pass the test."""
+    """The server binary. The test runs once with Kvorum and once with etcd."""
     binary: Path = request.getfixturevalue(request.param)
     return binary
 

@@ -1,4 +1,5 @@
-"""Records which member served each watch, to explain failures and tolerate known etcd bugs."""
+"""Records which member served each watch. The checks use this information to explain failures and
+to allow for known etcd bugs."""
 
 from __future__ import annotations
 
@@ -14,25 +15,25 @@ from kvorum.testing.watch_guarantees import Response, Watch
 
 EtcdVersion = tuple[int, int, int]
 LifecycleLog = deque[tuple[float, str]]
-"""The actions taken on a member, with monotonic timestamps."""
+"""A log of what the test did to a member, as (monotonic time, description) pairs."""
 
 DUPLICATE_EVENTS_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
-"""The first etcd release that does not send duplicate watch events after installing a snapshot.
+"""The etcd release that fixed duplicate watch events after a snapshot is installed.
 
-Up to etcd 3.5.7, only unsynced watchers track their progress. When a member installs a snapshot,
-each synced watcher therefore receives a second copy of every event since it was created or last
-caught up. 3.5.8 fixed this ("etcd might send duplicated events to watch clients", "Watch response
-traveling back in time when reconnecting member downloads snapshot from the leader").
+Before 3.5.8, only unsynced watchers track their progress. When a member installs a snapshot, each
+synced watcher therefore receives a second copy of every event since the watcher was created or last
+caught up. etcd describes the bug as "etcd might send duplicated events to watch clients" and "Watch
+response traveling back in time when reconnecting member downloads snapshot from the leader".
 
-etcd 3.5 leaders rarely trigger the bug, because they keep 5,000 entries for slow followers and
-seldom need to send a snapshot. Kvorum and etcd 3.6 leaders trigger it if they are configured to
-keep fewer entries. ``tests/interop/test_old_etcd_watch_bugs.py`` reproduces the bug.
+An etcd 3.5 leader rarely triggers the bug, because it keeps 5,000 entries for slow followers and
+seldom needs to send a snapshot. Kvorum and etcd 3.6 leaders trigger the bug if they are configured
+to keep fewer entries. See ``tests/interop/test_old_etcd_watch_bugs.py`` for a reproduction.
 """
 
 PROGRESS_ORDER_FIXED_IN: Final[EtcdVersion] = (3, 5, 8)
-"""In earlier releases, a requested progress notification can overtake queued events, wrongly
-implying that they were delivered (etcd-io/etcd#15220).
-``tests/interop/test_old_etcd_watch_bugs.py`` reproduces the bug."""
+"""Before this release, the response to a progress request can overtake queued events, so the client
+wrongly concludes that it is up to date (etcd-io/etcd#15220). See
+``tests/interop/test_old_etcd_watch_bugs.py`` for a reproduction."""
 
 MAX_REPORTED_EVENTS: Final = 6
 """The number of recent lifecycle events that a failure report shows for a member."""
@@ -72,7 +73,7 @@ class WatchServingMember:
         return self.count_installed_snapshots() if has_bug else 0
 
     def has_ordered_progress_notifications(self) -> bool:
-        """Return whether requested progress notifications are reliable. See
+        """Return whether the member's responses to progress requests can be trusted. See
         `PROGRESS_ORDER_FIXED_IN`."""
         return self.is_kvorum or self.release >= PROGRESS_ORDER_FIXED_IN
 
@@ -91,10 +92,11 @@ class WatchServingMember:
 
 
 def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
-    """Return the watch with resent events removed, allowing for at most ``max_resends`` resends.
+    """Return the watch without the events that the server resent.
 
-    A resend repeats consecutive earlier events in their original order. A duplicate is left for the
-    checker to report if it exceeds the limit, is out of order, or differs from the original event.
+    In a resend, the server repeats a run of earlier events in their original order. Up to
+    ``max_resends`` such runs are removed. Any further duplicates are kept so that the checker
+    reports them, as are duplicates that are out of order or differ from the original event.
     """
     if not max_resends:
         return watch
@@ -107,7 +109,8 @@ def remove_resent_events(watch: Watch, max_resends: int) -> Watch:
         if events or not response.events:
             responses.append(replace(response, events=events))
         elif responses and responses[-1].fragment and not response.fragment:
-            responses[-1] = replace(responses[-1], fragment=False)  # now the last fragment
+            # The final fragment was dropped, so the previous fragment now ends the response.
+            responses[-1] = replace(responses[-1], fragment=False)
     return replace(watch, responses=responses)
 
 

@@ -64,8 +64,8 @@ class OperationHistory:
 
 
 class MemberChannelPool:
-    """A client's channels to the members. Switches members after errors, and occasionally at
-    random."""
+    """Holds a client's channels to the members. The pool switches to another member after an error,
+    and also at random from time to time."""
 
     def __init__(self, members: Sequence[ChaosMember], rng: Random) -> None:
         self.members = members
@@ -155,7 +155,8 @@ class WorkloadClient:
 
 
 class CompactionClient:
-    """Compacts at random intervals, up to 100 revisions behind the latest observed revision."""
+    """Requests compactions at random intervals. The target revision is at most 100 below the latest
+    revision that clients have seen."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""Helpers that populate real members, corrupt their databases and observe the results."""
+"""Helpers that write test data to real member processes, corrupt their databases and observe the
+results."""
 
 from __future__ import annotations
 
@@ -47,17 +48,20 @@ def start_populated_cluster(members: list[MemberProcess], *flags: str) -> list[M
     with GrpcClient(members[0].endpoint) as client:
         put_test_keys(client)
     for member in members[1:]:
-        call_with_retry(member, RANGE, "UNAVAILABLE", key=make_key(0))  # waits for the puts
+        # This linearizable read waits until the member has applied the puts.
+        call_with_retry(member, RANGE, "UNAVAILABLE", key=make_key(0))
     return members
 
 
 def flush_key_index(member: MemberProcess) -> None:
-    """Commit the database and flush the key index, so that the next startup reads no records."""
+    """Commit the database and flush the key index, so that the member does not have to read any
+    records the next time it starts."""
     call_member(member, COMPACT, revision=2, physical=True)
 
 
 def flip_bit_in_database(member: MemberProcess, pattern: bytes) -> int:
-    """Flip a bit in each occurrence of ``pattern`` in a member's database. Return the count."""
+    """Flip a bit in each occurrence of ``pattern`` in a member's database. Return the number of
+    occurrences."""
     with member.database_path().open("r+b") as file:
         offsets = [
             match.start() + len(pattern) // 2
@@ -92,7 +96,8 @@ def start_member_with_lost_record(member: MemberProcess, number: int) -> MemberP
 
 
 def make_cas_txn(number: int, new_value: bytes) -> dict[str, Any]:
-    """Return the fields of a transaction that replaces the original value of a key."""
+    """Return the fields for a compare-and-swap transaction that sets a key to ``new_value`` if it
+    still has its original value."""
     return {
         "compare": [pb.Compare(key=make_key(number), target="VALUE", value=make_value(number))],
         "success": [pb.RequestOp(request_put=pb.PutRequest(key=make_key(number), value=new_value))],
@@ -100,7 +105,8 @@ def make_cas_txn(number: int, new_value: bytes) -> dict[str, Any]:
 
 
 def assert_same_data(members: list[MemberProcess], count: int = KEY_COUNT) -> None:
-    """Check that all members have the same data, with ``count`` keys that start with ``k``."""
+    """Assert that all members have the same data, and that exactly ``count`` keys start with
+    ``k``."""
     hashes = [
         wait_for(partial(_fetch_kv_hash, member, count), f"a response from {member.name}")
         for member in members
@@ -130,13 +136,15 @@ def get_doctor_findings(members: list[MemberProcess]) -> list[tuple[str, str]]:
 
 
 def wait_for_fatal_error(member: MemberProcess) -> str:
-    """Wait until a member exits with code 1, and return the error message that it logged last."""
+    """Wait until a member exits with code 1, and return the error message from its last log
+    entry."""
     assert member.wait_exit(timeout=60) == 1
     return str(member.log_entries()[-1]["error"])
 
 
 def run_suggested_command(message: str) -> str:
-    """Run the first command in a member's error message, and return the command's output."""
+    """Run the first command suggested in a member's error message, and return the command's
+    output."""
     command = re.findall("`([^`]+)`", message)[0]
     environment = os.environ | {"PATH": f"{KVORUM_BINARY.parent}{os.pathsep}{os.defpath}"}
     return subprocess.check_output(command, shell=True, env=environment, text=True)

@@ -74,7 +74,7 @@ def test_watch_receives_repaired_records(three_members: list[MemberProcess]) -> 
         assert flip_bit_in_database(victim, make_value(number))
     victim.start()
     with KvorumClient(victim.endpoint) as db:
-        db.put("new", "")  # stays in memory, while the other keys are on disk
+        db.put("new", "")  # This key stays in memory, whereas the other keys are on disk.
         with db.watch(prefix="k", after=2) as changes:
             entries = [changes.wait(10).entry for _ in range(1, KEY_COUNT)]
     assert [entry.value for entry in entries if entry] == [
@@ -95,7 +95,8 @@ def truncate_to_half(path: Path) -> None:
 
 
 def flip_bit_in_each_page(path: Path) -> None:
-    """Flip a bit in each page after the meta pages, including LMDB's internal pages."""
+    """Flip a bit in every page except the two meta pages. This also affects the pages that LMDB
+    uses internally."""
     data = bytearray(path.read_bytes())
     for page in range(8192, len(data), 4096):
         data[page + random.randrange(4096)] ^= 1 << random.randrange(8)
@@ -111,7 +112,7 @@ def test_lost_database_is_fetched_from_peer(
     victim = three_members[2]
     victim.stop()
     with GrpcClient(three_members[0].endpoint) as client:
-        client.call(PUT, key=b"later", value=b"")  # so that the victim's log is also behind
+        client.call(PUT, key=b"later", value=b"")  # make the victim's log fall behind too
     corrupt(victim.database_path())
     victim.start()
     assert_same_data(three_members)
@@ -176,7 +177,8 @@ def truncate_wal(member: MemberProcess) -> None:
 
 
 def change_wal_record_type(member: MemberProcess) -> None:
-    """Turn the last entry into a hard state. The checksum does not cover the record type."""
+    """Change the record type of the last entry to "hard state". The checksum stays valid, because
+    it does not cover the type."""
     log = WalSegmentEditor(get_last_wal_segment(member), make_rng())
     offset = log.get_entry_frames()[-1].start + 9
     with log.path.open("r+b") as file:
@@ -253,7 +255,8 @@ def test_single_member_reports_lost_record_and_serves_other_keys(
     member = start_member_with_lost_record(members(kvorum), 7)
     with GrpcClient(member.endpoint) as client:
         assert fails_with_data_loss(client, RANGE, key=b"k007")
-        # Other keys are still served, and a put is applied even if its prev_kv is lost.
+        # Other keys can still be read. A put is applied even if the previous value is lost and
+        # cannot be returned in prev_kv.
         assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == KEY_COUNT - 8
         with pytest.raises(RpcFailedError, match=AppliedButResponseCorrupt.message):
             client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
@@ -292,8 +295,8 @@ def test_read_transaction_closes_when_database_receiver_disconnects(
 
 
 def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -> None:
-    """Repair endpoints also reject requests without the cluster ID, such as those from a web
-    page."""
+    """This also checks that the repair endpoints require the cluster ID, so that a web page cannot
+    call them."""
     with GrpcClient(three_members[1].endpoint) as client:
         member_id = client.call(MEMBER_LIST).header.member_id
     body = json.dumps({"id": member_id, "peer_urls": [three_members[1].peer_url]})
@@ -323,7 +326,8 @@ def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -
 def test_record_with_corrupt_revision_is_repaired(
     three_members: list[MemberProcess], length: int, revision: int
 ) -> None:
-    """The record can never be found by its revision, so the entire database must be replaced."""
+    """A record whose revision key is corrupt can no longer be looked up, so the member must replace
+    its entire database."""
     victim = three_members[2]
     victim.stop()
     DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)

@@ -1,5 +1,5 @@
-"""Tests that snapshots, backups and reads never silently omit rows because of a corrupt page
-header. Such a header can hide rows without causing a checksum error."""
+"""A corrupt page header can hide rows without causing a checksum error. These tests check that
+snapshots, backups and reads never silently omit the hidden rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Tests the detection and repair of members whose data differs although all checksums are valid."""
+"""Tests that a member whose data differs from its peers' is detected and repaired, even if all of
+its checksums are valid."""
 
 from __future__ import annotations
 
@@ -143,7 +144,7 @@ def test_entries_applied_during_catch_up_are_compared(three_members: list[Member
 
 def test_leader_with_disputed_data_sends_no_snapshot(members: MemberFactory, kvorum: Path) -> None:
     """If the leader sent a snapshot, two of the three members would have the wrong data. They would
-    then outvote the third, whose correct database would be replaced."""
+    then outvote the third member and cause it to discard the only correct database."""
     cluster = [members(kvorum, name=f"m{number}") for number in range(3)]
     flags = "--snapshot-count=20", "--snapshot-catchup-entries=5"
     diverged, intact, lagging = start_populated_cluster(cluster, *flags)
@@ -210,8 +211,8 @@ def test_unresolved_divergence_persists_after_restart(members: MemberFactory, kv
 def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries
 ) -> None:
-    """Each member inherits its member list from etcd, and each of these lists lacks different
-    client URLs."""
+    """Each member inherits its own copy of the member list from etcd, and different client URLs are
+    missing from each copy. This must not be mistaken for divergence."""
     cluster = start_populated_cluster(
         [members(etcd35.etcd, name=f"m{number}") for number in range(3)]
     )
@@ -235,14 +236,15 @@ def test_members_migrated_from_etcd_3_5_are_not_reported_as_diverged(
 def test_rollback_of_majority_is_detected(
     three_members: list[MemberProcess], later_writes: int, repeats_term: bool
 ) -> None:
-    """The rollback is detected when the only member that still has the lost writes comes back. It
-    cannot be detected while that member is down.
+    """Only one member still has the lost writes. The rollback goes unnoticed while that member is
+    down, and is detected once it comes back.
 
-    If the rollback also erases an election, the next leader reuses the term in which the lost
-    writes were made.
+    If the rollback also erases an election, the next leader reuses the term number of the lost
+    writes.
     """
     rolled_back, up_to_date, lagging = sort_leader_first(three_members)
-    lagging.stop()  # stop it first, so that it misses any election caused by the pause
+    # Stop this member first, so that it misses any election triggered by the pause below.
+    lagging.stop()
     with pause_members(rolled_back):
         copy_sparse_directory(rolled_back.data_dir, rolled_back.directory / "older")
     if repeats_term:
@@ -291,9 +293,10 @@ def test_copy_of_diverged_database_does_not_outvote_intact_member(
 
 @pytest.fixture(scope="module")
 def scrubbing_cluster(module_members: MemberFactory, kvorum: Path) -> list[MemberProcess]:
-    """Three members that scrub frequently and have rows in their tables.
+    """A three-member cluster that runs frequent scrubs and has test data in its tables.
 
-    They use a third of a CPU core until the module finishes, so the test that uses them comes last.
+    The cluster consumes a third of a CPU core until all tests in this module have finished, so the
+    test that needs it comes last.
     """
     cluster = [module_members(kvorum, name=f"m{number}") for number in range(3)]
     start_populated_cluster(cluster, "--self-check-interval=3s")

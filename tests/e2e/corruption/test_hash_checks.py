@@ -1,4 +1,5 @@
-"""Tests etcd's initial, periodic and compaction hash checks on a cluster with a diverged member."""
+"""Tests the three hash checks that Kvorum shares with etcd: at startup, at regular intervals and
+after a compaction. Most tests use a cluster in which one member has diverged."""
 
 from __future__ import annotations
 
@@ -72,7 +73,8 @@ INITIAL_CHECK_GATES = parse_feature_gates("InitialCorruptCheck=true")
 
 @async_test
 async def test_initial_check_stops_diverged_member(tmp_path: Path) -> None:
-    """The failed startup raises no alarm, and the member starts normally without the check."""
+    """The member refuses to start but does not raise an alarm. Once the check is disabled, the
+    member starts normally."""
     async with run_populated_cluster(tmp_path) as cluster:
         await cluster.stop("b")
         corrupt_stored_value(cluster, "b")
@@ -87,8 +89,8 @@ async def test_initial_check_stops_diverged_member(tmp_path: Path) -> None:
 
 @async_test
 async def test_initial_check_passes_for_consistent_members(tmp_path: Path) -> None:
-    """The check passes whether members restart separately or together, and even if one lags behind
-    or has missed a compaction."""
+    """The check passes whether the members restart one at a time or all together. It also passes if
+    a member is lagging or has missed a compaction."""
     async with run_populated_cluster(tmp_path) as cluster:
         for name in "abc":
             cluster.update_config(name, feature_gates=INITIAL_CHECK_GATES)
@@ -118,13 +120,14 @@ async def test_periodic_check_reports_corrupt_follower(tmp_path: Path) -> None:
         assert await wait_for_corrupt_alarm(client) == {cluster.member_id(name)}
         for member_client in cluster.clients.values():
             await assert_rejected_as_corrupt(member_client.call(PUT, key=b"k", value=b"v"))
-        for member in cluster.members.values():  # each needs the alarm for health checks
+        # Every member must know about the alarm, because its health checks depend on it.
+        for member in cluster.members.values():
             assert list(member.server.state.alarms.get())
 
 
 @async_test
 async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
-    """The leader raises the alarm for itself if only its own data differs."""
+    """If the leader is the only member whose data differs, it raises the alarm against itself."""
     async with run_populated_cluster(tmp_path) as cluster:
         name = cluster.follower_name()
         await cluster.stop(name)
@@ -140,8 +143,8 @@ async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
 
 @async_test
 async def test_periodic_check_reports_minority_even_if_majority_is_corrupt(tmp_path: Path) -> None:
-    """Two members have the same corruption, so the third is reported, regardless of which member is
-    the leader."""
+    """If two members are corrupted in the same way, the check blames the third member, no matter
+    which one is the leader."""
     async with run_populated_cluster(tmp_path) as cluster:
         await cluster.stop(*"abc")
         for name in "ab":

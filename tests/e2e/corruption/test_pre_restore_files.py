@@ -1,5 +1,5 @@
-"""Tests that files left over from before a restore are detected. They have the same IDs as the
-restored files, but a different history."""
+"""Tests that a member detects files left over from before a restore. These files contain the same
+cluster and member IDs as the restored files, but a different history."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ from tests.harness.wal_corruption import copy_sparse_directory
 def back_up_and_restore_cluster(
     cluster: list[MemberProcess], abandoned_writes: int, *, skip: MemberProcess | None = None
 ) -> None:
-    """Take a snapshot, make more writes, and restore the members with their usual flags.
+    """Take a snapshot, write more data, and then restore each member from the snapshot using its
+    usual flags.
 
-    Each old data directory is renamed to ``former``. The member ``skip`` is paused instead of
-    restored.
+    Each old data directory is renamed to ``former``. If ``skip`` is given, that member is paused
+    instead of being restored.
     """
     backup = str(cluster[0].directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={cluster[0].endpoint}", "snapshot", "save", backup]
@@ -88,8 +89,8 @@ def test_member_with_pre_restore_data_dir_is_rejected(three_members: list[Member
 def test_single_pre_restore_file_is_rejected(
     members: MemberFactory, kvorum: Path, file: str, later_writes: int
 ) -> None:
-    """Whether the old file is the WAL or the database, the WAL ends up ahead of the database, just
-    as it would after an ordinary crash."""
+    """The leftover file can be either the WAL or the database. In both cases, the WAL ends up ahead
+    of the database, so the situation looks like an ordinary crash."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     member.start()
@@ -105,8 +106,8 @@ def test_single_pre_restore_file_is_rejected(
 
 
 def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvorum: Path) -> None:
-    """An old WAL is also left in place if the operator restores a backup without passing the
-    member's --wal-dir."""
+    """This can happen if the operator restores a backup without passing the member's --wal-dir,
+    which leaves the old WAL in place."""
     [member] = start_populated_cluster([members(kvorum)])
     back_up_and_restore_cluster([member], 10)
     [log] = member.wal_files()
@@ -195,7 +196,8 @@ def test_member_unreachable_during_restore_is_rejected(three_members: list[Membe
 def test_member_started_without_data_is_not_repair_source(
     three_members: list[MemberProcess],
 ) -> None:
-    """The log of an empty member begins with the same entries as the log of a restored member."""
+    """A member that starts with no data could be mistaken for a restored member, because their logs
+    begin with the same entries."""
     victim, empty, _ = three_members
     back_up_and_restore_cluster(three_members, 0)
     start_members(three_members)

@@ -1,5 +1,5 @@
-"""Tests repairs of members that were migrated from etcd, or that are being downgraded in
-preparation for a move back to etcd."""
+"""Tests repairing a member after it has been migrated from etcd, or while it is being downgraded
+for a move back to etcd."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from tests.harness.server_binaries import EtcdBinaries
 
 
 def restore_only_database_into_etcd(source: MemberProcess, member: MemberProcess) -> None:
-    """Give an etcd member a restored database and a newly created WAL. Unlike the WAL that a
-    restore creates, this one appears to contain the entire history."""
+    """Set up an etcd member with a restored database and a brand-new WAL. Unlike a WAL created by a
+    restore, this WAL appears to contain the cluster's entire history."""
     backup = str(source.directory / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
@@ -97,8 +97,9 @@ def create_key_if_missing(member: MemberProcess, content: bytes) -> None:
 def test_rebuild_with_correct_revision_but_wrong_values_is_rolled_back(
     members: MemberFactory, kvorum: Path, etcd35: EtcdBinaries, is_overwritten: bool
 ) -> None:
-    """The key came from the backup, so it is missing when the WAL is replayed. A create-if-missing
-    transaction that originally failed therefore succeeds, and writes the wrong value."""
+    """The key came from the backup, so replaying the WAL does not recreate it. A create-if-missing
+    transaction that failed the first time would therefore succeed during the replay and write the
+    wrong value."""
     source, member = members(kvorum).start(), members(etcd35.etcd)
     create_key_if_missing(source, b"original")
     restore_only_database_into_etcd(source, member)

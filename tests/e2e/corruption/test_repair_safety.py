@@ -1,5 +1,5 @@
-"""Regression tests for repairs that used to lose data or members when corruption coincided with
-another event."""
+"""Regression tests for corruption that coincides with another event. In each of these situations,
+the repair used to lose data or a cluster member."""
 
 from __future__ import annotations
 
@@ -103,7 +103,8 @@ def read_live_index_row(index: Path, name: bytes) -> bytes:
 
 
 def replace_bytes_in_file(path: Path, old: bytes, new: bytes) -> int:
-    """Overwrite each occurrence of ``old`` in a file that is in use. Return the count."""
+    """Replace each occurrence of ``old`` with ``new`` in place, so that this also works on a file
+    that is in use. Return the number of replacements."""
     assert len(old) == len(new)
     with path.open("r+b") as file:
         matches = list(re.finditer(re.escape(old), file.read()))
@@ -143,7 +144,9 @@ def test_single_member_applies_txn_on_corrupt_record_like_wal_replay(
     [member] = start_populated_cluster([members(kvorum)])
     flush_key_index(member)
     assert flip_bit_in_database(member, make_value(2))
-    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):  # outcome unknown, not rejected
+    # UNAVAILABLE tells the client that the outcome is unknown, not that the transaction was
+    # rejected.
+    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
         call_member(member, TXN, **make_cas_txn(2, b"new"))
     assert_same_data([member])
     assert call_member(member, RANGE, key=make_key(2)).kvs[0].value == b"new"
@@ -190,7 +193,8 @@ def test_starting_member_fetches_records_from_corrupt_peer(
 def test_error_explains_how_to_copy_records_to_waiting_member(
     three_members: list[MemberProcess],
 ) -> None:
-    """The running member does not have the last record, and cannot get it without a quorum."""
+    """The starting member needs a copy of the last record. The running member never received that
+    record, and cannot catch up without a quorum."""
     starting, other, running = sort_leader_first(three_members)
     assert_same_data(three_members)
     flush_key_index(running)
@@ -339,7 +343,8 @@ def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberPr
     call_member(victim, USER_DELETE, name="has-left")
     victim.stop()
     for offset in find_pages_containing(victim, b"stays-here"):
-        overwrite_database_bytes(victim, offset + 8, older[8:])  # a page starts with its number
+        # Keep the first 8 bytes, which hold the page number.
+        overwrite_database_bytes(victim, offset + 8, older[8:])
     assert call_member(victim.start(), USER_LIST).users == ["stays-here"]
 
 
@@ -347,8 +352,8 @@ def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberPr
 def test_stale_index_does_not_resurrect_deleted_key(
     members: MemberFactory, kvorum: Path, has_log: bool
 ) -> None:
-    """A compaction that trusted an outdated index row would delete the key's tombstone but keep its
-    last put, bringing the key back."""
+    """If compaction trusted the outdated index row, it would delete the key's tombstone but keep
+    its last put, and the deleted key would reappear."""
     [member] = start_populated_cluster([members(kvorum)], "--self-check-interval=0")
     index = member.database_path().with_name("index.mdb")
 
@@ -443,7 +448,8 @@ def test_rolled_back_leader_does_not_lose_committed_entries(
 
 @pytest.mark.parametrize("steps", range(3))
 def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: int) -> None:
-    """A rebuild first moves the original database away, then fills a new one."""
+    """A rebuild first moves the original database aside, and then populates a new one. The test
+    simulates an interruption at each stage."""
     database, manifest = tmp_path / "kvorum.mdb", DataDirManifest(tmp_path)
     database.write_text("original")
     manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=StorageFault.SUSPECT)
@@ -565,7 +571,8 @@ def test_replaced_member_does_not_reuse_original_id(three_members: list[MemberPr
     victim = three_members[2]
     victim.stop()
     corrupt_wal(victim)
-    (victim.data_dir / "member.damaged-1700000000").mkdir()  # from an earlier restore
+    # Simulate a directory left over from an earlier restore.
+    (victim.data_dir / "member.damaged-1700000000").mkdir()
     victim.start().stop()
     shutil.rmtree(victim.data_dir)
     victim.spawn()
@@ -720,7 +727,8 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    assert_same_data([first.start()])  # as advised, it can start once its peer is down
+    # As the error message explains, the member can start once its peer is down.
+    assert_same_data([first.start()])
 
 
 def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
@@ -731,13 +739,13 @@ def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
     )
     second = join_cluster(members(kvorum, name="second"), [first], is_learner=True)
     first.stop()
-    first.start()  # so that the database lists the learner
+    first.start()  # restart so that the learner is saved in the database
     with pause_members(first):
         copy_sparse_directory(first.data_dir, first.directory / "older")
     id = call_member(second, STATUS).header.member_id
 
     def try_promote() -> bool:
-        with suppress(RpcFailedError):  # until the learner has caught up
+        with suppress(RpcFailedError):  # promotion fails until the learner has caught up
             return bool(call_member(first, MEMBER_PROMOTE, ID=id))
         return False
 

@@ -1,5 +1,5 @@
-"""Tests that a member detects a rollback of its WAL, even if the usual evidence, such as a newer
-database, is missing."""
+"""Tests that a member detects that its WAL was rolled back, even without the usual evidence (such
+as a database that is newer than the WAL)."""
 
 from __future__ import annotations
 
@@ -53,11 +53,13 @@ DATABASE_CORRUPTIONS: dict[str, Callable[[MemberProcess, bytes], object]] = {
     "no meta pages": lambda member, _: overwrite_database_bytes(member, 0, bytes(2 * PAGE_BYTES)),
     "no applied index": lambda member, _: zero_pages_containing(member, CONSISTENT_INDEX_KEY),
 }
-"""Functions that corrupt a member's database. Each also receives an older copy of the database."""
+"""Functions that corrupt a member's database. Each one takes the member and an older copy of its
+database."""
 
 
 def roll_back_wal(member: MemberProcess) -> bytes:
-    """Write the key ``late`` and roll the WAL back. Return the database from before that write."""
+    """Write the key ``late``, and then roll the WAL back to before that write. Return a copy of the
+    database as it was before the write."""
     start_populated_cluster([member])
     member.stop()
     [log] = member.wal_files()
@@ -131,7 +133,8 @@ def test_corrupt_applied_index_file_is_ignored(tmp_path: Path) -> None:
 def test_rollback_is_detected_through_peer_with_changed_url(
     three_members: list[MemberProcess],
 ) -> None:
-    """The rolled-back member has an outdated URL for the only peer that has the lost writes."""
+    """Only one peer still has the lost writes, and the rolled-back member does not know that peer's
+    current URL."""
     rolled_back, up_to_date, lagging = sort_leader_first(three_members)
     lagging.stop()
     with pause_members(rolled_back):
@@ -139,8 +142,8 @@ def test_rollback_is_detected_through_peer_with_changed_url(
     id, up_to_date.peer_port = call_member(up_to_date, STATUS).header.member_id, free_port()
     call_member(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[up_to_date.peer_url])
     up_to_date.stop()
-    # Keep this member from campaigning, so that its peers can learn its new URL only from the
-    # streams that it opens.
+    # Prevent this member from starting an election. Its peers can then only learn its new URL when
+    # it opens a stream to them.
     up_to_date.flags.append("--election-timeout=50000")
     up_to_date.start()
     call_member(sort_leader_first([rolled_back, up_to_date])[0], MOVE_LEADER, targetID=id)

@@ -1,5 +1,5 @@
-"""Flips bits in a member's files under load, and restarts the member whenever it exits, as a
-supervisor would."""
+"""Flips bits in a member's files while the cluster is under load. Whenever the member exits, it is
+restarted, as it would be by a process supervisor."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ KEY_COUNT = 200
 FLIP_RANGE_BYTES = 4 << 20
 """Bits are only flipped near the start of a file, because most of a WAL segment is unused."""
 MAX_START_ATTEMPTS = 8
-"""Several attempts may be needed, because each one can fail on a different corrupt file."""
+"""Starting a member can take several attempts, because each attempt may run into a different
+corrupt file."""
 
 
 class WorkloadThread(threading.Thread):
@@ -40,7 +41,7 @@ class WorkloadThread(threading.Thread):
         super().__init__(daemon=True)
         self.written: dict[bytes, list[bytes]] = defaultdict(list)
         self.acknowledged: dict[bytes, int] = {}
-        """For each key, the index of its last acknowledged value in ``written``."""
+        """Maps each key to the position of its last acknowledged value in ``written[key]``."""
         self.violations: list[str] = []
         self.read_count = 0
         self._members = members
@@ -119,7 +120,7 @@ def _flip_bit_in_file(path: Path, rng: random.Random) -> None:
 
 
 def restart_until_running(member: MemberProcess) -> None:
-    """Start a member that is not running, and retry if it exits during startup."""
+    """Start the member unless it is already running. Try again if it exits during startup."""
     for attempt in range(MAX_START_ATTEMPTS):
         if member.running:
             return
@@ -150,8 +151,8 @@ def wait_for_equal_hashes(members: Sequence[MemberProcess], timeout: float = 60.
 
 
 def _try_check_writes(workload: WorkloadThread, member: MemberProcess) -> bool:
-    """Check for lost writes. Return False if the member restarts because it found more
-    corruption."""
+    """Assert that no writes were lost. Return False if the check could not finish because the
+    member found more corruption and restarted."""
     restart_until_running(member)
     try:
         workload.assert_no_lost_writes(member)
@@ -165,7 +166,8 @@ def _try_check_writes(workload: WorkloadThread, member: MemberProcess) -> bool:
 def try_transfer_leadership(
     members: Sequence[MemberProcess], member: MemberProcess
 ) -> MemberProcess:
-    """Try to make ``member`` the leader, and return it."""
+    """Try to transfer leadership to ``member``. Return ``member`` whether or not the transfer
+    succeeds."""
     statuses: dict[str, Any] = {}
     for peer in members:
         with suppress(RpcFailedError), GrpcClient(peer.endpoint) as client:
@@ -192,8 +194,8 @@ def run_bit_flip_rounds(
     seed: int,
     file_glob: str = "*",
 ) -> WorkloadThread:
-    """In each round, pick a member with ``choose_victim``, and flip bits in those of its files that
-    match ``file_glob``."""
+    """In each round, call ``choose_victim`` to pick a member, and flip bits in that member's files.
+    Only files that match ``file_glob`` are affected."""
     rng = random.Random(seed)
     workload = WorkloadThread(members, random.Random(seed + 1))
     workload.start()

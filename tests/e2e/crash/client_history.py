@@ -1,4 +1,4 @@
-"""Records of client requests, their outcomes, and the events in the store's log."""
+"""Data types for recording client requests, their outcomes, and the events in the store's log."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ class RequestOutcome(Enum):
     """The outcome of a request, as seen by the client."""
 
     ACKED = "acknowledged"
-    REJECTED = "rejected"  # must not have been applied
-    UNKNOWN = "unknown"  # no response, or an ambiguous error
+    REJECTED = "rejected"  # the server guarantees that the request was not applied
+    UNKNOWN = "unknown"  # the client got an ambiguous error or no response
 
 
 class StoreEvent(NamedTuple):
@@ -43,9 +43,9 @@ class KeyState(NamedTuple):
 class WriteOp:
     """One atomic write. Each client has at most one write in flight.
 
-    The values in ``puts`` are unique across the run, and ``deletes`` lists individual keys. No
-    other client writes these keys. ``invoked`` and ``returned`` are timestamps from a logical clock
-    shared by all clients.
+    Each value in ``puts`` is used only once in the entire run. ``deletes`` lists individual keys
+    rather than ranges. No other client writes to the keys in either field. ``invoked`` and
+    ``returned`` are timestamps from a logical clock shared by all clients.
     """
 
     client: str
@@ -56,7 +56,7 @@ class WriteOp:
     revokes: int = 0  # the ID of the lease that this operation revokes
     returned: int = 0
     outcome: RequestOutcome = RequestOutcome.UNKNOWN
-    revision: int = 0  # from the response; 0 if nothing changed
+    revision: int = 0  # the revision in the response, or 0 if the write changed nothing
 
     def __str__(self) -> str:
         description = f"{dict(self.puts)} delete {list(self.deletes)}"
@@ -104,7 +104,8 @@ class WatchHistory:
 
 
 class HistoryRecorder:
-    """Records the operations of one epoch, from a server's start to its crash. Thread-safe."""
+    """Records the operations in one epoch, which is the period between starting a server and
+    crashing it. This class is thread-safe."""
 
     def __init__(self) -> None:
         self.clock = itertools.count(1)
@@ -132,7 +133,8 @@ class HistoryRecorder:
             self._progress.notify_all()
 
     def wait_for_acks(self, count: int, timeout: float) -> bool:
-        """Wait until ``count`` operations of this epoch are acknowledged."""
+        """Wait until ``count`` operations have been acknowledged in this epoch. Return False if the
+        wait times out or the epoch ends first."""
         with self._progress:
             self._progress.wait_for(lambda: self._acked >= count or self._finished, timeout)
             return self._acked >= count

@@ -33,7 +33,8 @@ from tests.harness.member_process import MemberProcess
 WATCH_TIMEOUT_SECONDS = 60.0
 ACK_TIMEOUT_SECONDS = 20.0
 MAX_ACKS_BEFORE_KILL = 250
-"""The tests lower ``--snapshot-count`` so that some snapshots are taken during these writes."""
+"""The maximum number of acknowledged writes to wait for before killing the server. The tests lower
+``--snapshot-count`` so that this many writes can trigger a snapshot."""
 
 CrashFunction = Callable[[WorkloadBetweenCrashes], None]
 
@@ -75,7 +76,8 @@ class CrashRunner:
         self.verify_history(recorder)
 
     def verify_history(self, recorder: HistoryRecorder) -> None:
-        """Check the running, idle member against the recorded history. Raises AssertionError."""
+        """Check the member's data against the recorded history, and raise AssertionError if they do
+        not match. The member must be running and idle."""
         with GrpcClient(self.member.endpoint) as client:
             violations = self._check_compact_revision(client, recorder)
             violations += self._run_history_checks(client, recorder)
@@ -87,7 +89,8 @@ class CrashRunner:
             )
 
     def _check_compact_revision(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
-        """Record the compact revision, which must be the last one acknowledged or requested."""
+        """Check that the member's compact revision matches either the last acknowledged compaction
+        or the last requested one. Save the revision for later checks."""
         acked = max(self.compacted, recorder.compacted)
         self.compact_requested = max(self.compact_requested, recorder.compact_requested)
         actual = max(client.call(HASH_KV).compact_revision, 0)
@@ -151,8 +154,8 @@ class CrashRunner:
             self.previous_events[event.revision].append(event)
 
     def _check_hash(self, client: GrpcClient) -> list[str]:
-        """Check that the hash at an earlier revision is unchanged, unless there was a
-        compaction."""
+        """Check that the hash for a previously checked revision has not changed. Skip the
+        comparison if the store has been compacted since then."""
         violations = []
         if self.last_hash is not None and self.last_hash[1] == self.compacted:
             old, _, revision = self.last_hash
@@ -165,9 +168,11 @@ class CrashRunner:
         return violations
 
     def kill_at_random_time(self, epoch: WorkloadBetweenCrashes) -> None:
-        """Send SIGKILL after a random number of acknowledged writes plus a short random delay.
+        """Wait for a random number of acknowledged writes, and then send SIGKILL after a short
+        random delay.
 
-        Without the delay, the kill would always directly follow a response, and thus an fsync.
+        Without the delay, the server would always be killed right after sending a response, when it
+        has just finished an fsync.
         """
         count = self.rng.randint(1, MAX_ACKS_BEFORE_KILL)
         assert epoch.recorder.wait_for_acks(count, ACK_TIMEOUT_SECONDS), self.member.log_tail()

@@ -1,8 +1,7 @@
 """Checks the store's event log against the clients' history, with one function per guarantee.
 
-The functions do no I/O: they take histories and return violations as text.
-``test_history_checks.py`` injects each kind of fault into a synthetic history to show that it is
-detected.
+The functions do not perform any I/O. They take histories and return descriptions of any violations.
+``test_history_checks.py`` verifies them by injecting each kind of fault into a synthetic history.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ from tests.e2e.crash.client_history import (
     WriteOp,
 )
 
-_LEASE_GRACE_SECONDS = 2  # a new leader adds an election timeout to every lease
+_LEASE_GRACE_SECONDS = 2  # a new leader extends every lease by one election timeout
 
 
 @dataclass(slots=True)
 class StoreModel:
     """The state of the store, rebuilt by replaying its event log.
 
-    Keeps every version of every key: ``versions[key]`` is in revision order, with None where the
-    key was deleted.
+    The model keeps every version of every key. ``versions[key]`` is a list of (revision, state)
+    pairs in revision order. A state of None means that the key was deleted.
     """
 
     revision: int = 1
@@ -91,11 +90,11 @@ def _replay_event(model: StoreModel, event: StoreEvent) -> list[str]:
 def check_writes(
     model: StoreModel, ops: Sequence[WriteOp], events: Sequence[StoreEvent]
 ) -> list[str]:
-    """Check that acknowledged writes are present, all writes are atomic, and every event has a
-    writer.
+    """Check that no acknowledged write is missing, that all writes are atomic, and that every event
+    was caused by a client's write.
 
-    ``model`` must have replayed ``events``. Sets ``revision`` on writes that were applied but got
-    no response.
+    ``events`` must already have been applied to ``model``. If a write was applied but its client
+    never received a response, this function fills in the write's ``revision``.
     """
     by_revision: dict[int, list[StoreEvent]] = defaultdict(list)
     for event in events:
@@ -123,7 +122,9 @@ def _match_write_to_revision(
         and op.revokes
         and model.get_lease_keys(op.revokes, op.revision)
     ):
-        return [f"lost: {op}"]  # the lease's keys must be gone at the response's revision
+        # The revoke was acknowledged, so the lease's keys should have been deleted by this
+        # revision.
+        return [f"lost: {op}"]
     if revision == 0:
         op.revision = 0
         return []
@@ -144,8 +145,8 @@ def _find_write_revision(
     by_revision: dict[int, list[StoreEvent]],
     owners: dict[int, WriteOp],
 ) -> int:
-    """Find a write's revision by its unique values or its deleted keys. Return 0 if there is
-    none."""
+    """Find the revision of a write by searching for the unique values that it put or the keys that
+    it deleted. Return 0 if no revision matches."""
     values = set(op.puts.values())
     for revision, events in by_revision.items():
         if values and any(event.value in values for event in events):
@@ -199,8 +200,8 @@ def check_real_time_order(ops: Iterable[WriteOp]) -> list[str]:
 
 
 def check_reads(model: StoreModel, reads: Iterable[ReadOp], ops: Iterable[WriteOp]) -> list[str]:
-    """Check that each read matches the store at its revision and sees all earlier acknowledged
-    writes."""
+    """Check that each read matches the state of the store at the revision in its response, and
+    reflects all writes that were acknowledged before the read began."""
     acked = sorted(
         (op for op in ops if op.revision and op.outcome is RequestOutcome.ACKED),
         key=lambda op: op.returned,
@@ -258,10 +259,11 @@ def check_leases(
     revokes: Iterable[WriteOp],
     leases: dict[int, LeaseStatus],
 ) -> list[str]:
-    """Check that granted leases exist with the right keys and TTL, and that revoked leases do not.
+    """Check that every granted lease exists with the right keys and TTL, and that every revoked
+    lease is gone.
 
-    ``grants`` and ``revokes`` cover this epoch only; older leases are in the model. If a request's
-    outcome is unknown, the model adopts the server's state.
+    ``grants`` and ``revokes`` only contain requests from this epoch. Older leases are tracked by
+    the model. If a request's outcome is unknown, the model is updated to match the server.
     """
     violations = []
     expected = dict(model.leases)

@@ -1,8 +1,8 @@
 """Simulates a power loss by reverting unsynced writes in a killed server's data directory.
 
-SIGKILL loses no writes, because they remain in the page cache. After a power loss, only fsynced
-data is guaranteed to survive, and any other write may be lost. ``power_shim.c`` records the journal
-of writes and fsyncs that this module reads.
+SIGKILL alone does not lose any writes, because they remain in the page cache. After a power loss,
+only fsynced data is guaranteed to survive. ``power_shim.c`` records every write and fsync in a
+journal, which this module uses to find the unsynced writes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class FileWriteUndoRecord:
 
 
 def read_unsynced_writes(journal: Path) -> dict[int, list[FileWriteUndoRecord]]:
-    """Return the writes not covered by an fsync, in order and grouped by inode."""
+    """Return the writes that were never fsynced, grouped by inode. Each list is in chronological
+    order."""
     content = journal.read_bytes()
     writes: dict[int, list[FileWriteUndoRecord]] = defaultdict(list)
     position = 0
@@ -45,15 +46,17 @@ def read_unsynced_writes(journal: Path) -> dict[int, list[FileWriteUndoRecord]]:
         assert kind == _KIND_WRITE, f"corrupt journal at offset {position}"
         old_data = content[position : position + old_length]
         if len(old_data) < old_length:
-            break  # the server was killed while journaling, before the actual write
+            # The server was killed while writing this journal entry, so the write itself never
+            # happened.
+            break
         writes[inode].append(FileWriteUndoRecord(sequence, offset, length, old_data))
         position += old_length
     return writes
 
 
 def simulate_power_loss(journal: Path, directory: Path, rng: random.Random) -> int:
-    """Revert all or a random subset of the unsynced writes under ``directory``. Return the
-    count."""
+    """Revert unsynced writes to the files under ``directory``, either all of them or a random
+    subset. Return the number of writes reverted."""
     probability = rng.choice([1.0, 1.0, 0.5, 0.2])
     unsynced = read_unsynced_writes(journal)
     reverted = 0

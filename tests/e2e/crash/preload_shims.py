@@ -17,8 +17,9 @@ WAL_SYNC_MODES: Final = {
     "aio-rejected": {"REFUSE_SHIM_CALL": "io_submit", "REFUSE_SHIM_ERRNO": str(errno.EINVAL)},
     "aio-missing": {"REFUSE_SHIM_CALL": "io_setup", "REFUSE_SHIM_ERRNO": str(errno.ENOSYS)},
 }
-"""The environment variables that select each way of syncing the WAL. The first mode uses kernel
-AIO. Each of the others injects a different AIO error, so that the server falls back to a thread."""
+"""Maps each WAL sync mode to the environment variables that enable it. The first mode uses kernel
+AIO. Each of the other modes injects a different AIO error, so that the server falls back to syncing
+in a thread."""
 
 
 def build_shims(directory: Path, *names: str) -> str:
@@ -36,6 +37,7 @@ def build_shims(directory: Path, *names: str) -> str:
 
 
 def assert_wal_sync_mode(member: MemberProcess, sync_mode: str) -> None:
-    """Assert that the member logged the expected WAL sync mode. Requires log level info."""
+    """Assert that the member logged the expected WAL sync mode. The member must be running with
+    ``--log-level=info``."""
     uses_thread = "syncing the write-ahead log in a separate thread" in member.log_text()
     assert uses_thread == (sync_mode in ("aio-rejected", "aio-missing")), member.log_text()

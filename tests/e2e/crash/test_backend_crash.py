@@ -1,4 +1,5 @@
-"""Tests that a crash at any point leaves a valid database at a commit boundary.
+"""Tests that the database is valid and contains only complete commits, no matter when a crash
+occurs.
 
 Each crash happens in a child process, which reports its completed commits over a pipe.
 """
@@ -48,8 +49,8 @@ class ChildProcessBackendWriter:
 def run_child_until_crash(
     path: Path, script: Callable[[ChildProcessBackendWriter], Awaitable[None]], exit_code: int
 ) -> int:
-    """Run ``script`` in a child process that must crash. Return the last index reported as
-    committed."""
+    """Run ``script`` in a child process, and assert that the child crashes. Return the index of the
+    last commit that the child reported."""
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -59,7 +60,7 @@ def run_child_until_crash(
             os.dup2(devnull, 2)
             asyncio.run(script(ChildProcessBackendWriter(path, write_fd)))  # type: ignore[arg-type]
         finally:
-            os._exit(99)  # the script should have crashed
+            os._exit(99)  # only reached if the script failed to crash
     os.close(write_fd)
     with os.fdopen(read_fd) as reports:
         reported = [int(line) for line in reports]
@@ -145,7 +146,8 @@ def test_database_survives_crash_at_each_defrag_step(tmp_path: Path, step: str) 
 
 
 def patch_defrag_to_exit(step: str) -> None:
-    """Make the process exit at a step of defragmentation. Only call this in a child process."""
+    """Make the process exit when defragmentation reaches ``step``. Only call this in a child
+    process."""
     if step == "copied":
         os.fsync = exit_now  # type: ignore[assignment]
     elif step == "opened":

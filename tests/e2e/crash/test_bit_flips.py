@@ -1,5 +1,5 @@
-"""Tests that bit flips on disk never cause a wrong response, and are repaired from other
-members."""
+"""Tests that bit flips on disk never cause an incorrect response, and that the corrupt data is
+repaired using copies from other members."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Tests that a compaction interrupted by a crash is redone, with the same result as without the
-crash."""
+"""Tests that if a crash interrupts a compaction, the compaction is run again and gives the same
+result as an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -61,10 +61,11 @@ COMPACTION_FAILPOINTS = {
     "compactBeforeSetFinishedCompact": True,
     "compactAfterSetFinishedCompact": True,
 }
-"""Whether the scheduled compact revision is on disk at each failpoint.
+"""Maps each failpoint to True if the scheduled compact revision has been written to disk by that
+point.
 
-At the second failpoint, etcd has already committed it. Kvorum's commit is still pending, which is
-safe because the request is in the Raft log.
+At the second failpoint, etcd has already committed the revision but Kvorum has not. This is safe
+because the compaction request is in the Raft log.
 """
 
 

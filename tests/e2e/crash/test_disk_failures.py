@@ -36,10 +36,11 @@ class AckTrackingWriter:
     ) -> int:
         """Send up to ``count`` puts, and return how many were acknowledged.
 
-        Calls ``inject_fault`` after the first ten.
+        ``inject_fault`` is called after the first ten puts.
         """
         ack_count = 0
-        first = len(self.acked)  # overwriting an earlier key would hide its loss
+        # Use new keys, because overwriting an existing key could hide a lost write.
+        first = len(self.acked)
         with GrpcClient(self.endpoint) as client:
             for number in range(count):
                 if number == 10:
@@ -101,8 +102,8 @@ def tmpfs_factory(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
 
 
 def remount_file_system(mount_point: Path, options: str) -> None:
-    """Remount with retries, because the file system is busy until a killed member's sidecar
-    exits."""
+    """Remount a file system, retrying on failure. After a member is killed, the file system stays
+    busy until the member's sidecar exits."""
     command = ["mount", "-o", f"remount,{options}", str(mount_point)]
     wait_for(lambda: subprocess.call(command) == 0, f"remount of {mount_point}", interval=0.1)
 
@@ -131,7 +132,8 @@ def test_full_disk_stops_server_without_data_loss(
 def test_read_only_disk_prevents_startup_without_data_loss(
     member: MemberProcess, tmpfs_factory: Callable[[str], Path]
 ) -> None:
-    """Open files would stay writable on a read-only mount, so this tests the next startup."""
+    """Files that are already open would stay writable on a read-only mount, so this test checks
+    what happens the next time the member starts."""
     disk = tmpfs_factory("size=400m")
     member.data_dir = disk / "data"
     member.start()
@@ -151,7 +153,7 @@ def test_read_only_disk_prevents_startup_without_data_loss(
 def test_second_server_on_same_data_dir_exits(
     member: MemberProcess, members: MemberFactory, kvorum: Path
 ) -> None:
-    """etcd logs a warning and waits forever, whereas Kvorum exits with an error."""
+    """Kvorum exits with an error in this situation. etcd logs a warning and waits forever."""
     member.start()
     writer = AckTrackingWriter(member.endpoint)
     assert writer.put_keys(20) == 20
@@ -193,7 +195,8 @@ def replace_with_text(path: Path) -> None:
 def test_corrupt_database_is_never_served(
     member: MemberProcess, corrupt: Callable[[Path], None]
 ) -> None:
-    """The server exits with an error, or rebuilds the database if the WAL is complete."""
+    """If the WAL is complete, the server rebuilds the database from it. Otherwise, the server exits
+    with an error."""
     member.start()
     writer = AckTrackingWriter(member.endpoint)
     assert writer.put_keys(300) == 300

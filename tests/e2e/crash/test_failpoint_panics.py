@@ -26,7 +26,7 @@ from tests.harness.prerequisites import require_prerequisite, skip_unless
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60"]
 FAILPOINT_TIMEOUT_SECONDS = 60.0
 
-# Failpoints, grouped by the activity that reaches them.
+# The failpoints are grouped by the activity that triggers them.
 WORKLOAD_FAILPOINTS = [
     "raftBeforeSave",
     "raftAfterSave",
@@ -63,8 +63,8 @@ COMPACTION_FAILPOINTS = [
 DEFRAG_FAILPOINTS = ["defragBeforeCopy", "defragBeforeRename"]
 STARTUP_FAILPOINTS = ["beforeApplyOneConfChange", "beforePublishing"]
 
-# A single member never reaches the failpoints for followers, received snapshots or forwarded lease
-# requests. Failpoints that return an error instead of crashing are also excluded.
+# A single-member cluster never hits the failpoints that involve followers, incoming snapshots or
+# forwarded lease requests. Failpoints that return an error instead of crashing are also excluded.
 EXCLUDED_FAILPOINTS = {
     "raftBeforeFollowerSend",
     "raftDropHeartbeat",
@@ -107,7 +107,8 @@ def test_panic_under_load_loses_no_data(
     skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
     runner = CrashRunner(member, seed, make_clients_for_failpoint(name, seed))
     if name in COMPACTION_FAILPOINTS:
-        runner.run_crash_cycle(runner.kill_at_random_time)  # so that there is something to compact
+        # Run one cycle first, so that there are old revisions to compact.
+        runner.run_crash_cycle(runner.kill_at_random_time)
     # Start the compactor only after setting the failpoint, or there may be nothing left to compact.
     compactor = runner.client_states.pop("compact1", None)
 
@@ -133,7 +134,7 @@ def make_clients_for_failpoint(name: str, seed: int) -> dict[str, ClientState]:
 
 
 def trigger_failpoint(name: str, endpoint: str) -> None:
-    """Send the request that reaches a failpoint, if the workload does not send it."""
+    """If the regular workload does not trigger this failpoint, send a request that does."""
     with GrpcClient(endpoint) as client:
         if name == "beforeLookupWhenLeaseTimeToLive":
             client.call_raw(

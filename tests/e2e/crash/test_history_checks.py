@@ -1,4 +1,5 @@
-"""Tests the crash checks by injecting each kind of fault into a valid history."""
+"""Tests the history checks used by the crash tests. Each kind of fault is injected into a valid
+history and must be detected."""
 
 from __future__ import annotations
 
@@ -28,7 +29,8 @@ pytestmark = pytest.mark.interpreted_only
 
 @dataclass
 class SyntheticHistory:
-    """A small history of client operations, with the server's resulting event log and state."""
+    """A short history of client operations, along with the event log and server state that they
+    produce."""
 
     events: list[StoreEvent]
     ops: list[WriteOp]
@@ -56,7 +58,8 @@ def make_acked_write(client: str, ticks: tuple[int, int], revision: int, **puts:
 
 
 def make_valid_history() -> SyntheticHistory:
-    """Return a history with puts, a transaction, a leased put, unacknowledged puts and a revoke."""
+    """Return a valid history that includes ordinary puts, a transaction, a put with a lease,
+    unacknowledged puts and a lease revocation."""
     events = [
         StoreEvent(2, b"a", b"a1", 2, 1),
         StoreEvent(3, b"b", b"b1", 3, 1),
@@ -234,7 +237,8 @@ def test_injected_fault_is_detected(fault: Callable[[SyntheticHistory], None]) -
 
 
 def test_server_that_loses_writes_is_detected(members: MemberFactory, kvorum: Path) -> None:
-    """A real server's data directory is replaced with an older copy after the kill."""
+    """Kill a real server and replace its data directory with an older copy. The checks must notice
+    the lost writes."""
     member = members(kvorum, flags=["--log-level=warn"])
     runner = CrashRunner(member, 1)
     runner.run_crash_cycle(runner.kill_at_random_time)

@@ -1,7 +1,8 @@
-"""Tests that acknowledged writes survive a power loss under load, whichever unsynced writes are
-lost.
+"""Tests that acknowledged writes survive a power loss under load, no matter which unsynced disk
+writes are lost.
 
-Go programs make system calls without the C library, so etcd cannot be tested this way.
+etcd cannot be tested this way, because the simulation intercepts C library calls and Go programs
+bypass the C library.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from tests.harness.server_binaries import is_kvorum_binary
 
 DEFAULT_CRASH_CYCLES = 2
 MAX_EXTRA_CYCLES = 30
-"""By chance, a simulated power loss might not revert any writes. The test runs up to this many
-extra cycles until a write is reverted."""
+"""A simulated power loss does not always revert a write. If none has been reverted yet, the test
+keeps trying for up to this many extra cycles."""
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=200"]
 
 
@@ -94,7 +95,8 @@ def test_acknowledged_writes_survive_power_loss(
 def test_server_without_fsync_is_detected(
     members: MemberFactory, kvorum: Path, shim_libraries: str
 ) -> None:
-    """With --unsafe-no-fsync, the checks must fail, which proves that the simulation works."""
+    """Verify that the simulation really loses data: with --unsafe-no-fsync, the checks must
+    fail."""
     require_prerequisite(
         is_kvorum_binary(kvorum), "the shim works on dynamically linked programs only"
     )

@@ -1,5 +1,5 @@
-"""Tests that repeated SIGKILL under load neither loses acknowledged writes nor leaves partial
-writes."""
+"""Repeatedly kills a busy server with SIGKILL, and checks that all acknowledged writes survive and
+that every write is atomic."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Tests that the server repairs torn WAL writes, but refuses to start with other WAL corruption.
+"""Tests that the server repairs torn WAL writes, but refuses to start if the WAL is corrupt in any
+other way.
 
-The same corruption is applied to a real etcd's WAL, which has the same format. Either both servers
-start or both refuse to. A server that starts must serve a prefix of the original history and
-persist new writes.
+etcd uses the same WAL format, so each type of corruption is also applied to a real etcd server. The
+two servers must agree on whether to start. If a server does start, it must serve a prefix of the
+original history and persist new writes.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ WAL_ONLY_FLAGS = [*MEMBER_FLAGS, "--backend-batch-interval=1h", "--backend-batch
 
 @dataclass(slots=True)
 class CrashedDataDirTemplate:
-    """A killed server's directory, which tests copy, and the events that it contains."""
+    """The directory left behind by a killed server, along with the events stored in it. Each test
+    works on its own copy of the directory."""
 
     binary: Path
     directory: Path
@@ -60,7 +62,7 @@ class CrashedDataDirTemplate:
 class CorruptWalStartupResult:
     """The result of starting a server with a corrupt WAL."""
 
-    state: str  # serves, refuses or hangs
+    state: str  # "serves", "refuses" or "hangs"
     log: str
     exit_code: int | None = None
     event_count: int = 0
@@ -104,7 +106,7 @@ def read_event_log(endpoint: str, revision: int) -> list[StoreEvent]:
 
 
 class DataDirTemplateCache:
-    """Lazily creates one template for each binary and set of flags."""
+    """Creates templates on demand, one for each combination of binary and flags."""
 
     def __init__(self, members: MemberFactory) -> None:
         self._members = members
@@ -126,7 +128,7 @@ def data_dir_templates(module_members: MemberFactory) -> DataDirTemplateCache:
 def make_member_with_corrupt_wal(
     members: MemberFactory, template: CrashedDataDirTemplate, corruption: WalCorruption, seed: int
 ) -> MemberProcess:
-    """Return a member whose data directory is a copy of the template with a corrupt WAL."""
+    """Create a member from a copy of the template, corrupt its WAL, and return the member."""
     member = members(template.binary, flags=MEMBER_FLAGS)
     copy_sparse_directory(template.directory / "data", member.data_dir)
     corruption.apply(WalSegmentEditor(member.wal_files()[-1], random.Random(seed)))
@@ -164,8 +166,8 @@ def check_served_history(
 
 
 def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEvent]) -> str:
-    """Write keys, restart the member, and check the writes. Return an error message, or "" on
-    success."""
+    """Write some keys, restart the member, and check that the keys are still there. Return an error
+    message if the check fails, or an empty string if it passes."""
     with GrpcClient(member.endpoint) as client:
         for number in range(8):
             reply = client.call_raw(
@@ -230,10 +232,12 @@ def test_corrupt_wal_is_repaired_or_rejected_like_etcd(
 def get_allowed_startup_states(
     etcd_result: CorruptWalStartupResult, corruption: WalCorruption
 ) -> set[str]:
-    """Return the startup states allowed for Kvorum. It must behave like etcd, except that it must
-    refuse to start in cases where etcd hangs."""
+    """Return the acceptable startup results for Kvorum. Kvorum must behave like etcd, except that
+    if etcd hangs, Kvorum must refuse to start."""
     if corruption.name == "junk length word":
-        return {"serves", "refuses"}  # etcd 3.6+ treats a length past EOF as a torn write
+        # In etcd 3.6 and later, a record that extends past the end of the file is treated as a torn
+        # write.
+        return {"serves", "refuses"}
     return {"refuses"} if etcd_result.state == "hangs" else {etcd_result.state}
 
 
@@ -267,8 +271,8 @@ def test_wal_older_than_database_is_never_trusted(
     seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
-    """The database has entries that the WAL has lost. If the server starts, it must not skip new
-    writes."""
+    """Entries that were already applied to the database are missing from the WAL. If the server
+    starts, it must not mistake new writes for entries that it has already applied."""
     skip_if_long_only(corruption, pytestconfig)
     template = data_dir_templates.get(kvorum, wal_only=False)
     result = start_and_check_member(
@@ -282,8 +286,8 @@ def test_wal_older_than_database_is_never_trusted(
 def test_history_check_detects_wrong_history(
     members: MemberFactory, data_dir_templates: DataDirTemplateCache, etcd35: EtcdBinaries
 ) -> None:
-    """Tests the check itself: if the expected history is altered, the check fails even though the
-    server's WAL is not corrupt."""
+    """Verify that the check itself works. If the expected history is altered, the check must fail
+    even though the WAL is intact."""
     template = data_dir_templates.get(etcd35.etcd, wal_only=True)
     wrong_events = list(template.events)
     wrong_events[20] = wrong_events[20]._replace(value=b"never written")

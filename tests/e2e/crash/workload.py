@@ -40,7 +40,7 @@ JOIN_TIMEOUT_SECONDS = 30.0
 RPC_TIMEOUT_SECONDS = 10.0
 _LEASE_TTL_SECONDS = 3600
 
-# Status codes that do not show whether the request was applied.
+# A request that fails with one of these status codes may or may not have been applied.
 _AMBIGUOUS_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL"}
 
 
@@ -75,7 +75,7 @@ class ClientState:
 
 
 class ClientWorker:
-    """A client thread. Runs until its epoch stops or a request gets no response."""
+    """A client thread that runs until the epoch ends or one of its requests goes unanswered."""
 
     def __init__(
         self,
@@ -186,7 +186,8 @@ def send_random_txn(worker: ClientWorker) -> bool:
 
 
 def run_random_lease_op(worker: ClientWorker) -> bool:
-    """Put a key with the client's lease, or occasionally renew or replace the lease."""
+    """Put a key and attach it to the client's lease. Occasionally, renew or replace the lease
+    instead."""
     state = worker.state
     roll = state.rng.random()
     if state.lease == 0 or roll < 0.08:
@@ -246,8 +247,8 @@ def read_random_key(worker: ClientWorker) -> bool:
 
 
 def compact_old_revisions(worker: ClientWorker) -> bool:
-    """Wait for more writes, then compact. Only revisions from earlier epochs are compacted, because
-    all watches have already received them."""
+    """Wait for more writes, and then request a compaction. It only covers revisions from earlier
+    epochs, which every watch has already received."""
     epoch, recorder = worker.epoch, worker.epoch.recorder
     if not recorder.wait_for_acks(recorder.ack_count + 100, 0.5):
         return not epoch.stop_event.is_set()
@@ -289,7 +290,8 @@ def make_client_states(seed: int, *, compacting: bool = True) -> dict[str, Clien
 
 
 def make_watch_histories() -> list[WatchHistory]:
-    """Return watches on all keys, on one client's keys, and on a single key."""
+    """Return three watches: one for all keys, one for a particular client's keys, and one for a
+    single key."""
     return [
         WatchHistory("all", b"\0", b"\xff" * 4, 1),
         WatchHistory("txn1", b"txn1/", b"txn10", 1),
@@ -298,7 +300,7 @@ def make_watch_histories() -> list[WatchHistory]:
 
 
 class WatchRecorder:
-    """Opens a watch stream that resumes a `WatchHistory`, and appends the events to it."""
+    """Resumes a watch on a new stream, and appends the events that arrive to its `WatchHistory`."""
 
     def __init__(self, endpoint: str, history: WatchHistory) -> None:
         self.history = history
@@ -329,15 +331,15 @@ class WatchRecorder:
             self.changed.notify_all()
 
     def wait_for_event_count(self, count: int, timeout: float) -> None:
-        """Wait for ``count`` events. A timeout is not an error here: the checks report missing
-        events."""
+        """Wait until ``count`` events have arrived. This does not raise on timeout, because the
+        history checks will report any missing events."""
         with self.changed:
             self.changed.wait_for(
                 lambda: len(self.history.events) >= count or self.end_status is not None, timeout
             )
 
     def wait_for_revision(self, revision: int, timeout: float) -> None:
-        """Wait for an event of ``revision`` or later."""
+        """Wait for an event whose revision is at least ``revision``."""
         with self.changed:
             self.changed.wait_for(
                 lambda: self.history.next_revision > revision or self.end_status is not None,

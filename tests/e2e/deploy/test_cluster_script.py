@@ -1,7 +1,7 @@
-"""Test deploy/cluster.sh, with a network namespace for each host.
+"""Test deploy/cluster.sh, using a network namespace to simulate each host.
 
-Scripts replace ssh and systemctl. The fake ssh enters the namespace, and the fake systemctl runs
-the unit's command without its sandboxing.
+ssh and systemctl are replaced with fake scripts. The fake ssh enters the host's namespace, and the
+fake systemctl runs the unit's command without any sandboxing.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class FakeSSHHosts:
         }.items():
             (directory / name).write_text(text)
             (directory / name).chmod(0o755)
-        for name in self.names:  # real hosts have a default route
+        for name in self.names:  # add a default route, as a real host would have
             route = ["ip", "route", "add", "default", "dev", "peers"]
             subprocess.run(make_netns_command(name, route), check=True)
         self._env = os.environ | {

@@ -1,8 +1,8 @@
 """Run a member in namespaces that emulate a container built from deploy/Containerfile.
 
 The member runs as PID 1, without root privileges, and can only write to /data. Most tests use the
-host's system files instead of the image. Those that need ``--long`` assemble the image from the
-host's files.
+host's system files directly. With ``--long``, additional tests copy files from the host to assemble
+the image, and run the member in that image.
 """
 
 from __future__ import annotations
@@ -149,7 +149,8 @@ def test_member_runs_as_unprivileged_pid_1(tmp_path: Path) -> None:
 
 
 def test_kvorum_up_runs_in_container(tmp_path: Path) -> None:
-    """`kvorum up` works on a read-only root, and logs the root password and the join token."""
+    """`kvorum up` works on a read-only root file system, and logs the root user's password and the
+    join token."""
     address = f"127.0.0.1:{find_free_port_pair()}"
     with run_container(tmp_path, {}, "up", "--listen", address) as container:
         wait_for(container.make_log_probe("kvorum up --join"), f"join token: see {container.log}")
@@ -158,7 +159,8 @@ def test_kvorum_up_runs_in_container(tmp_path: Path) -> None:
 
 
 def iter_copy_instructions() -> Iterator[tuple[list[str], str]]:
-    """Yield the sources and the target of each COPY from the repository."""
+    """Yield a (sources, target) pair for each COPY instruction that copies files from the
+    repository."""
     for line in re.findall("^COPY (?!--from)(.*)$", CONTAINERFILE.read_text(), re.MULTILINE):
         *sources, target = line.split()
         yield sources, target
@@ -196,7 +198,7 @@ def image(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory)
     env = os.environ | {"PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}"}
     for step in re.findall(r"^RUN (?!apt-get|\[)(.*)$", text, re.MULTILINE):
         subprocess.run(step, shell=True, cwd=source, env=env, check=True)
-    # A container engine provides this file.
+    # A real container engine would create /etc/hosts.
     (root / "etc/hosts").write_text("127.0.0.1 kvorum-client kvorum-0.kvorum kvorum-1.kvorum\n")
     return {
         "IMAGE": str(root),
@@ -245,7 +247,11 @@ def test_image_runs_member_with_tls_and_backups(image: dict[str, str], tmp_path:
 
 
 def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> None:
-    """The second pod joins and is promoted, which exercises every command in the script."""
+    """The second pod joins and is promoted, which exercises the commands in the script.
+
+    The test also runs `sleep` directly, because the script's promotion loop needs that command but
+    would not report an error if it were missing.
+    """
     stateful_set = next(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
     (spec,) = stateful_set["spec"]["template"]["spec"]["containers"]
     client_ports, peer_ports = [free_port(), free_port()], [free_port(), free_port()]
@@ -278,6 +284,4 @@ def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> N
             wait_for(
                 first.make_log_probe("promote member"), f"promotion: see {second.log}", timeout=60
             )
-            exec_in_container(
-                second, image, "sleep", "0"
-            )  # the script's promotion loop needs `sleep`, but would not report it missing
+            exec_in_container(second, image, "sleep", "0")

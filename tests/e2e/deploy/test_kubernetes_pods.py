@@ -74,7 +74,8 @@ class Pod:
                 env={"KVORUM_NO_EXTENSIONS": os.environ.get("KVORUM_NO_EXTENSIONS", "")} | env,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # so that `kill` also stops the script's background jobs
+                # This allows `kill` to stop the script's background jobs as well.
+                start_new_session=True,
             )
 
     def passes_probe(self, probe: str) -> bool:
@@ -96,7 +97,7 @@ class Pod:
 
     def kill(self) -> None:
         if self.process is not None:
-            with suppress(ProcessLookupError):  # the whole process group has already exited
+            with suppress(ProcessLookupError):  # the process group may have exited already
                 os.killpg(self.process.pid, signal.SIGKILL)
             wait_for_exit_code(self.process, 30)
 

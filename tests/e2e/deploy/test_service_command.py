@@ -27,7 +27,8 @@ from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
 from tests.harness.prerequisites import require_prerequisite
 
 MAX_EXPOSURE_SCORE = 20
-"""Threshold for `systemd-analyze security`, on a scale where an unrestricted service scores 100."""
+"""The highest acceptable exposure score from `systemd-analyze security`. An unrestricted service
+scores 100."""
 
 
 def run_systemd_analyze(*args: str | Path) -> str:
@@ -63,7 +64,8 @@ def test_unit_passes_systemd_analyze(unit: Path) -> None:
 
 
 def test_member_notifies_systemd_and_obeys_syscall_filter(unit: Path, tmp_path: Path) -> None:
-    """The member reports readiness, as Type=notify requires, and makes no blocked system call."""
+    """The member notifies systemd when it is ready, as Type=notify requires, and only makes system
+    calls that the unit allows."""
     require_prerequisite(which("strace") is not None, "strace is missing")
     (command,) = re.findall("^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     trace_file, notify_path = tmp_path / "calls", str(tmp_path / "notify")
@@ -126,7 +128,7 @@ ESCAPED_ARGS = {
     "a\nb": r'"a\nb"',
     ";": '";"',
 }
-"""Command arguments, mapped to their escaped form in a unit file."""
+"""Maps each command-line argument to its escaped form in a unit file."""
 
 
 def test_exec_start_arguments_are_escaped() -> None:
@@ -162,7 +164,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledServi
         run=lambda *_, **__: None, CalledProcessError=subprocess.CalledProcessError
     )
     monkeypatch.setattr(systemd_install, "subprocess", fake_subprocess)
-    # tmp_path is not world-readable.
+    # Disable the permission check, which would fail because tmp_path is not world-readable.
     monkeypatch.setattr(systemd_install, "find_unreadable_path", lambda *_: None)
     for name in list(os.environ):
         if name.startswith(systemd_install.ENV_PREFIXES):
@@ -185,14 +187,16 @@ def test_install_uses_member_from_current_environment(
         assert installed.get_directive_values("Environment") == [f'"KVORUM_DIR={escaped}"']
         assert installed.get_directive_values("ReadWritePaths") == [f'"{escaped}"']
         assert installed.get_directive_values("ExecStart")[0].endswith(" up")
-        # If these files were missing, `up` would bootstrap a new cluster.
+        # The unit must require these paths, because `up` would bootstrap a new cluster if they were
+        # missing.
         assert installed.get_directive_values("AssertPathExists") == [
             f"{escaped}/kvorum.yaml",
             f"{escaped}/data",
         ]
         assert "secret" not in installed.unit.read_text()
     assert installed.secrets.stat().st_mode & 0o777 == 0o600
-    # systemd parses quotes in environment files the same way as a shell.
+    # Use a shell to read the environment file, because it handles quotes the same way that systemd
+    # does.
     script = f'. {installed.secrets}; printf %s "$AWS_SECRET_ACCESS_KEY"'
     assert subprocess.check_output(["sh", "-c", script], env={}, text=True) == secret
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
@@ -225,7 +229,8 @@ def test_install_preserves_relative_paths_and_variables(
 def test_install_checks_that_configured_files_are_readable(
     installed: InstalledServiceFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Files under /var/lib/kvorum are exempt, because the service's user owns them."""
+    """The permission check skips files under /var/lib/kvorum, because they are owned by the
+    service's user."""
     shared = tmp_path / "shared"
     shared.mkdir()
     for key in (tmp_path / "a.key", shared / "b.key"):
@@ -281,7 +286,8 @@ def test_install_requires_existing_member(tmp_path: Path) -> None:
 
 
 def test_unreadable_parent_directory_is_reported() -> None:
-    with TemporaryDirectory() as directory:  # tmp_path is not world-readable
+    # We cannot use tmp_path here, because it is not world-readable.
+    with TemporaryDirectory() as directory:
         os.chmod(directory, 0o755)
         executable = Path(directory, "bin", "kvorum")
         executable.parent.mkdir(mode=0o755)

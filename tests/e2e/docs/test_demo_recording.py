@@ -1,4 +1,4 @@
-"""Repeat the README's demo of migrating from etcd to Kvorum and back."""
+"""Check that the README's demo, which migrates from etcd to Kvorum and back, can be reproduced."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def read_cast_text(cast: Path, kind: str) -> str:
 def test_demo_is_reproducible(etcd37_binary: Path, tmp_path: Path) -> None:
     """Record the demo again, on loopback addresses that no other test uses.
 
-    The writer pauses between puts, so that it detects outages without saturating the machine.
+    The demo runs a client that writes continuously to detect outages. Here that client pauses
+    between puts, so that it does not overload the test machine.
     """
     network = f"127.{20 + os.getpid() % 200}.{os.getpid() // 200 % 250}."
     command = [

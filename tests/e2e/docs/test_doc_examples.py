@@ -37,7 +37,7 @@ def test_all_code_is_in_tested_blocks(page: Path) -> None:
 
 
 def test_navigation_lists_every_page() -> None:
-    """The site generator skips pages that have no navigation entry."""
+    """Every page needs a navigation entry, because the site generator skips pages without one."""
     entries = re.findall(r"^ +- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
     pages = {str(page.relative_to(ROOT / "docs")) for page in DOC_PAGES[1:]}
     assert pages <= set(entries)
@@ -59,7 +59,8 @@ RUNNABLE_PAGES: Final = [
 def test_examples_behave_as_documented(
     page: Path, kvorum_factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Run a page's examples in an empty directory, with an empty server as the default endpoint."""
+    """Run a page's examples in an empty directory. The default endpoint points to a fresh
+    server."""
     project = TempUserProject(tmp_path)
     with kvorum_factory.member() as member:
         env = {"ETCDCTL_ENDPOINTS": member.endpoint}

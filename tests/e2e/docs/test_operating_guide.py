@@ -27,7 +27,8 @@ ADDRESS_PREFIX: Final = "10.0.0."
 PATH_PREFIX: Final = "/var/lib/"
 MEMBER_ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{16}\b")
 TRANSIENT_ERRORS: Final = ("unhealthy cluster", "in sync with leader", "not enough started members")
-"""Errors that the guide says to wait out, or that members return just after startup."""
+"""Errors that go away on a retry. Some are described as temporary in the guide, and the others
+occur just after a member starts."""
 RETRY_TIMEOUT_SECONDS: Final = 30.0
 QUOTA_BYTES: Final = 1_000_000
 
@@ -72,8 +73,8 @@ class LoopbackHosts:
         return shlex.join(args)
 
     def run(self, command: str) -> str:
-        """Run a command, retrying on transient errors, and return its output. Exported variables
-        apply to later commands."""
+        """Run a command, retrying on transient errors, and return its output. Variables set by an
+        ``export`` command stay in effect for later commands."""
         if command.startswith("export "):
             self._exports += f"{self.localize_command(command)}\n"
             return ""
@@ -98,7 +99,8 @@ class LoopbackHosts:
         return result.stdout
 
     def start(self, command: str, number: int, variables: str = "") -> None:
-        """Start a member. ``variables`` contains the assignments that ``member add`` prints."""
+        """Start a member. ``variables`` contains the environment variable assignments printed by
+        ``member add``."""
         with (self.directory / f"n{number}.log").open("ab") as log:
             self.running[number] = subprocess.Popen(
                 [

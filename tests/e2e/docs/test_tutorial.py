@@ -1,5 +1,5 @@
-"""Follow docs/tutorial.md exactly, in an empty directory, with only the packages that it
-installs."""
+"""Follow docs/tutorial.md step by step in an empty directory, using only the packages that the
+tutorial tells the reader to install."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.harness.user_project import ROOT
 
 
 def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:
-    wheels = tmp_path / "wheels"  # replaces PyPI for Kvorum's own packages
+    wheels = tmp_path / "wheels"  # Kvorum's packages are installed from here, not from PyPI.
     build = f"from setuptools.build_meta import build_sdist; build_sdist({str(wheels)!r})"
     for project in (ROOT, ROOT / "packages/kvorum-server"):
         subprocess.run([sys.executable, "-c", build], cwd=project, check=True)

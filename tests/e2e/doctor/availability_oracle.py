@@ -1,4 +1,5 @@
-"""Clients that measure the cluster's actual availability, for comparison with ``doctor``."""
+"""Clients that measure the cluster's actual availability, so that tests can compare it with what
+``doctor`` reports."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from tests.e2e.doctor.emulated_machines import EmulatedMachine
 from tests.harness.polling import wait_for
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
-"""Seconds after which a request counts as failed."""
+"""A request that takes longer than this counts as failed."""
 
 
 class PeriodicClientThread:
@@ -35,7 +36,7 @@ class PeriodicClientThread:
                     step(db)
 
     def close(self) -> None:
-        """Stop after the current step, without waiting for it to finish."""
+        """Tell the thread to stop after its current step. This method returns immediately."""
         self._stopped.set()
 
 
@@ -63,7 +64,7 @@ def start_background_load(cluster: EmulatedMachineCluster) -> list[PeriodicClien
 
 
 class WriteProbeResult(NamedTuple):
-    """A write, followed by a read of the same key."""
+    """The result of one probe, which writes a key and then reads it back."""
 
     machine: EmulatedMachine
     started_at: float
@@ -96,10 +97,10 @@ class WriteAvailabilityProber:
             self._attempts.append(WriteProbeResult(machine, started_at, succeeded))
 
     def can_write(self, since: float, through: list[EmulatedMachine] | None = None) -> bool:
-        """Return whether there was a successful write that started after ``since``.
+        """Return whether a write that started after ``since`` has succeeded.
 
-        If ``through`` is given, only writes sent to those machines count. Blocks until a write has
-        succeeded on one machine, or writes have failed on all of them.
+        If ``through`` is given, only writes sent to those machines count. The call blocks until a
+        write has either succeeded on any machine or failed on every machine.
         """
         machines = through or self._machines
 

@@ -46,14 +46,14 @@ class EmulatedMachineCluster(ABC):
 
     @abstractmethod
     def _update_settings(self, machine: EmulatedMachine, settings: Settings) -> None:
-        """Change settings for a member's next start."""
+        """Change a member's settings. The changes take effect the next time it starts."""
 
     @abstractmethod
     def client(self, *machines: EmulatedMachine, timeout: float = 10.0) -> Client:
         """Return an admin client for the given machines, or for all machines by default."""
 
     def add_machine(self) -> EmulatedMachine:
-        """Add an empty machine."""
+        """Boot a new machine that does not run a member yet."""
         self.machines.append(self.network.boot_machine())
         return self.machines[-1]
 
@@ -85,7 +85,7 @@ class EmulatedMachineCluster(ABC):
             return db.cluster.members()
 
     def get_leader_and_followers(self) -> list[EmulatedMachine]:
-        """Return the leader, followed by the others."""
+        """Return all machines, with the leader's machine first."""
 
         def is_leader(machine: EmulatedMachine) -> bool:
             with self.client(machine) as db:
@@ -99,8 +99,12 @@ class EmulatedMachineCluster(ABC):
         return [leader, *(machine for machine in self.machines if machine is not leader)]
 
     def find_health_problem(self) -> str:
-        """Describe the first problem that a client sees. Return an empty string if the cluster has
-        exactly three members, all voters, and each serves a write and a read."""
+        """Describe the first problem that a client sees, or return an empty string if the cluster
+        is healthy.
+
+        A healthy cluster has exactly three members, each of which is a voter and can serve a write
+        and a read.
+        """
         try:
             with self.client(timeout=2) as db:
                 members = db.cluster.members()
@@ -121,7 +125,8 @@ class EmulatedMachineCluster(ABC):
         return ""
 
     def find_machine_of_member(self, member: Member) -> EmulatedMachine | None:
-        """Return the machine that has both of a member's addresses."""
+        """Return the machine whose address appears in both the peer URLs and the client URLs of a
+        member."""
         for machine in self.machines:
             url_lists = (member.peer_urls, member.client_urls)
             if all(any(f"//{machine.address}:" in url for url in urls) for urls in url_lists):
@@ -135,7 +140,7 @@ class EmulatedMachineCluster(ABC):
         raise AssertionError(self.find_health_problem())
 
     def tail_logs(self) -> str:
-        """Return the end of each member's log, to explain a failure."""
+        """Return the last few lines of each member's log, for use in failure messages."""
         tail = (
             f"tail -qn 4 {MEMBER_DIR}/kvorum.log /run/kvorum.service.log 2>/dev/null | cut -c-400"
         )
@@ -148,8 +153,8 @@ class EmulatedMachineCluster(ABC):
 
 
 class KvorumUpCluster(EmulatedMachineCluster):
-    """A cluster created by ``kvorum up``, with TLS and authentication. The members run in
-    terminals."""
+    """A cluster created by ``kvorum up``, with TLS and authentication. Each member runs in the
+    foreground of a terminal."""
 
     scheme = "https"
     data_dir = f"{MEMBER_DIR}/data"
@@ -194,8 +199,8 @@ def _wait_for_join_command(up: TerminalCommand) -> str:
 
 
 class EtcdFlagsCluster(EmulatedMachineCluster):
-    """A cluster started with etcd's flags, without TLS. The members run as the ``kvorum`` service,
-    and back up to ``archive``."""
+    """A cluster started with etcd's flags, without TLS. Each member runs as a service named
+    ``kvorum``. Backups are written to ``archive``."""
 
     scheme = "http"
     data_dir = MEMBER_DIR
@@ -224,7 +229,7 @@ class EtcdFlagsCluster(EmulatedMachineCluster):
     def install_service(
         self, machine: EmulatedMachine, initial_settings: Settings, variables: Iterable[str] = ()
     ) -> None:
-        """Write a member's service file. Its name and initial cluster come from
+        """Write a member's service file. The member's name and initial cluster are taken from
         ``initial_settings`` or ``variables``."""
         machine.get_host_path(self._UNIT_PATH).write_text(" ".join([*variables, "exec kvorum"]))
         defaults: Settings = {

@@ -20,7 +20,8 @@ DETECTION_TIMEOUT_SECONDS: Final = 15.0
 statistics."""
 _BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
 _SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
-"""Rules that also fire for healthy members that are affected by another member's fault."""
+"""Rules that report symptoms. They can fire for a healthy member when another member is at
+fault."""
 _CLUSTER_WIDE_RULES: Final = ("full", "nearly-full")
 """Rules about the whole cluster. Their ``member`` field only selects a table cell to highlight."""
 
@@ -34,12 +35,13 @@ class ScenarioResult:
     doctor_seconds: float = 0.0
     """Duration of the slowest ``doctor`` run."""
     detection_seconds: float | None = None
-    """Seconds until ``doctor`` named the culprit on all machines. None if it never did."""
+    """How long it took until ``doctor`` identified the faulty member, regardless of which machine
+    it was run on. None if that never happened."""
     actions: list[str] = field(default_factory=list)
     wrong_summaries: list[str] = field(default_factory=list)
     """Diagnoses that were wrong about whether writes work."""
     misdiagnoses: list[str] = field(default_factory=list)
-    """Diagnoses that did not name the culprit, or blamed another member."""
+    """Diagnoses that either missed the faulty member or blamed a healthy one."""
     remediation_error: str = ""
     total_seconds: float = 0.0
 
@@ -79,7 +81,8 @@ class Diagnosis:
     def identifies_culprits(
         self, fault: ExpectedFaultDiagnosis, machines: list[EmulatedMachine]
     ) -> bool:
-        """Return whether the expected findings name all culprits, and no other member is blamed."""
+        """Return whether this diagnosis names every faulty member in the expected findings, without
+        blaming any other member."""
         text = " ".join(self.get_matching_findings(fault)).replace(
             "This machine", self.machine.name
         )
@@ -113,8 +116,8 @@ def check_diagnosis(
     oracle: WriteAvailabilityProber,
     result: ScenarioResult,
 ) -> None:
-    """Run ``doctor`` until it identifies the culprit on all machines. Every run must report
-    correctly whether writes work."""
+    """Run ``doctor`` on every machine repeatedly, until all of the diagnoses identify the faulty
+    member. Each run must also report correctly whether the cluster accepts writes."""
     started_at = monotonic()
     # Wait for any election to finish. During an election, a diagnosis could be out of date by the
     # time it is printed.

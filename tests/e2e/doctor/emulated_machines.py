@@ -56,8 +56,8 @@ class TerminalCommand:
         self.seconds = 0.0
         """How long the command ran. Set when it exits."""
         self._master_fd, terminal_fd = os.openpty()
-        # The trailing `exit` keeps bash from replacing itself with the command. Without bash in
-        # between, nsenter would stop whenever the member is frozen.
+        # The trailing `exit` prevents bash from exec'ing the command. If the member were a direct
+        # child of nsenter, freezing the member would suspend nsenter too.
         self._process = subprocess.Popen(
             machine.wrap_command("bash", "-c", f"{line}\nexit"),
             stdin=terminal_fd,
@@ -70,7 +70,7 @@ class TerminalCommand:
         self._reader.start()
 
     def _read_output(self) -> None:
-        with suppress(OSError):  # EIO, once all processes have closed the terminal
+        with suppress(OSError):  # The read fails with EIO once all processes close the terminal.
             while data := os.read(self._master_fd, 1 << 16):
                 self._output += data
         self._process.wait()
@@ -189,8 +189,8 @@ class EmulatedMachine:
 
     def power_off(self) -> None:
         """Kill all processes, and discard the disk."""
-        # Take the link down first. Lingering sockets keep the network namespace alive, so the
-        # machine would otherwise refuse connections instead of being unreachable.
+        # Take the link down first, so that the machine becomes unreachable. Otherwise, lingering
+        # sockets would keep its network namespace alive, and peers would get "connection refused".
         if self.address and self._unshare_process.poll() is None:
             self.start("ip link set eth0 down").wait()
         self._unshare_process.communicate()
@@ -259,7 +259,7 @@ class EmulatedNetwork:
 
     def close(self) -> None:
         for machine in self._machines:
-            with suppress(ValueError):  # already powered off
+            with suppress(ValueError):  # The machine may already be powered off.
                 machine.power_off()
         self._switch.start('rmdir "$SLICE"/*.service "$SLICE"').wait()
         self._switch.power_off()

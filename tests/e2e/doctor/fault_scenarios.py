@@ -36,8 +36,8 @@ PARTITION_PATTERN: Final = "reach|cut off|connect|not respond"
 
 
 class ManualFix(NamedTuple):
-    """A fix that needs human judgment, such as deciding which file to delete, so ``doctor`` cannot
-    print a command for it."""
+    """A fix that ``doctor`` cannot print a command for, because it requires human judgment. An
+    example is deciding which file to delete."""
 
     description: str
     apply: Callable[[], object]
@@ -58,8 +58,8 @@ class ExpectedFaultDiagnosis(NamedTuple):
     lost: EmulatedMachine | None = None
     """A machine that will never run again."""
     condition: str = ""
-    """Something that the operator knows about the fault. The operator follows conditional advice
-    only if its "If" clause matches this."""
+    """A fact that the operator knows about the fault. Advice of the form "If ..., run ..." is
+    followed only when its condition matches this fact."""
 
 
 class ScenarioContext:
@@ -155,7 +155,7 @@ def kill_all_members(context: ScenarioContext) -> ExpectedFaultDiagnosis:
 
 @register_scenario(EtcdFlagsCluster)
 def overload_followers(context: ScenarioContext) -> ExpectedFaultDiagnosis:
-    """Let both followers run only 10% of the time."""
+    """Throttle both followers so that they run only 10% of the time."""
     context.override_settings({"election-timeout": 5000}, {"election-timeout": 1000})
     followers, stopped = [context.follower, context.other], threading.Event()
 
@@ -182,7 +182,7 @@ def overload_followers(context: ScenarioContext) -> ExpectedFaultDiagnosis:
 
 @register_scenario(KvorumUpCluster)
 def occupy_peer_port(context: ScenarioContext) -> ExpectedFaultDiagnosis:
-    """Let another process take a member's peer port during a restart."""
+    """Make another process take a member's peer port while the member restarts."""
     machine = context.follower
     context.cluster.kill(machine, signum=signal.SIGTERM)
     other_server = machine.start("echo $$; exec python -um http.server --directory /run/empty 2380")
@@ -265,7 +265,7 @@ def change_follower_address(context: ScenarioContext) -> ExpectedFaultDiagnosis:
 
 @register_scenario(EtcdFlagsCluster)
 def flood_with_reads(context: ScenarioContext) -> ExpectedFaultDiagnosis:
-    """Read a 1 MB value as fast as possible."""
+    """Read a 1 MB value repeatedly, as fast as possible."""
     # Floods are detected by comparison with earlier traffic, so this scenario must not run right
     # after a restart.
     db = context.cluster.client(context.follower)
@@ -323,7 +323,7 @@ _DEFAULT_QUOTA: Final = {"quota-backend-bytes": 256 << 20}
 
 @register_scenario(KvorumUpCluster)
 def fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
-    """Fill the quota with the history of a few keys."""
+    """Overwrite a few keys until their history uses up the quota."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db, suppress(Error):
         for number in range(1000):
@@ -333,7 +333,7 @@ def fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
 
 @register_scenario(EtcdFlagsCluster)
 def nearly_fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
-    """Fill 85% of the quota with the history of a few keys."""
+    """Overwrite a few keys until their history uses 85% of the quota."""
     context.override_settings(_SMALL_QUOTA, _DEFAULT_QUOTA)
     with context.cluster.client() as db:
         while max(status.size for status in db.cluster.status()) < 0.85 * (24 << 20):
@@ -342,7 +342,8 @@ def nearly_fill_database(context: ScenarioContext) -> ExpectedFaultDiagnosis:
 
 
 def _fill_disk(context: ScenarioContext, machine: EmulatedMachine) -> ExpectedFaultDiagnosis:
-    """Fill a disk with an unrelated file, and write until its member stops."""
+    """Fill a machine's disk with an unrelated file, then write keys until the member on that
+    machine stops."""
     disk = os.statvfs(machine.get_host_path("/var/lib"))
     # The disk is a tmpfs, so shrink it first to save memory.
     size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + (300 << 20)
@@ -417,7 +418,8 @@ def delete_data_dir(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     """Delete a follower's data directory."""
     context.cluster.kill(context.follower)
     context.follower.run(f"rm -r {context.cluster.data_dir}")
-    # The data loss is only visible on that machine, so the advice comes from `kvorum up`.
+    # The data loss can only be detected on the follower's own machine, so the advice comes from
+    # `kvorum up` instead of `doctor`.
     advice = context.follower.start("kvorum up").wait().output
     assert "`kvorumctl member token`" in advice, advice
 
@@ -507,7 +509,8 @@ def add_unstarted_learner(context: ScenarioContext) -> ExpectedFaultDiagnosis:
     with context.cluster.client() as db:
 
         def try_add_learner() -> bool:
-            with suppress(Error):  # "unhealthy cluster", for 5 s after a member has started
+            # The call fails with "unhealthy cluster" for the first 5 s after any member starts.
+            with suppress(Error):
                 return bool(db.cluster.add_member(url, learner=True))
             return False
 

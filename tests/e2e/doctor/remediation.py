@@ -1,4 +1,5 @@
-"""An operator who knows nothing about etcd, and pastes the commands that ``doctor`` prints."""
+"""A simulated operator who knows nothing about etcd and simply pastes the commands that ``doctor``
+prints."""
 
 from __future__ import annotations
 
@@ -16,14 +17,15 @@ RECOVERY_TIMEOUT_SECONDS: Final = 25.0
 """How long to wait for recovery after the operator's last action."""
 _DO_LINE: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
 _READ_ONLY_COMMAND: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
-"""Matches commands that only display information. A nonzero exit code is not a failure for them."""
+"""Matches commands that only display information. These commands are allowed to exit with a nonzero
+code."""
 _TRANSIENT_ERROR: Final = re.compile(
     "can only promote a learner member which is in sync|Try again in 5 s"
 )
 """Matches errors about a member that is still catching up or has just started. The operator retries
 after these."""
 FOREGROUND_COMMAND: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
-"""Commands that run a member in the terminal, and so never exit."""
+"""Matches commands that run a member in the foreground and therefore never exit."""
 
 
 class RemediationStep(NamedTuple):

@@ -42,7 +42,8 @@ DEFAULT_SCENARIOS: Final = (
 MAX_DOCTOR_SECONDS: Final = 3.0
 """Time limit for one ``doctor`` run."""
 SLOW_SCENARIO_SECONDS: Final = {"set_clock_hours_behind": 10.0, "isolate_follower": 4.0}
-"""Higher time limits for scenarios in which the first login on the affected machine times out."""
+"""Higher time limits for some scenarios. In these, the first login attempt on the affected machine
+times out, which delays ``doctor``."""
 MAX_MISDIAGNOSED: Final = 2
 """The number of scenarios, out of thirty, that ``doctor`` is allowed to misdiagnose. Some tolerance
 is needed, because a flood of requests that begins soon after a restart looks like a steady
@@ -71,8 +72,8 @@ def run_scenario(scenario: FaultScenario, cluster: EmulatedMachineCluster) -> Sc
 def run_scenarios(
     scenarios: list[FaultScenario], directory: Path
 ) -> dict[FaultScenario, ScenarioResult]:
-    """Run the scenarios in order on one cluster, replacing it only if a scenario leaves it
-    broken."""
+    """Run the scenarios in order on one cluster. A new cluster is created only if a scenario leaves
+    the current one broken."""
     results: dict[FaultScenario, ScenarioResult] = {}
     while remaining := [scenario for scenario in scenarios if scenario not in results]:
         with closing(remaining[0].cluster_type(directory / remaining[0].name)) as cluster:

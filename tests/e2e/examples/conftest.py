@@ -18,8 +18,8 @@ ExampleRunner = Callable[..., ExampleProcess]
 
 @pytest.fixture
 def store(shared_server_kvorum: MemberProcess) -> MemberProcess:  # noqa: F811
-    """A Kvorum server. The client and recipe tests already cover the same features against the
-    other servers."""
+    """The Kvorum server that the examples run against. Other servers are not needed here, because
+    the client and recipe tests already check the same features against them."""
     return shared_server_kvorum
 
 

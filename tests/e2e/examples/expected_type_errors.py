@@ -89,8 +89,10 @@ def check_txn_conditions(db: Client, key: Key) -> None:
 
 
 def check_condition_is_not_bool(key: Key) -> None:
-    """Only the server can evaluate a condition. mypy reports no error here, and just treats the
-    code that follows as unreachable."""
+    """A condition cannot be used as a bool, because only the server can evaluate it.
+
+    Only pyright reports this mistake. mypy just treats the code that follows as unreachable.
+    """
     if key.missing:  # pyright: ignore[reportGeneralTypeIssues]
         print("never")
 

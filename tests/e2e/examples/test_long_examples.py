@@ -58,7 +58,7 @@ def test_config_reload(run_example: ExampleRunner, db: Client, tmp_path: Path) -
     db.commit(Put("config/web/port", "81"), Put("config/web/host", "a"))
     assert example.read_line() == "reloaded"
     assert json.loads(path.read_text()) == {"host": "a", "port": "81"}
-    db.put("config/web/port", "81")  # same value, so no reload
+    db.put("config/web/port", "81")  # An unchanged value does not trigger a reload.
     db.delete("config/web/host")
     assert example.read_line() == "reloaded"
     assert json.loads(path.read_text()) == {"port": "81"}

@@ -1,4 +1,5 @@
-"""The test suite of an application that uses Kvorum on macOS. test_macos.py runs it."""
+"""Tests written from the point of view of an application that uses Kvorum on macOS. They are run by
+test_macos.py."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Test the server on macOS. On Linux, fake_macos/sitecustomize.py emulates macOS.
 
-This directory needs only pytest and an installed Kvorum, so it also runs on a real Mac:
+These tests only need pytest and Kvorum to be installed, so they also run on a real Mac:
 
     python -m pytest --noconftest -o addopts= tests/e2e/macos
 """
@@ -35,7 +35,7 @@ def macos_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     if sys.platform != "darwin":
         monkeypatch.setenv("PYTHONPATH", str(TEST_DIR / "fake_macos"), prepend=os.pathsep)
-        # Compiled modules contain only the code for the platform on which they were built.
+        # Disable the compiled modules. They were built on Linux, so they lack the macOS code paths.
         monkeypatch.setenv("KVORUM_NO_EXTENSIONS", "1")
 
 
@@ -78,7 +78,7 @@ def make_member_flags(endpoint: str) -> list[str]:
 
 @contextmanager
 def run_member(endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a member, and kill it at the end."""
+    """Run a member for the duration of the ``with`` block, then kill it."""
     log = Path("log")
     with log.open("wb") as file:
         process = subprocess.Popen([BIN_DIR / "kvorum", *make_member_flags(endpoint)], stderr=file)
@@ -109,7 +109,7 @@ def test_member_and_cli_tools_work() -> None:
     with run_member(endpoint) as process, Client(endpoint, timeout=TIMEOUT_SECONDS) as db:
         assert [entry.key for entry in db.range(prefix="")] == ["a", "b"]
         assert "<html" in http_get(endpoint, "/ui/")
-        # On a busy machine, `doctor` may find problems, which changes its exit code.
+        # Ignore the exit code, because `doctor` may report problems when the machine is busy.
         report = json.loads(run_command(*ctl, "doctor", "-w", "json", exit_code=None))
         assert [member["state"] for member in report["members"]] == ["LEADER"]
         max_fds = re.findall("^process_max_fds (.*)", http_get(endpoint, "/metrics"), re.MULTILINE)

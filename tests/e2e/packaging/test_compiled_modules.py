@@ -82,7 +82,8 @@ def test_installed_package_is_never_stale(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_interpreted_classes_do_not_subclass_compiled_classes():
-    """mypyc does not allow interpreted subclasses, but only fails when one is instantiated."""
+    """mypyc does not allow an interpreted class to subclass a compiled one. The mistake is easy to
+    miss, because no error is raised until the subclass is instantiated."""
     compiled_names = {".".join(path.with_suffix("").parts[1:]) for path in list_compiled_modules()}
     assert "kvorum.member.raft.core" in compiled_names
     assert "kvorum.common.metrics.definitions" in compiled_names
@@ -110,7 +111,8 @@ def test_interpreted_classes_do_not_subclass_compiled_classes():
 
 
 def test_compiled_subclasses_of_builtins_have_no_class_attributes():
-    """mypyc never initializes such attributes, so reading one raises AttributeError."""
+    """mypyc never initializes class attributes on subclasses of built-in types, so reading such an
+    attribute raises AttributeError."""
     violations = [
         f"{path}: {node.name}.{ast.unparse(statement)}"
         for path in list_compiled_modules()

@@ -16,9 +16,9 @@ from tests.harness.compiled_modules import ROOT, replace_compiled_module_list
 from tests.harness.prerequisites import require_prerequisite
 
 MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}
-"""A small subset, because compiling all modules takes minutes. The rest are covered by `make
-setup`, which compiles them under the same conditions: the same mypy version, and no access to
-third-party libraries."""
+"""This test compiles only a few modules, because compiling all of them takes minutes. The rest are
+covered by `make setup`, which uses the same mypy version and also has no access to third-party
+libraries."""
 
 
 @pytest.mark.timeout(600)
@@ -52,7 +52,8 @@ def test_wheel_contains_compiled_modules(tmp_path: Path) -> None:
     )
     assert result.returncode == 0, result.stderr
     [wheel] = tmp_path.glob("*.whl")
-    copytree(package, tmp_path / "installed" / "kvorum")  # stands in for the client wheel
+    # This copy takes the place of installing the client wheel.
+    copytree(package, tmp_path / "installed" / "kvorum")
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     script = (
         "from kvorum.common import fair_queue, key_ranges;"

@@ -85,7 +85,8 @@ def test_snapshot_replaces_existing_file(db: Client, tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     for value in (b"", LARGE_VALUE):
         db.put("a", value)
-        # etcd's backups may lack writes that it has not yet flushed from its buffer.
+        # A snapshot from etcd may be missing writes that are still buffered, so retry until it
+        # includes the latest revision.
         revision, deadline = db.revision(), time.monotonic() + TIMEOUT_SECONDS
         while db.cluster.snapshot(backup) < revision:
             assert time.monotonic() < deadline
@@ -101,7 +102,8 @@ def test_queue_delivers_job(db: Client) -> None:
 
 
 def test_threads_share_a_client(db: Client) -> None:
-    """Most useful on a free-threaded build."""
+    """Many threads can use one client at once. This test is most likely to find races on a
+    free-threaded build of Python."""
     threads, rounds = 16, 5
 
     def run_worker(name: str) -> None:
@@ -153,7 +155,8 @@ def test_closed_port_raises_unavailable() -> None:
         async with AsyncClient(endpoint, timeout=0.3) as db:
             await db.get("a")
 
-    # Windows tries to connect for two seconds before it reports a refusal.
+    # Accept a timeout too, because Windows keeps retrying for two seconds before it reports that a
+    # connection was refused.
     error_pattern = "(?i)refused|timed out|no response in time"
     with pytest.raises(Unavailable, match=error_pattern):
         asyncio.run(get_async())

@@ -16,7 +16,8 @@ from tests.e2e.ui.fake_responses import HEALTHY_TIME, Json
 from tests.harness.user_project import ROOT
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
-"""Chromium's headless shell, which loads a page at half the cost of the full browser."""
+"""The path to Chromium's headless shell. Loading a page in it is half as expensive as in the full
+browser."""
 SCREENSHOT_DIR: Final = ROOT / "build" / "ui"
 """The directory in which screenshots are saved."""
 DESKTOP_WIDTH: Final = 1400
@@ -106,10 +107,12 @@ class DashboardTab:
 
     def open(self, fragment: str = "#/") -> Page:
         """Load a dashboard page, and wait until it has finished rendering."""
-        if self.page.url != "about:blank":  # changing only the fragment would not reload
+        # Navigate away first, because changing only the URL fragment would not reload the page.
+        if self.page.url != "about:blank":
             self.page.goto("about:blank")
         self.page.goto(f"{self.url}/ui/{fragment}")
-        # The page's script loads last. On a busy machine, the network may go idle before then.
+        # Wait for the page's script to render something. On a busy machine, the network can go idle
+        # before that script has loaded.
         self.page.wait_for_selector("main > *", state="attached")
         self.page.wait_for_load_state("networkidle")
         self.page.evaluate("document.fonts.ready.then(() => new Promise(requestAnimationFrame))")

@@ -1,4 +1,5 @@
-"""Fixtures for the dashboard tests: the browser, members that serve the dashboard, and axe."""
+"""Fixtures for the dashboard tests. They provide the browser, the members that serve the dashboard,
+and the axe accessibility checker."""
 
 from __future__ import annotations
 
@@ -34,8 +35,8 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """A Chromium instance. Its scope is one module, because other tests cannot run an event loop
-    while Playwright is active."""
+    """A Chromium instance. It is closed after each module, because other tests cannot run an event
+    loop while Playwright is active."""
     pytest.importorskip("playwright", reason="Playwright is missing: run `make setup`")
     from tests.e2e.ui.browser import CHROMIUM_PATH, launch_chromium
 
@@ -48,7 +49,8 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def shared_member(kvorum_factory: Factory) -> Iterator[Member]:
-    """A member that serves the dashboard's files to tests that fake the API responses."""
+    """A shared member for tests that use fake API responses. It only has to serve the dashboard's
+    static files."""
     with kvorum_factory.member(initial_cluster_token="prod") as member:
         yield member
 

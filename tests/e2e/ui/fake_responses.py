@@ -443,7 +443,7 @@ LEASES_RESPONSE: Json = {
 
 def get_key_responses() -> Json:
     """Return the responses for the Keys, Users and Leases pages."""
-    from tests.e2e.ui.fake_key_responses import RESPONSES  # circular import
+    from tests.e2e.ui.fake_key_responses import RESPONSES  # avoids a circular import
 
     return RESPONSES
 
@@ -484,7 +484,8 @@ BACKUPS_RESPONSE: Json = {
 
 
 def make_cluster_responses(*, degraded: bool) -> dict[str, Any]:
-    """Map each method to its response, or to a function that builds it from the request."""
+    """Map each API method to a fixed response, or to a function that builds the response from the
+    request."""
     now = DEGRADED_TIME if degraded else HEALTHY_TIME
     return {
         "insight/diagnose": (DEGRADED_DIAGNOSIS if degraded else HEALTHY_DIAGNOSIS)

@@ -1,5 +1,5 @@
-"""Test the dashboard in unusual states: loading, an unreachable member, no quorum, an empty or huge
-cluster, and missing permissions."""
+"""Test the dashboard in unusual states: while it is loading, when a member is unreachable, when
+quorum is lost, when the cluster is empty or huge, and when the user lacks permissions."""
 
 from __future__ import annotations
 
@@ -104,7 +104,8 @@ def test_layout_is_rendered_while_loading(open_tab: TabFactory, axe: str) -> Non
 
 @pytest.mark.parametrize("module", ["components.js", "pages/overview.js"])
 def test_failed_module_load_is_retried(open_tab: TabFactory, module: str) -> None:
-    """Without a retry, the page would stay blank."""
+    """If a JavaScript module fails to load, the dashboard must try again. Otherwise, the page would
+    stay blank."""
     tab = open_tab()
     attempts = []
 
@@ -150,7 +151,7 @@ def test_overview_renders_empty_single_member_cluster(open_tab: TabFactory, axe:
 
 
 def test_pages_render_many_members_and_events(open_tab: TabFactory, axe: str) -> None:
-    """Render seven members, and the maximum number of events that a member returns."""
+    """Render the pages with seven members and with as many events as a member can return."""
     tab = open_tab()
     responses = make_cluster_responses(degraded=True)
     repeated = responses["insight/diagnose"]["members"] * 3

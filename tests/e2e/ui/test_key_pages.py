@@ -49,7 +49,8 @@ def test_key_tree_loads_more_rows_on_scroll(
     page.get_by_role("button", name="430 more").click()
     page.get_by_text("099", exact=True).scroll_into_view_if_needed()
     expect(rows).to_have_count(303)
-    assert not [request for request in requests if '"900"' in request]  # not scrolled that far yet
+    # Keys far below the scroll position have not been requested yet.
+    assert not [request for request in requests if '"900"' in request]
     page.get_by_text("299", exact=True).scroll_into_view_if_needed()
     page.get_by_text("449", exact=True).scroll_into_view_if_needed()
     assert rows.count() == 452

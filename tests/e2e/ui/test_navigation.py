@@ -94,13 +94,14 @@ def test_overview_stays_current_with_one_request_per_second(open_tab: TabFactory
     page.add_init_script(RECORD_RESPONSES_SCRIPT)
     page.goto(f"{tab.url}/ui/#/")
     page.wait_for_selector("main", state="attached")
-    page.clock.run_for(200)  # a timer loads the overview
+    page.clock.run_for(200)  # Fire the timer that loads the overview.
     page.wait_for_selector("main > *", state="attached")
     for _ in range(60):
         page.clock.run_for(1000)
         page.evaluate("Promise.all(responses).then(() => {})")
     api_urls = [url for url in tab.requested_urls if "/v3/" in url]
-    assert 20 < len(api_urls) <= 60 + 5  # the initial requests are sent together
+    # Allow one request per second, plus the five that are sent when the page loads.
+    assert 20 < len(api_urls) <= 60 + 5
     # Each endpoint is polled at least every 10 s.
     counts = Counter(url.partition("/insight/")[2] for url in api_urls)
     assert {"diagnose", "events", "held", "space", "traffic"} == counts.keys()

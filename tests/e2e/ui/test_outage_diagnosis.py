@@ -32,12 +32,12 @@ from tests.e2e.ui.browser import CHROMIUM_PATH, SCREENSHOT_DIR, DashboardTab, la
 
 QUOTA_BYTES: Final = 64 << 20
 FILL_VALUE_BYTES: Final = 1 << 20
-"""Size of the values that are written, five times a second, to fill the database."""
+"""The size of each value used to fill the database. Five of these are written per second."""
 
 
 class PeriodicClientThread:
-    """Calls ``step`` repeatedly in a thread as ``user``, ``interval`` seconds apart, and ignores
-    client errors."""
+    """A thread that calls ``step`` every ``interval`` seconds with a client that is logged in as
+    ``user``. Client errors are ignored."""
 
     def __init__(
         self,
@@ -66,7 +66,8 @@ class PeriodicClientThread:
 
 
 class OverviewPage:
-    """The dashboard's overview page, and the measurements taken on it so far."""
+    """Wraps the dashboard's overview page, and records how long each fault takes to appear on
+    it."""
 
     def __init__(self, tab: DashboardTab) -> None:
         self.tab = tab
@@ -74,7 +75,7 @@ class OverviewPage:
         self.report_rows: list[str] = []
 
     def find_fact(self, name: str) -> Locator:
-        """Return an item of the summary line at the top of the page."""
+        """Return the named item in the summary line at the top of the page."""
         return self.page.locator(f".facts .{name}")
 
     def find_first_row(self, table: str) -> Locator:
@@ -131,7 +132,7 @@ def open_overview(url: str) -> Iterator[OverviewPage]:
 
 
 def corrupt_archive(archive: Path) -> None:
-    """Overwrite the middle of all backups."""
+    """Overwrite some bytes in the middle of each backup file."""
     files = [path for path in archive.rglob("*") if path.is_file() and path.stat().st_size > 1000]
     assert files
     for path in files:
@@ -179,7 +180,7 @@ class FaultInjector:
         self._deploy_client.close()
 
     def get_backup_report(self) -> Any:
-        """Return the report of the member that takes the backups."""
+        """Return the backup status from the member that is responsible for taking backups."""
         reports = call_gateway(self.healthy_member, "insight/backups", token=self._token)["reports"]
         return next((report for report in reports if report.get("taking")), {})
 
@@ -192,7 +193,7 @@ class FaultInjector:
         self._deploy_client.put("/locks/deploy", "mine", ttl=600)
 
     def flood_with_reads(self) -> None:
-        """Read a 300 KB value as fast as possible."""
+        """Read a 300 KB value repeatedly, as fast as possible."""
         self._fault_worker = PeriodicClientThread(
             self._cluster, "app", lambda db: db.get("/app/config")
         )

@@ -41,7 +41,8 @@ def test_every_page_fits_viewport_and_is_accessible(
     tab.mock_responses(make_cluster_responses(degraded=degraded), STATE_TIMES[state])
     for page, fragment in PAGE_FRAGMENTS.items():
         tab.open(fragment)
-        # Run axe only in the degraded state, which shows every element of the healthy state too.
+        # It is enough to check accessibility in the degraded state, because that state shows every
+        # element that the healthy state does.
         tab.screenshot_and_check(f"{page}-{state}", axe if degraded else "")
 
 

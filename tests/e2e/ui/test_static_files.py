@@ -17,7 +17,8 @@ MAX_TOTAL_BYTES = 300_000
 
 
 def send_request(member: Member, path: str, method: str = "GET", **headers: str) -> HTTPResponse:
-    """Send a request, and return the response with its content in ``body``."""
+    """Send a request and return the response. The content is stored in the response's ``body``
+    attribute."""
     connection = HTTPConnection(member.host, member.port, timeout=60)
     connection.request(method, path, headers={k.replace("_", "-"): v for k, v in headers.items()})
     response = connection.getresponse()

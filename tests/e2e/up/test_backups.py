@@ -56,7 +56,8 @@ def test_joining_machine_inherits_backup_settings(
 
 
 def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedHostFactory) -> None:
-    """The member's environment has no credentials, and the object store is unreachable."""
+    """The credentials are only in a saved file, not in the member's environment. The test provokes
+    errors by using an unreachable object store."""
     machine = machines("n1")
     machine.up()
     machine.stop()

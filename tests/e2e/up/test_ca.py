@@ -1,4 +1,4 @@
-"""Strict TLS clients accept certificates from the cluster CA."""
+"""Test that strict TLS clients accept certificates issued by the cluster CA."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Certificates are renewed long before they expire, and a running member reloads them."""
+"""Test that certificates are renewed long before they expire, and that a running member reloads
+them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Create a three-member cluster with TLS and authentication using ``kvorum up``, and test its
-failure cases."""
+"""Use ``kvorum up`` to create a three-member cluster with TLS and authentication, and test the ways
+in which the command can fail."""
 
 from __future__ import annotations
 
@@ -164,7 +164,8 @@ def test_invalid_token_changes_nothing(
 
 
 def test_impostor_server_receives_no_data(cluster: ThreeMemberCluster, tmp_path: Path) -> None:
-    """A man in the middle also uses TLS, but its CA does not match the hash in the token."""
+    """The impostor speaks TLS, but its CA certificate does not match the hash in the join token, so
+    the joining machine must not send it any data."""
     pem_path = tmp_path / "pair.pem"
     pem_path.write_text(issue_member_certificate(create_ca(), "n1", ["127.0.0.1"]))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -274,7 +275,8 @@ def test_machine_with_missing_data_rejoins_as_new_member(cluster: ThreeMemberClu
 
 
 def test_first_member_refuses_to_start_with_missing_data(machines: SimulatedHostFactory) -> None:
-    """An empty member would have no users, so it would accept unauthenticated clients."""
+    """A member that started without its data would have no users, so it would accept
+    unauthenticated clients."""
     first = machines("n1")
     first.up()
     first.stop()
@@ -300,7 +302,8 @@ def test_cluster_works_without_tls(machines: SimulatedHostFactory) -> None:
 
 
 def test_startup_failure_prints_reason(machines: SimulatedHostFactory) -> None:
-    """The log goes to a file, so the reason must also appear on the terminal."""
+    """The reason for a startup failure must be printed to the terminal, because the log goes to a
+    file where the user might miss it."""
     first = machines("n1")
     first.up()
     first.stop()

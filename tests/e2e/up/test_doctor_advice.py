@@ -79,8 +79,8 @@ def test_member_moves_to_new_address(cluster: ThreeMachines) -> None:
 def test_doctor_advice_replaces_corrupt_member(
     cluster: ThreeMachines, background_shells: list[subprocess.Popen[bytes]]
 ) -> None:
-    """The repair starts on the corrupt member's own machine. That member created the cluster, so
-    its settings do not list the other members."""
+    """The repair is started from the corrupt member's own machine. It must work even though that
+    member created the cluster and therefore has no other members listed in its settings."""
     first, second, _ = cluster
     first.run_ctl("put", "kept", "yes")
     with first.make_client() as client:
@@ -164,8 +164,11 @@ def test_member_follows_changed_default_route_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded_suffix: str | None, should_move: bool
 ) -> None:
     """When a machine's address changes, its member switches to the new address only if the old one
-    came from the default route. If the member advertises an address that the machine never had,
-    that address is assumed to belong to a NAT gateway and is kept."""
+    was detected automatically from the default route.
+
+    If the member advertises an address that the machine never had, that address is assumed to
+    belong to a NAT gateway and is kept.
+    """
     from kvorum.cli.up import main
 
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()

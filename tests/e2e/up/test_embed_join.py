@@ -1,6 +1,6 @@
 """Test ``embed.join`` with real processes. The longer tests require ``--long``.
 
-To compare with PySyncObj, which is not a dependency, install it into a directory on ``PYTHONPATH``.
+The comparisons with PySyncObj require you to install it into a directory on ``PYTHONPATH``.
 Run with ``-s`` to see the measurements.
 """
 
@@ -263,7 +263,8 @@ def test_idle_connections_do_not_block_joining(writer_factory: WriterFactory) ->
     with ExitStack() as idle:
         for _ in range(200):
             idle.enter_context(socket.create_connection(status_address, TIMEOUT_SECONDS))
-        # This connection would time out if the server spent a second on each idle one.
+        # Idle connections must not hold up new ones. If the server waited one second for each of
+        # the idle connections above, this connection would time out.
         context = ssl.create_default_context()
         with (
             socket.create_connection(status_address, timeout=3) as connection,
@@ -330,7 +331,8 @@ def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
     (address,), directory = allocate_addresses(1), tmp_path / "node"
     settings: dict[str, Any] = {"data_dir": directory, "members": 1, "secret": CLUSTER_SECRET}
     directory.mkdir()
-    (directory / "kvorum.log").touch()  # left by a process whose directory was deleted
+    # Simulate the log file that a running process leaves behind after its directory is deleted.
+    (directory / "kvorum.log").touch()
     with embed.join(address, **settings) as db:
         counter = Counter(db, "invoices")
         assert counter.add() == 1
@@ -408,7 +410,8 @@ def test_cluster_survives_new_addresses_and_empty_directories(
         start_all([incoming])
         outgoing.stop()
     assert get_voter_addresses(new[0]) == set(addresses[3:6])
-    start_all(old[:1])  # this instance knows none of the current members
+    # Restart an old instance, whose address list includes none of the current members.
+    start_all(old[:1])
     assert not any(count_violations(old + new).values())
     variables = Path(new[0].member_dir.access_file).read_text().split()
     command = ["env", *variables, str(etcd35.etcdctl), "put", "a", "b"]

@@ -1,5 +1,5 @@
-"""A member that exits with an error reports the reason on its terminal, to doctor, and to the other
-members. The cluster uses TLS and authentication."""
+"""Test that when a member exits with an error, the reason is printed to its terminal and made
+available to ``doctor`` and the other members. The cluster uses TLS and authentication."""
 
 from __future__ import annotations
 
@@ -91,11 +91,12 @@ def test_doctor_reports_full_disk_port_conflict_and_kill(
 
     first.spawn_kvorum_up()
     first.wait_for_line("is ready")
-    # A second process fails to start, but must not write an exit report for the running member.
+    # A second process with the same directory fails to start. It must not write an exit report,
+    # because the original member is still running.
     duplicate = machines("twin")
     duplicate.member_dir, duplicate.address = first.member_dir, first.address
     assert "already in use" in duplicate.expect_up_failure()
     first.stop(signal.SIGKILL)
     for machine in (first, second, third):
-        # A member reuses its last diagnosis for a second.
+        # Polling is necessary, because each member caches its diagnosis for one second.
         wait_for_doctor_output(machine, "not responding", without="stopped because")

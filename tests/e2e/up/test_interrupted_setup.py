@@ -55,8 +55,8 @@ def interrupt_after(steps: int) -> Iterator[None]:
 
 
 def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
-    """Wherever the join was interrupted, rerunning it with the same token replaces the old member
-    with exactly one new member and revokes the token."""
+    """No matter where a join is interrupted, it can be rerun with the same token. The rerun
+    replaces the old member with exactly one new member, and then the token is revoked."""
     first = machines("n1")
     first.up()
     for steps in count(1):

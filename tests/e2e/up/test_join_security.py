@@ -77,14 +77,15 @@ class JoinSecurityCluster:
             return issue_join_token(self.first.member_dir, root)
 
     def submit_join_request(self, token: JoinToken, secret: bytes) -> str:
-        """Write a join request as the user "app", and process it.
+        """Write a join request as the user "app", and run the join handler on it.
 
-        Return the key that holds the response if the request was approved.
+        Return the name of the response key. That key exists only if the request was approved.
         """
         request = make_join_request(generate_private_key(), "a stranger")
         key = JOIN_KEY_PREFIX + token.user
         with self.app_client() as app, self.first.make_client() as root:
-            # A member may already have revoked the token and deleted its key.
+            # Read the key at the revision of the put, because a member may revoke the token and
+            # delete the key at any moment.
             written = app.get(key, revision=app.put(key, request.encode_signed(secret)))
             assert written is not None
             handle_join_request(self.first.member_dir, root, written)
@@ -146,7 +147,7 @@ def test_used_token_cannot_be_reactivated(cluster: JoinSecurityCluster) -> None:
 
 
 def test_request_without_token_secret_is_ignored(cluster: JoinSecurityCluster) -> None:
-    """The forged request does not affect the machine that really has the token."""
+    """A forged request must not prevent the legitimate holder of the token from using it."""
     token = cluster.create_token()
     assert not cluster.has_key(cluster.submit_join_request(token, b"a guess"))
     assert token.user in cluster.list_users_and_roles()
@@ -154,8 +155,8 @@ def test_request_without_token_secret_is_ignored(cluster: JoinSecurityCluster) -
 
 
 def test_token_used_by_two_machines_is_revoked(cluster: JoinSecurityCluster) -> None:
-    """Either machine could be the attacker, so the second gets no response and the first loses
-    access to its response."""
+    """There is no way to tell which machine is the attacker, so both are locked out. The second
+    machine gets no response, and the first can no longer read the response that it was given."""
     token = cluster.create_token()
     assert cluster.has_key(cluster.submit_join_request(token, token.secret))
     assert not cluster.has_key(cluster.submit_join_request(token, token.secret))
@@ -225,8 +226,8 @@ def test_revoking_token_deletes_only_its_own_key(cluster: JoinSecurityCluster) -
 
 
 class _ForgedResponseClient:
-    """A fake client whose first responses come from an attacker who has the token but not the CA's
-    key."""
+    """A fake client that returns forged join responses first. The attacker who forged them has the
+    token, but not the CA's private key."""
 
     def __init__(self, *secrets: ClusterSecrets) -> None:
         self._secrets = list(secrets)

@@ -1,4 +1,5 @@
-"""An etcd member can join a ``kvorum up`` cluster, and other machines can then join through it."""
+"""Test that an etcd member can join a ``kvorum up`` cluster, and that other machines can then join
+through that member."""
 
 from __future__ import annotations
 

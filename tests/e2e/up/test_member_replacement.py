@@ -51,7 +51,7 @@ def test_running_member_is_replaced(
 
 
 def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
-    """The replacement takes a single command on a fourth machine."""
+    """Replacing a dead member requires only one command, which is run on the new machine."""
     first, second, third, fourth = map(machines, ("n1", "n2", "n3", "n4"))
     second.up("--join", first.up())
     token = third.up("--join", first.run_ctl("member", "token").strip())
@@ -65,8 +65,9 @@ def test_dead_member_is_replaced(machines: SimulatedHostFactory) -> None:
 
 
 def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kvorum: Path) -> None:
-    """Such a cluster has no join tokens, so the command explains how to add a learner instead.
-    Running the command again completes the replacement."""
+    """A manually configured cluster has no join tokens, so `member replace` explains how to add a
+    learner instead. Once the learner has been added, running the command again completes the
+    replacement."""
     first, second = members(kvorum, name="m1"), members(kvorum, name="m2")
     first.start()
 
@@ -94,7 +95,8 @@ def test_replace_works_in_manually_configured_cluster(members: MemberFactory, kv
 def test_replace_resumes_after_replacement_has_joined(
     two_members: MachinePair, machines: SimulatedHostFactory
 ) -> None:
-    """Simulate an interruption after the replacement was chosen, and rerun the command."""
+    """If `member replace` is interrupted after it has chosen the new member, running it again
+    completes the replacement."""
     first, _ = two_members
     third = machines("n3")
     third.up("--join", first.run_ctl("member", "token").strip())
@@ -114,7 +116,8 @@ def make_member(member_id: int, *, learner: bool = False) -> Member:
     ("roles", "expected_id"), [(["kvorum-replace-1-4", "kvorum-replace-2-3", "root"], 4), ([], 0)]
 )
 def test_replace_selects_only_designated_learner(roles: list[str], expected_id: int) -> None:
-    """The other learners may be read replicas, which must never be promoted."""
+    """Only the learner that was designated as the replacement is selected. Other learners could be
+    read replicas, which must never be promoted."""
     members = [
         make_member(1),
         make_member(2),

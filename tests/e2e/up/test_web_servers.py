@@ -1,5 +1,8 @@
-"""Test ``embed.join`` in real web servers with two workers each, during rolling deployments under
-load. The deployments require ``--long``. Run with ``-s`` to see the measurements."""
+"""Test ``embed.join`` in real web servers, each of which has two workers.
+
+The tests that perform rolling deployments under load require ``--long``. Run with ``-s`` to see the
+measurements.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ SERVER_ARGUMENTS = {
 
 
 class WebServerWithMember:
-    """One web server, with one data directory."""
+    """A web server whose workers share one data directory, and therefore one member."""
 
     def __init__(self, server: str, directory: Path) -> None:
         self.address, self.port = f"127.0.0.1:{find_free_port_range(3)}", free_port()
@@ -110,7 +113,8 @@ def instance_factory(tmp_path: Path) -> Iterator[Callable[[str], WebServerWithMe
 
 @contextmanager
 def generate_write_load(instances: list[WebServerWithMember]) -> Iterator[dict[str, float]]:
-    """Write continuously through all instances, and yield a dict of acknowledgment times by key."""
+    """Write continuously through all instances. Yield a dict that maps each key to the time at
+    which its write was acknowledged."""
     acknowledged: dict[str, float] = {}
     stop_event = threading.Event()
 

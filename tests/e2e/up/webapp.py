@@ -22,7 +22,8 @@ def create_wsgi_app() -> Any:
     stack = ExitStack()
     atexit.register(stack.close)
     db = stack.enter_context(embed.join(**JOIN_SETTINGS))
-    registration = db.announce(f"workers/{os.getpid()}", "")  # this needs the background loop
+    # Use `announce` to check that the client's background event loop works in the worker.
+    registration = db.announce(f"workers/{os.getpid()}", "")
     stack.enter_context(registration)
 
     def application(environ: dict[str, Any], start_response: Any) -> list[bytes]:

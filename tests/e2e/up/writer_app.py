@@ -1,8 +1,8 @@
 """A test application that writes continuously, using either ``embed.join`` or PySyncObj.
 
-It takes the library name and a JSON object with the arguments of ``embed.join``. It prints
-``ready``, then ``ack KEY TIME`` for each acknowledged write. On SIGUSR1, it prints ``keys``
-followed by all existing keys.
+It takes two arguments: the library name, and a JSON object with the arguments for ``embed.join``.
+It prints ``ready`` after startup, and ``ack KEY TIME`` for each acknowledged write. On SIGUSR1, it
+prints ``keys`` followed by all existing keys.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ def run_with_kvorum(settings: dict[str, Any]) -> None:
 
 
 def run_with_pysyncobj(settings: dict[str, Any]) -> None:
-    """Run PySyncObj with its default timeouts. Enable the journal so that it persists its data."""
+    """Run PySyncObj with its default timeouts. Its journal is enabled, so that data is persisted to
+    disk."""
     library, batteries = import_module("pysyncobj"), import_module("pysyncobj.batteries")
     directory, own_address = settings["data_dir"], settings["address"]
     os.makedirs(directory, exist_ok=True)

@@ -109,7 +109,8 @@ class WriterAppProcess:
         return set(self.wait_for_line("keys"))
 
     def stop(self, signum: int = signal.SIGTERM) -> None:
-        """Signal only the application, and wait until its member has also stopped."""
+        """Send a signal to the application but not to its member, and wait until both have
+        stopped."""
         assert self.process is not None
         pids = self.pids
         self.process.send_signal(signum)

@@ -29,7 +29,7 @@ from tests.harness.process_cluster import start_cluster
 
 WRITER_THREADS: Final = 4
 CATCH_UP_ENTRIES: Final = 2000
-"""A member that misses more entries than this needs a snapshot."""
+"""A member that falls behind by more than this many entries needs a snapshot to catch up."""
 SERVER_FLAGS: Final = (
     "--snapshot-count=300",
     f"--snapshot-catchup-entries={CATCH_UP_ENTRIES}",
@@ -108,7 +108,8 @@ def releases(
 
 
 class WriteLoadGenerator:
-    """Writes new keys from several threads, without ``retry=``, and records every outcome."""
+    """Writes new keys from several threads, and records the outcome of each write. It does not use
+    the client's ``retry=`` option."""
 
     def __init__(self, client: Client) -> None:
         self.acknowledged: dict[str, int] = {}
@@ -141,7 +142,8 @@ class WriteLoadGenerator:
             self.max_latency = max(self.max_latency, time.monotonic() - started_at)
 
     def wait_for_writes(self, writes: int) -> None:
-        """Wait for this many more writes, and check that none has failed so far."""
+        """Wait until ``writes`` more writes have been acknowledged, and check that no write has
+        failed so far."""
         goal = len(self.acknowledged) + writes
         wait_for(lambda: len(self.acknowledged) >= goal or bool(self.failures), "more writes")
         assert self.failures == []
@@ -169,7 +171,8 @@ def create_initial_state(member: MemberProcess) -> None:
 def check_contents(
     member: MemberProcess, release: InstalledRelease, written: dict[str, int]
 ) -> None:
-    """Check that a member has the written keys and everything from `create_initial_state`."""
+    """Check that a member has all keys in ``written``, as well as the state that
+    `create_initial_state` set up."""
     with connect_client(member) as db, connect_client(member, user="ada") as ada:
         stored = {entry.key: entry for entry in ada.range(prefix="load/")}
         assert {key: stored[key].mod_revision for key in written.keys() & stored.keys()} == written
@@ -214,9 +217,9 @@ def rolling_upgrade(
     """
     first, second, third = cluster
     with connect_client(*cluster) as db:
-        # Make the third member the leader. The other two may have sent a snapshot recently and
-        # still be retaining their logs, in which case the first member could catch up without a
-        # snapshot.
+        # The first member must be forced to catch up from a snapshot, so make the third member the
+        # leader. Either of the other two might still be retaining old log entries after sending a
+        # recent snapshot, and would send those entries instead.
         transfer_leadership(db, third)
         for member in cluster:
             if member is second:
@@ -316,9 +319,12 @@ def test_each_release_restores_the_backups_of_the_other(
 def test_pip_upgrades_and_downgrades_in_place(
     releases: tuple[InstalledRelease, InstalledRelease], tmp_path: Path
 ) -> None:
-    """Follow the instructions in docs/support.md. A file can move between the client and server
-    distributions from one release to the next. pip must not delete such a file, and must not leave
-    behind any files from the release that it replaces."""
+    """Switch releases by following the instructions in docs/support.md.
+
+    Between releases, a file can move from the client distribution to the server distribution, or
+    vice versa. Such a file must still exist after pip has run, and no files from the replaced
+    release should remain.
+    """
     old, new = releases
     installation = old._replace(venv=tmp_path)
     run_command(sys.executable, "-m", "venv", "--without-pip", installation.venv)

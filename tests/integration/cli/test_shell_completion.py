@@ -1,4 +1,5 @@
-"""Tests for shell completion candidates, and for the completion script in a real Bash."""
+"""Tests for shell completion. They check the suggested completions, and run the completion script
+in a real Bash shell."""
 
 from __future__ import annotations
 
@@ -77,7 +78,8 @@ def test_command_completes_its_own_arguments(
 def test_bash_completes_only_the_current_word(
     tmp_path: Path, line: str, current_word: str, expected: list[str]
 ) -> None:
-    """Bash splits words at "=" and ":", and replaces only the last part."""
+    """Bash treats "=" and ":" as word separators, so a completion replaces only the text after the
+    last separator."""
     fake_tool = tmp_path / "tool"
     completions = {"ge": "get", "--write-out=js": "--write-out=json", "/a/c:": "/a/c:d"}
     cases = "".join(

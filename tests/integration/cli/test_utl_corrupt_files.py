@@ -35,8 +35,8 @@ RESTORE_ARGS = ("snapshot", "restore", "backup", "--data-dir", "new")
 
 @pytest.fixture
 def kvorumutl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
-    """Return a kvorumutl runner. Its directory contains a backup, and a database in Kvorum's format
-    with the same contents."""
+    """Return a kvorumutl runner. Its directory contains the same data in two forms: a backup, and a
+    database in Kvorum's format."""
     buckets = {bucket.encode(): [items] for bucket, items in BUCKET_CONTENTS.items()}
     write_bolt_file(tmp_path / "backup", buckets)
     data = (tmp_path / "backup").read_bytes()

@@ -30,7 +30,8 @@ KNOWN_DIFFERENCES = {
     "migrate": "--target-version is optional with --to-etcd, so it is checked later",
     "migrate --data-dir data --target-version a.b": "etcdutl prints a Go library's error",
 }
-"""Command lines whose output is allowed to differ from etcdutl's, each with the reason."""
+"""Command lines whose output is allowed to differ from etcdutl's. Each value explains the
+difference."""
 
 COMMAND_LINES = [
     "version",
@@ -92,9 +93,10 @@ def etcd_files_dir(
     module_members: MemberFactory,
     etcd37: EtcdBinaries,
 ) -> Path:
-    """Create a directory with a backup and the data directory of a real etcd 3.7.
+    """Create a directory that contains a backup and a data directory, both written by a real etcd
+    3.7 server.
 
-    The history has keys that were put, deleted and put again, and a compaction at revision 6.
+    Some keys were created, deleted and then created again. The history was compacted at revision 6.
     """
     directory = tmp_path_factory.mktemp("originals")
     member = module_members(etcd37.etcd)
@@ -204,7 +206,8 @@ def test_restored_directory_matches_etcdutl(
     assert sorted(path.name for path in (kvorum_dir / "snap").glob("*.snap")) == sorted(
         path.name for path in (etcd_dir / "snap").glob("*.snap")
     )
-    # The status hash covers all buckets, including the members bucket.
+    # The hash that `snapshot status` prints covers all buckets, so it also checks the membership
+    # data.
     status = ["snapshot", "status", "-w=json"]
     statuses = [
         kvorumutl(*status, str(member_dir / "snap" / name))

@@ -69,8 +69,8 @@ def test_backup_restores_into_kvorum_or_etcd(
     kvorumutl: KvorumutlRunner,
     kind: str,
 ) -> None:
-    """Use a stopped member's database file as the backup. When it is restored with ``--to-etcd``,
-    start etcd 3.5 instead of Kvorum on the new data directory."""
+    """A stopped member's database file can be restored like a backup. The restored directory is
+    checked by starting Kvorum on it, or etcd 3.5 if ``--to-etcd`` was used."""
     source = members(kvorum, flags=MEMBER_FLAGS).start()
     with GrpcClient(source.endpoint).wait_connected() as client:
         write_sample_data(client)

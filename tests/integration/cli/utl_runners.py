@@ -49,8 +49,8 @@ class EtcdutlRunner:
 
 
 class KvorumutlRunner:
-    """Runs kvorumutl in-process, because starting Python for a hundred commands would take a
-    minute."""
+    """Runs kvorumutl in the test process. The tests run about a hundred commands, and starting an
+    interpreter for each would add a minute in total."""
 
     def __init__(self, directory: Path, capture: pytest.CaptureFixture[str]) -> None:
         self.directory = directory
@@ -76,7 +76,7 @@ def copy_directory(source: Path, target: Path) -> Path:
 
 
 def parse_help_flags(help_text: str) -> dict[str, tuple[str, str]]:
-    """Return the type and default value of each flag in ``--help`` output, by flag name."""
+    """Parse ``--help`` output into a dict that maps each flag name to a (type, default) pair."""
     flags = {}
     for line in help_text.splitlines():
         match = re.match(r"\s+(?:-\w, )?--([\w-]+)(?: (\w+))?  ", line)

@@ -1,5 +1,5 @@
-"""The async client has the same API as the blocking client, and cancels a ``with`` block whose lock
-is lost."""
+"""Tests that the async client has the same API as the blocking client, and that losing a lock
+cancels the ``async with`` block that holds it."""
 
 from __future__ import annotations
 
@@ -74,7 +74,9 @@ def test_with_block_is_canceled_when_lock_is_lost(run_scenario: Callable[[Scenar
             async with db.lock("l", on_lost=lambda: events.append("notified")) as lock:
                 assert await db.commit(Put("a", ""), when=lock)
                 try:
-                    await db.delete(lock.key)  # the loss may be detected before the response
+                    # This call is inside the `try`, because the client may notice that the lock is
+                    # lost before the call returns.
+                    await db.delete(lock.key)
                     await asyncio.sleep(20)
                 except asyncio.CancelledError:
                     events.append("cancelled")
@@ -160,8 +162,8 @@ def test_canceled_waiter_leaves_lock_queue(run_scenario: Callable[[Scenario], No
 def test_canceled_transactions_do_not_crash_server(
     run_scenario: Callable[[Scenario], None],
 ) -> None:
-    """The client must not forward the cancellation, because etcd versions before 3.5.6 crash when a
-    read-only transaction is canceled."""
+    """When a transaction's task is canceled, the client must not cancel the call on the server.
+    Before 3.5.6, etcd crashes if a read-only transaction is canceled."""
 
     async def scenario(db: AsyncClient) -> None:
         await db.put_many((str(number), "x" * 1000) for number in range(500))

@@ -1,4 +1,5 @@
-"""Connection errors name the server and the cause, in both the blocking and async clients."""
+"""Tests that connection errors identify the server and the cause, in both the blocking and async
+clients."""
 
 from __future__ import annotations
 
@@ -67,9 +68,11 @@ def test_error_identifies_unresponsive_server(kvorum_factory: Factory) -> None:
 
 def test_ctrl_c_interrupts_call_to_unresponsive_server(kvorum_factory: Factory) -> None:
     def send_ctrl_c() -> None:
-        if PORTABLE_MODE:  # like Ctrl-C on Windows, this does not interrupt system calls
+        if PORTABLE_MODE:  # Emulate Ctrl-C on Windows, which does not interrupt system calls.
             _thread.interrupt_main()
-        elif GEVENT_ACTIVE:  # signal from another process, or only this greenlet is interrupted
+        # Under gevent, the signal must come from another process. Otherwise, it would interrupt
+        # only this greenlet.
+        elif GEVENT_ACTIVE:
             subprocess.run(["sh", "-c", f"sleep 0.1; kill -INT {os.getpid()}"], check=True)
         else:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
@@ -108,7 +111,8 @@ def test_nonblocking_lock_tries_each_server_once(kvorum_factory: Factory) -> Non
         started_at = time.monotonic()
         with pytest.raises(Unavailable, match=r"cannot connect to http://127\.0\.0\.1:1: "):
             db.lock("a", timeout=0).acquire()
-        assert time.monotonic() - started_at < 1.9  # less than one connect timeout
+        # The call must fail without waiting for a full connect timeout.
+        assert time.monotonic() - started_at < 1.9
     with kvorum_factory.member() as member, Client("127.0.0.1:1", member.endpoint) as db:
         assert db.lock("a", timeout=0).acquire().held
 

@@ -1,4 +1,4 @@
-"""The blocking client is generated from the async client."""
+"""Tests that the generated blocking client is in sync with the async client."""
 
 from __future__ import annotations
 

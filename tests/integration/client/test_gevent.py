@@ -84,7 +84,8 @@ sys.exit("the signal was lost")
 
 
 def test_monkey_patching_works_after_client_is_created(cluster_url: str) -> None:
-    """gunicorn patches each worker, possibly after the application has been loaded."""
+    """This order occurs under gunicorn, which can load the application first and monkey-patch each
+    worker later."""
     script = f"""
 db = Client(URL)
 db.put("early", "")

@@ -1,4 +1,4 @@
-"""Read and write keys against Kvorum and each etcd version."""
+"""Tests for reading and writing keys. They run against Kvorum and each etcd version."""
 
 from __future__ import annotations
 
@@ -117,7 +117,8 @@ def test_ambiguous_arguments_are_rejected(db: Client) -> None:
 
 
 def test_very_long_timeout_does_not_overflow(server: MemberProcess) -> None:
-    """The OS stores timeouts as 32-bit millisecond counts, which can wrap around."""
+    """The client must cap its socket timeouts. The OS stores a timeout as a 32-bit number of
+    milliseconds, so a very long one would wrap around."""
     with Client(server.endpoint, timeout=2**32 / 1000 + 1) as db:
         db.revision()
         [[connection]] = db._transport._idle.values()
@@ -220,7 +221,8 @@ WRITE_CALLS: dict[str, Callable[[Client, bool], object]] = {
 def test_write_with_unknown_outcome_is_resent_only_with_retry(
     db: Client, monkeypatch: pytest.MonkeyPatch, write: str, code: Code
 ) -> None:
-    """Without a leader, a server may return DEADLINE_EXCEEDED for a write and still apply it."""
+    """DEADLINE_EXCEEDED also counts as an unknown outcome, because a server that has no leader can
+    return that error and still apply the write later."""
     dropped: list[str] = []
     max_dropped = 1
     original_call = Connection.call

@@ -1,4 +1,4 @@
-"""Leases, locks and elections with the blocking client."""
+"""Tests for leases, locks and elections in the blocking client."""
 
 from __future__ import annotations
 
@@ -119,7 +119,9 @@ def test_announced_value_changes_only_through_update(db: Client, server: MemberP
         db.delete("service")
         assert changes.wait(10).entry is None
         assert changes.wait(10).entry == db.get("service")
-        with Client(server.endpoint) as other:  # does not know that the key is announced
+        # Overwrite the key from a second client, which does not know that the first client
+        # announced it.
+        with Client(server.endpoint) as other:
             other.put(db._view.namespace.to_server_key("service"), "load 4")
         overwritten, restored = changes.wait(10).entry, changes.wait(10).entry
         assert overwritten is not None
@@ -187,7 +189,9 @@ def test_reacquiring_held_lock_raises_instead_of_deadlocking(
                 duplicate.acquire()
         with db.namespace("other/").lock("own"):
             pass
-        with ThreadPoolExecutor(1) as pool, pytest.raises(WaitTimeout):  # another thread may wait
+        # Waiting for the lock in another thread is not a deadlock, so that attempt simply times
+        # out.
+        with ThreadPoolExecutor(1) as pool, pytest.raises(WaitTimeout):
             pool.submit(db.lock("own", timeout=0.1).acquire).result()
     with mutex:
         pass
@@ -210,7 +214,9 @@ def test_acquired_lock_survives_garbage_collection(db: Client, server: MemberPro
             lock = other.namespace(db._view.namespace.prefix).lock("kept").acquire()
             gc.collect()
             assert changes.wait(20).entry is not None
-            with pytest.raises(TimeoutError):  # the check for abandoned locks runs every second
+            # Wait long enough for the client to check for abandoned locks, which it does once a
+            # second.
+            with pytest.raises(TimeoutError):
                 changes.wait(2.5)
             assert lock.held
         assert changes.wait(20).entry is None

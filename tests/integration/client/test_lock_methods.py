@@ -1,4 +1,4 @@
-"""Lock methods that users of redis-py and kazoo expect."""
+"""Tests for the lock methods that are familiar from redis-py and kazoo."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client from `embed.join` prefers its application's local member."""
+"""Tests that a client returned by `embed.join` prefers the application's local member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Client settings, and the errors for invalid settings and arguments."""
+"""Tests for client settings, and for the errors caused by invalid settings and arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Conditional commits and read-modify-write transactions."""
+"""Tests for conditional commits and read-modify-write transactions."""
 
 from __future__ import annotations
 

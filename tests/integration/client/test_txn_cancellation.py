@@ -27,7 +27,7 @@ async def serve_kv_methods(**methods: GrpcMethod) -> AsyncIterator[str]:
 
 
 def test_canceled_transaction_is_not_canceled_on_server() -> None:
-    """Covers both the first call on a connection and a later one."""
+    """The test cancels both the first call on a new connection and a later call."""
 
     async def scenario() -> None:
         arrived: asyncio.Queue[ServerCall] = asyncio.Queue()
@@ -52,7 +52,9 @@ def test_canceled_transaction_is_not_canceled_on_server() -> None:
                 commit_task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await commit_task
-                await db.get("a")  # same connection, so any cancellation would arrive first
+                # This call uses the same connection, so any cancellation would reach the server
+                # before it.
+                await db.get("a")
                 assert not cancellations
                 pending_call.reply(pb.TxnResponse().SerializeToString())
 

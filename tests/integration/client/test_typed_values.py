@@ -1,4 +1,4 @@
-"""Typed values work the same way in every read and write operation."""
+"""Tests that typed values work the same way in every read and write operation."""
 
 from __future__ import annotations
 

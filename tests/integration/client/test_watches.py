@@ -1,4 +1,5 @@
-"""Watches, mirrors and election observers with the blocking client, on a healthy server."""
+"""Tests for the blocking client's watches, mirrors and election observers. No faults are
+injected."""
 
 from __future__ import annotations
 
@@ -30,7 +31,8 @@ def test_watch_outside_with_block_starts_on_first_iteration(db: Client) -> None:
     seen = threading.Event()
 
     def write_until_seen() -> None:
-        while not seen.wait(0.1):  # there is no way to know when the watch has started
+        # Keep writing, because there is no way to know when the watch has started.
+        while not seen.wait(0.1):
             db.put("a", "after")
 
     writer = threading.Thread(target=write_until_seen)
@@ -54,7 +56,8 @@ def test_watch_resumes_from_saved_revision(db: Client) -> None:
         partial_rev = changes.revision
         assert next(changes).key == "c"
         complete_rev = changes.revision
-        assert partial_rev == complete_rev - 1  # a partly read transaction is not counted
+        # The watch's revision advances only after all events of a transaction have been read.
+        assert partial_rev == complete_rev - 1
     with db.watch(after=partial_rev) as resumed:
         assert [next(resumed).key for _ in range(3)] == ["b", "c", "d"]
     with db.watch(after=complete_rev) as resumed:
@@ -118,10 +121,12 @@ def test_mirror_tracks_changes(db: Client) -> None:
         next(iterator)
         db.delete(prefix="flag/")
         flags.wait(timeout=5)
-        assert [key for key, _ in iterator] == list("12345")  # still iterates over the old revision
+        # An iterator that was created before the deletion still sees the old keys.
+        assert [key for key, _ in iterator] == list("12345")
         assert not flags
         db.put("elsewhere", "")
-        flags.wait(timeout=5)  # no event arrives, so the mirror queries the server
+        # That write produces no event for the mirror, so `wait` has to query the server.
+        flags.wait(timeout=5)
         assert flags.age < 5
     assert [change.key for change in events] == ["5", *"012345"]
 

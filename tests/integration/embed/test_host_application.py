@@ -67,7 +67,7 @@ def simulate_full_disk(directory: Path) -> None:
 
 def test_failure_is_reported_and_releases_files(tmp_path: Path) -> None:
     failures = SimpleQueue[BaseException]()
-    with pytest.raises(WALWriteError) as raised:  # noqa: SIM117, PT012 - the end of the block raises
+    with pytest.raises(WALWriteError) as raised:  # noqa: SIM117, PT012 - raised on block exit
         with embed.run(on_fatal=failures.put, **make_settings(tmp_path)) as member:
             with Client(member.client_url) as db:
                 db.put("a", "1")
@@ -97,7 +97,7 @@ def test_error_in_with_block_mentions_member_failure(tmp_path: Path) -> None:
 
 @async_test
 async def test_async_member_raises_failure_on_exit(tmp_path: Path) -> None:
-    with pytest.raises(WALWriteError):  # noqa: PT012 - the end of the block raises
+    with pytest.raises(WALWriteError):  # noqa: PT012 - raised on block exit
         async with embed.Member(embed.config(**make_settings(tmp_path))) as member:
             simulate_full_disk(tmp_path)
             async with AsyncClient(member.client_url) as db:

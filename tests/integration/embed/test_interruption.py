@@ -61,7 +61,7 @@ class InjectedError(Exception):
 
 
 class MemberDirectoryAndPort:
-    """The data directory and port that a test's members reuse."""
+    """A data directory and a port, which are reused by every member that a test starts."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -79,7 +79,7 @@ class MemberDirectoryAndPort:
             self.last_revision = db.put("key", "")
 
     def list_open_files(self, pid: int) -> list[str]:
-        """Return which of the member's files are open in process `pid`."""
+        """Return the member's files that process `pid` has open."""
         targets = []
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
@@ -94,7 +94,8 @@ class MemberDirectoryAndPort:
 
 @pytest.fixture
 def resources(tmp_path: Path) -> Iterator[MemberDirectoryAndPort]:
-    """Provide the resources, then check for lost writes and for leaked threads and descriptors."""
+    """Provide a data directory and a port. After the test, check that no writes were lost and that
+    no threads or file descriptors leaked."""
     resources = MemberDirectoryAndPort(tmp_path)
     # Warm up, so that one-time work such as imports is not traced.
     run_member_in_with_block(resources)
@@ -149,8 +150,10 @@ async def run_member_on_event_loop(resources: MemberDirectoryAndPort) -> None:
 
 @contextmanager
 def trace_lines(on_line: Callable[[SourceLine], object], *, this_thread: bool) -> Iterator[None]:
-    """Call `on_line` before each line of `TRACED_FILES`, in either this thread or all new
-    threads."""
+    """Call `on_line` before each line in `TRACED_FILES` is executed.
+
+    If `this_thread` is true, trace only the current thread. Otherwise, trace all new threads.
+    """
 
     def on_trace_event(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
@@ -204,7 +207,8 @@ def interrupt_twice(calls: int) -> None:
     entered = count(1)
 
     def on_profile_event(frame: FrameType, event: str, _: object) -> None:
-        # An exception on entering `stop` or resuming `run` would skip the cleanup entirely.
+        # Do not interrupt at the moment when `stop` is entered or `run` is resumed. An exception
+        # there would be raised before any cleanup code could handle it.
         code = frame.f_code
         is_interruptible = code.co_filename == background_member.__file__ and code.co_name not in (
             "run",
@@ -243,8 +247,8 @@ def test_ctrl_c_at_any_caller_line_releases_resources(
 def is_bare_try(line: SourceLine) -> bool:
     """Return whether the line is just ``try:``.
 
-    Such a line has no instructions, so a real signal cannot arrive there. An exception from the
-    trace function would bypass all enclosing ``try`` blocks.
+    Such lines are skipped. They have no instructions, so a real signal cannot arrive there, and an
+    exception injected there by the trace function would bypass all enclosing ``try`` blocks.
     """
     return Path(line.file).read_text().splitlines()[line.number - 1].strip() == "try:"
 
@@ -267,7 +271,8 @@ def test_ctrl_c_at_any_member_line_releases_resources(
         for _ in range(times):
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
             assert received.acquire(timeout=TIMEOUT_SECONDS)
-            time.sleep(0.002)  # the previous test covers back-to-back interrupts
+            # Pause between signals. Back-to-back interrupts are covered by the previous test.
+            time.sleep(0.002)
         finished.set()
 
     def start_and_stop(resources: MemberDirectoryAndPort) -> None:
@@ -341,7 +346,7 @@ def run_with_action_at_line(
         await run_member_on_event_loop(resources)
 
     def on_line() -> None:
-        with suppress(RuntimeError):  # the loop has ended
+        with suppress(RuntimeError):  # The event loop may already have stopped.
             asyncio.get_running_loop()
             action(tasks[0])
 
@@ -401,7 +406,8 @@ def test_fork_at_any_line_leaks_nothing_to_child(
     def fork_in_thread() -> None:
         fork_threads.append(threading.Thread(target=fork_idle_child))
         fork_threads[-1].start()
-        fork_threads[-1].join(0.2)  # at some lines, the fork blocks until the member continues
+        # Use a timeout, because at some lines the fork blocks until the member continues.
+        fork_threads[-1].join(0.2)
 
     for line in sampler(
         collect_executed_lines(resources, run_member_in_with_block, this_thread=this_thread)

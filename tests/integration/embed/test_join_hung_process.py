@@ -15,8 +15,8 @@ from kvorum.embed.join_ipc import JoinOptions, get_pid_namespace
 def test_process_is_killed_only_in_same_pid_namespace(
     monkeypatch: pytest.MonkeyPatch, is_visible: bool
 ) -> None:
-    """A PID reported from another container must not be killed, because in this container it could
-    belong to an unrelated process."""
+    """If the member runs in another container, `embed.join` must not signal the PID that the member
+    reports. In this container, that PID could belong to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
     monkeypatch.setattr(cluster_join, "STOP_TIMEOUT_SECONDS", 0)

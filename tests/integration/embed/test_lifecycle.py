@@ -1,4 +1,4 @@
-"""Test a member's lifecycle: starting, stopping, restarting and fatal errors."""
+"""Test how a member starts, stops, restarts and handles fatal errors."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ async def test_restart_preserves_all_state(tmp_path: Path) -> None:
 
 @async_test
 async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None:
-    """Either a read or a put detects the corruption, and the next start rebuilds the index."""
+    """Both reads and puts detect the corruption. The member then stops, and rebuilds the index the
+    next time it starts."""
     config = make_member_config(tmp_path)
     index = Path(config.snap_dir) / "index.mdb"
     for rpc, version in ((RANGE, 2), (PUT, 5)):
@@ -117,7 +118,9 @@ async def commit_and_wait_for_snapshot(member: Member) -> None:
     server, loop = member.server, asyncio.get_running_loop()
     await server.state.backend.commit()
     async with asyncio.timeout(10):
-        for _ in range(4):  # the snapshot file, its WAL record, and the steps before and after
+        # Drain the writer's queue four times: once for the snapshot file, once for its WAL record,
+        # and once each for the steps that precede and follow them.
+        for _ in range(4):
             done: asyncio.Future[Any] = loop.create_future()
             server.consensus.writer.submit(lambda: None, done.set_result)
             await done
@@ -175,7 +178,8 @@ async def test_acknowledged_writes_survive_stop_under_load(tmp_path: Path) -> No
         response = await client.call(RANGE, **ALL_KEYS, keys_only=True)
         present = {kv.key for kv in response.kvs}
     assert acknowledged <= present
-    assert len(present - acknowledged) <= len(writers)  # writes that were in flight
+    # Each writer may have had one write that was applied but not acknowledged.
+    assert len(present - acknowledged) <= len(writers)
 
 
 @async_test
@@ -218,7 +222,8 @@ async def test_open_streams_end_when_member_stops(
 async def test_pending_requests_fail_when_member_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Requests whose entries cannot be written in time fail with "server stopped"."""
+    """If a request's log entry cannot be written before the shutdown timeout, the request fails
+    with "server stopped"."""
     monkeypatch.setattr(listeners, "DRAIN_TIMEOUT_SECONDS", 0.05)
     config = make_member_config(tmp_path)
     member, client = await start_member_and_client(config)
@@ -231,7 +236,8 @@ async def test_pending_requests_fail_when_member_stops(
         pending.append(
             asyncio.ensure_future(client.expect_error(COMPACT, revision=2, physical=True))
         )
-        await client.call(RANGE, key=b"k", serializable=True)  # ensures that the requests arrived
+        # Once this read returns, the requests above have reached the server.
+        await client.call(RANGE, key=b"k", serializable=True)
         await member.stop()
     finally:
         failpoint.disable("walBeforeSync")
@@ -325,7 +331,7 @@ async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
 async def test_start_fails_if_entry_cannot_be_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The error occurs during WAL replay, when the threads are already running."""
+    """The error occurs during WAL replay, after the member has already started its threads."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
@@ -371,7 +377,7 @@ async def test_lost_publish_request_is_retried(
 async def test_wal_sync_failure_stops_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Disable `AioFileSyncer` so that the failing sync runs in the WAL thread."""
+    """The test disables `AioFileSyncer`, so that the sync runs and fails in the WAL thread."""
     monkeypatch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
     config = make_member_config(tmp_path, unsafe_no_fsync=False)
     member, client = await start_member_and_client(config)
@@ -410,7 +416,7 @@ async def test_database_write_failure_stops_member(
 
     assert await client.put(b"k") == 2
     monkeypatch.setattr(member.server.state.backend.database, "write", failing_write)
-    with suppress(RpcError):  # the response races with the failure
+    with suppress(RpcError):  # The member may fail before it sends the response.
         await client.put(b"l")
     async with asyncio.timeout(10):
         failure = await member.wait_fatal()
@@ -482,10 +488,11 @@ async def test_exception_in_peer_handler_does_not_stop_member(
 async def test_snapshot_never_gets_ahead_of_committed_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Simulate defragmentation reporting a new file size while a commit is in progress.
+    """Defragmentation can report a new file size while a commit is in progress. That report must
+    not trigger a snapshot.
 
-    The report must not trigger a snapshot. The snapshot would be ahead of the database on disk, and
-    a member refuses to start in that state.
+    Such a snapshot would be ahead of the database on disk, and a member refuses to start in that
+    state.
     """
     async with run_embedded_member(tmp_path, backend_batch_interval=60.0) as (member, client):
         server, backend = member.server, member.server.state.backend
@@ -503,7 +510,7 @@ async def test_snapshot_never_gets_ahead_of_committed_database(
         await client.put(b"b")
         pending = asyncio.ensure_future(backend.commit())
         await asyncio.sleep(0)
-        backend._committer.resume()  # the commit begins
+        backend._committer.resume()  # Let the commit begin.
         backend.on_commit()
         assert seen == [on_disk]
         await pending

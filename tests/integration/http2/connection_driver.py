@@ -174,8 +174,8 @@ class InMemoryHttp2Client:
     def create_default_methods(self) -> dict[str, GrpcMethod]:
         """Return the default gRPC methods.
 
-        ``Now`` echoes, ``Hold`` leaves its calls pending in `calls`, and ``Stream`` records its
-        callbacks in `events`.
+        ``Now`` echoes the request. ``Hold`` adds each call to `calls` without responding.
+        ``Stream`` records each callback invocation in `events`.
         """
         return {
             "/t.S/Now": GrpcMethod(lambda call, message: call.reply(message)),

@@ -137,7 +137,8 @@ async def run_sample_server(
     sock: socket.socket | None = None,
     accept: ProtocolFactoryWrapper | None = None,
 ) -> AsyncIterator[SampleServerHandlers]:
-    """Start a `SampleServerHandlers`, and close it on exit."""
+    """Start a server with the sample handlers, and yield the handlers. The server is closed on
+    exit."""
     sample = SampleServerHandlers()
     sample.server = GrpcServer(
         sample.methods,

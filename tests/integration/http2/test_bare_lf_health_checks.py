@@ -28,8 +28,8 @@ REQUEST_CASES = {
     "a single check": (b"GET /livez/serializable_read HTTP/1.1\nHost: x\n\n", 200, 200),
     "readiness": (b"GET /readyz HTTP/1.1\nHost: x\n\n", 200, 200),
     "metrics": (b"GET /metrics HTTP/1.1\nHost: x\n\n", 200, 200),
-    # Kvorum accepts bare LF only in health checks, and only if it cannot be used to smuggle a
-    # second request.
+    # Kvorum accepts a bare LF only in health checks, and only where the LF cannot be used to
+    # smuggle in a second request.
     "another path": (b"GET /version HTTP/1.1\nHost: x\n\n", 400, 200),
     "a path with the same prefix": (b"GET /healthy HTTP/1.1\nHost: x\n\n", 400, 404),
     "another method": (b"POST /health HTTP/1.1\nHost: x\n\n", 400, 405),
@@ -71,8 +71,8 @@ def test_bare_lf_is_accepted_only_in_first_request() -> None:
 
 
 def test_half_closed_client_gets_response() -> None:
-    """``nc`` half-closes the connection when its input ends, possibly before the health check
-    finishes."""
+    """The server must still respond after the client half-closes the connection. ``nc`` does this
+    as soon as its input ends, which can be before the health check finishes."""
     driver = InMemoryHttp1Client()
     driver.conn.receive(b"GET /health HTTP/1.0\n\n", driver.now)
     assert driver.conn.on_eof()

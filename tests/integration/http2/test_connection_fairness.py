@@ -39,7 +39,8 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
 class SingleStepHttp2Client(InMemoryHttp2Client):
-    """A driver whose server has time for only one call per event loop iteration."""
+    """An in-memory client connected to a server that has time for only one call per event loop
+    iteration."""
 
     def send(self, data: bytes) -> list[str]:
         self.conn.receive(data, self.now, 0.0)
@@ -50,7 +51,7 @@ class SingleStepHttp2Client(InMemoryHttp2Client):
         return self.send(b"")
 
 
-# Without sockets
+# Tests with in-memory connections
 
 
 def test_requests_wait_for_next_iteration() -> None:
@@ -121,7 +122,9 @@ def test_queued_input_does_not_trigger_timeouts() -> None:
     driver = SingleStepHttp2Client(limits=limits)
     driver.send(b"".join(map(driver.build_request, (1, 3, 5)))[:-3])
     assert driver.advance_clock(limits.header_timeout + 1) == []
-    assert driver.advance_clock(100) == []  # no ping either, since its ACK would not be read
+    # The server sends no keepalive ping either, because it would not read the ACK while input is
+    # queued.
+    assert driver.advance_clock(100) == []
     assert driver.run_iteration() == expected_response(3, b"hello")
     assert driver.run_iteration() == []
     assert not driver.conn.has_pending_input
@@ -205,7 +208,9 @@ def test_canceled_write_counts_until_its_proposal_completes() -> None:
     assert driver.conn.should_pause_reading
     wake_count = driver.wake_count
     for proposal in proposer.pending.values():
-        proposal.caller = NULL_CALLER  # logging slow requests also replaces the caller
+        # The accounting must still work if the caller is replaced, because slow request logging
+        # replaces it too.
+        proposal.caller = NULL_CALLER
     proposer.pop_pending(next(iter(proposer.pending)))
     assert (driver.conn.should_pause_reading, driver.wake_count) == (False, wake_count + 1)
     driver.conn.on_connection_lost()
@@ -229,7 +234,8 @@ def test_calls_waiting_for_other_clients_do_not_block_connection() -> None:
 
 
 def test_each_connection_gets_minimum_share_under_congestion() -> None:
-    budget = MemoryBudget(40 * CALL_MEMORY_BYTES)  # congested once there are over ten calls
+    # With this budget, the server is congested once more than ten calls are in flight.
+    budget = MemoryBudget(40 * CALL_MEMORY_BYTES)
     driver = InMemoryHttp2Client(budget=budget)
     other = ServerConnection(
         driver.conn.context,
@@ -312,7 +318,7 @@ def test_input_after_rejected_request_is_dropped() -> None:
     assert not driver.conn.has_pending_input
 
 
-# With sockets
+# Tests with real sockets
 
 
 @async_test
@@ -365,7 +371,8 @@ def test_resumed_stream_receives_all_buffered_messages() -> None:
                     await call.send(b"%d" % number)
                 await call.close_send()
                 await poll_until(lambda: calls and calls[0].peer_done)
-                await channel.unary(NOW_PATH, b"")  # drain the client's remaining frames
+                # Make a round trip to ensure that the server has read all of the client's frames.
+                await channel.unary(NOW_PATH, b"")
                 calls[0].resume_reading()
                 assert await call.recv() is None
 
@@ -406,7 +413,7 @@ async def test_http_1_client_can_send_all_requests_before_reading() -> None:
         writer.close()
 
 
-@pytest.mark.interpreted_only  # replaces the clock
+@pytest.mark.interpreted_only  # The test patches the server's clock.
 @async_test
 async def test_iteration_time_is_limited_with_many_connections(
     monkeypatch: pytest.MonkeyPatch,

@@ -41,7 +41,8 @@ def test_response_waits_for_stream_window() -> None:
         "SETTINGS 0 ACK",
         "DATA 1 100 bytes",
     ]
-    # A window can become negative. This one is used up, and now shrinks by another 600 bytes.
+    # A flow control window can become negative. This one is already at zero, and the new setting
+    # shrinks it by 600 bytes.
     assert driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 500})) == [
         "SETTINGS 0 ACK"
     ]
@@ -62,7 +63,8 @@ def test_responses_share_connection_window() -> None:
         call.reply(b"y" * 99_995)
     lines = driver.flush()
     assert count_data_bytes(lines, 1) + count_data_bytes(lines, 3) == 65535
-    assert abs(count_data_bytes(lines, 1) - count_data_bytes(lines, 3)) <= 16384  # round robin
+    # The two streams take turns.
+    assert abs(count_data_bytes(lines, 1) - count_data_bytes(lines, 3)) <= 16384
     lines += driver.send(frames.encode_window_update(0, 200_000 - 65535))
     assert (count_data_bytes(lines, 1), count_data_bytes(lines, 3)) == (100_000, 100_000)
     assert driver.send(driver.build_request(5)) == [OK_HEADERS.format(5)]

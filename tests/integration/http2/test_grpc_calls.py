@@ -274,7 +274,8 @@ def test_server_can_respond_before_client_stream_ends() -> None:
 
 
 def test_header_cache_size_is_limited() -> None:
-    """Send more distinct header blocks than the cache can hold."""
+    """The cache stays within its limit when a client sends more distinct header blocks than the
+    cache can hold."""
     driver = InMemoryHttp2Client(
         {"/t.S/Now": GrpcMethod(lambda call, message: call.reply(message))}
     )

@@ -242,7 +242,7 @@ def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
         )
         await asyncio.sleep(0)
         channel.on_stream_available()
-        first.cancel()  # cancel the task in the iteration in which it was woken
+        first.cancel()  # the task has been woken but has not run yet
         await asyncio.wait_for(second, 5)
         assert first.cancelled()
 
@@ -253,8 +253,8 @@ def test_slot_of_canceled_waiter_goes_to_next_waiter() -> None:
 
 
 class FakeServerConnection:
-    """The server side of a connection, driven with raw frames. `received` lists the client's
-    frames."""
+    """The server side of a connection, on which the test sends raw frames. `received` lists the
+    frames that the client has sent."""
 
     def __init__(
         self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -502,7 +502,7 @@ def test_unread_complete_response_survives_reset_or_disconnect(ending: str) -> N
 
 
 def test_abandoning_closed_stream_sends_no_reset() -> None:
-    """RFC 9113 section 5.1: nothing is sent on a closed stream."""
+    """The client must not send frames on a closed stream (RFC 9113, section 5.1)."""
     received: list[str] = []
 
     async def serve_connection(server: FakeServerConnection) -> None:
@@ -549,7 +549,8 @@ def test_keepalive_detects_dead_server() -> None:
 @async_test
 async def test_refused_connection_raises_unavailable() -> None:
     channel = GrpcChannel("127.0.0.1", 1)
-    for _ in range(2):  # the second attempt falls within the backoff and fails immediately
+    # The second attempt is made during the reconnect backoff, so it fails immediately.
+    for _ in range(2):
         with pytest.raises(RpcError, match=r"UNAVAILABLE: cannot connect to .*refused"):
             await channel.unary("/t.S/Now", b"")
     await channel.close()

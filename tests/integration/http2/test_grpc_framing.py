@@ -48,7 +48,7 @@ def test_random_input_is_rejected_or_decoded_within_limit(noise: bytes, limit: i
     decoder = GrpcMessageDecoder(limit, gzip=True)
     decoder.feed(noise)
     sizes: list[int] = []
-    with contextlib.suppress(RpcError):  # a real stream would fail with this error's status
+    with contextlib.suppress(RpcError):  # on a real stream, this error would end the call
         while (message := decoder.next_message()) is not None:
             sizes.append(len(message))
     assert all(size <= limit for size in sizes)

@@ -121,7 +121,7 @@ class ManualDeferredResponse(DeferredHttpResponse):
         self.response: HttpResponse | None = None
 
     def set_response(self, response: HttpResponse | None) -> None:
-        """Complete with `response`. If it is None, building the response raises an error."""
+        """Mark the response as ready. If `response` is None, building it later raises an error."""
         self.response = response
         self.mark_ready()
 
@@ -182,7 +182,8 @@ async def test_completing_deferred_response_does_not_run_next_request_inline() -
 async def test_failed_deferred_response_does_not_block_others(
     bad_response: HttpResponse | None, error_type: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_dispatcher, "_TIME_SLICE_SECONDS", inf)  # the machine may be busy
+    # Disable the time limit, so that a busy machine does not affect the result.
+    monkeypatch.setattr(http_dispatcher, "_TIME_SLICE_SECONDS", inf)
     harness = DeferredResponseHarness()
     first_conn, second_conn = harness.send_two_requests(), harness.send_two_requests()
     harness.responses[0].set_response(bad_response)

@@ -301,7 +301,8 @@ def test_immediate_write_is_sent_unless_data_is_buffered() -> None:
     writer.write_now(b"now")
     assert (driver.pushed, driver.wake_count) == ([b"3\r\nnow\r\n"], wake_count)
     writer.write(b"later")
-    writer.write_now(b"!")  # must not overtake buffered data, so both are sent together
+    # This write must not overtake the buffered data, so the two are sent together.
+    writer.write_now(b"!")
     assert (len(driver.pushed), driver.wake_count) == (1, wake_count + 1)
     assert driver.flush() == "5\r\nlater\r\n1\r\n!\r\n"
 

@@ -1,5 +1,5 @@
-"""Tests that results do not depend on how input is split into reads, or on the use of the fast
-path."""
+"""Tests that the server behaves the same however its input is split into reads, and whether or not
+it uses the fast path."""
 
 from __future__ import annotations
 
@@ -224,7 +224,7 @@ def test_hpack_table_change_invalidates_header_cache() -> None:
     """After an insertion into the HPACK table, the same bytes decode to different headers."""
     driver = InMemoryHttp2Client()
     driver.send(driver.build_request(1) + driver.build_request(3))
-    block = driver.encode_header_block()  # all fields are indexed by now
+    block = driver.encode_header_block()  # by now, every field is in the HPACK table
     assert block in driver.conn._header_cache
     driver.send(driver.build_headers(5, "/t.S/None", end=True))
     assert block not in driver.conn._header_cache

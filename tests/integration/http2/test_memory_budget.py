@@ -33,8 +33,8 @@ HOLD_PATH = "/t.S/Hold"
 
 
 class MemoryBudgetHarness:
-    """A 64 MiB budget with a simulated clock. `closed` lists the connections that the budget
-    evicted."""
+    """A 64 MiB memory budget with a simulated clock. `closed` lists the connections that were
+    closed to free memory."""
 
     def __init__(self) -> None:
         self.now = 0.0

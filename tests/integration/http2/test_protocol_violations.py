@@ -1,7 +1,7 @@
 """Tests for how the server handles protocol violations and floods (RFC 9113, RFC 7541).
 
-A stream error resets only that stream, so the next request on the connection is still served. A
-connection error closes the connection after a GOAWAY with the error code.
+On a stream error, the server resets only that stream, and still serves the next request on the
+connection. On a connection error, it sends a GOAWAY with the error code and closes the connection.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class ProtocolViolationCase:
     """ID of the stream that must be reset, or None if the connection must be closed."""
     limits: Limits = LIMITS
     single_read: bool = False
-    """Whether the input must arrive in a single read to be a violation. This matters because the
-    server replenishes the connection window after each read."""
+    """Whether the input is a violation only if it arrives in a single read. This can happen because
+    the server replenishes the connection window after each read."""
 
 
 def build_incomplete_request(driver: InMemoryHttp2Client, sid: int = 1) -> bytes:
@@ -480,8 +480,8 @@ def build_made_you_reset_attack(driver: InMemoryHttp2Client) -> bytes:
 
 
 def build_window_change_flood(driver: InMemoryHttp2Client) -> bytes:
-    """Open many streams and resize their windows, staying below the rate limit for SETTINGS
-    frames."""
+    """Return frames that open many streams and then repeatedly set their window size. The SETTINGS
+    frames alone are too few to exceed the rate limit."""
     streams = b"".join(
         build_incomplete_request(driver, sid) for sid in range(1, 2 * WINDOW_CHANGES_PER_TOKEN, 2)
     )
@@ -601,7 +601,7 @@ def test_connection_follows_stream_state_rules() -> None:
     """Check the rule for each frame type and stream state against a live connection."""
     for (kind, state), rule in sorted(FRAME_RULES.items()):
         if kind == CONTINUATION and state is StreamState.ZERO:
-            continue  # handled the same way as in the other states
+            continue  # CONTINUATION is handled the same way on stream 0 as on other streams
         driver = InMemoryHttp2Client()
         sid = _put_stream_in_state(driver, state)
         payload = {HEADERS: driver.encode_header_block("/t.S/Hold")}.get(
@@ -745,7 +745,8 @@ def test_client_with_stalled_window_times_out() -> None:
 
 
 def test_other_connections_are_served_during_attack() -> None:
-    """An attack on one connection does not affect another that shares the same gRPC methods."""
+    """An attack on one connection does not affect a second connection, even though both use the
+    same gRPC handlers."""
     methods = InMemoryHttp2Client().create_default_methods()
     bad, good = InMemoryHttp2Client(methods), InMemoryHttp2Client(methods)
     sid = 1

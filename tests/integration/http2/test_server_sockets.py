@@ -49,7 +49,8 @@ class RawSocketClient:
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
     async def wait_for_frame(self, text: str) -> list[str]:
-        """Read until a formatted frame contains `text`, and return all frames received so far."""
+        """Read until the description of a frame contains `text`. Return the descriptions of all
+        frames received so far."""
         while not any(text in line for line in self.lines):
             data = await self.reader.read(65536)
             if not data:
@@ -109,7 +110,8 @@ async def test_responses_in_one_iteration_share_one_write(monkeypatch: pytest.Mo
         for call in sample.held_calls:
             call.reply(b"y")
         assert await asyncio.gather(*calls) == [b"y"] * 20
-        assert sum(writes) <= 3  # the responses, plus flushes caused by the client's ACKs
+        # The responses are written together, but the client's ACKs can cause extra flushes.
+        assert sum(writes) <= 3
 
 
 @async_test

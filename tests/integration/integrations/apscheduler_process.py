@@ -31,7 +31,7 @@ def capture_scheduled_time(record: logging.LogRecord) -> bool:
 
 def run_job() -> None:
     os.write(LOG_FD, f"start {THREAD_STATE.run}\n".encode())
-    time.sleep(0.05)  # so that some faults occur while a job is running
+    time.sleep(0.05)  # Make the job last long enough that some faults occur while it is running.
     os.write(LOG_FD, f"end {THREAD_STATE.run}\n".encode())
 
 
@@ -58,4 +58,4 @@ if __name__ == "__main__":
     else:
         scheduler = create_scheduler(BackgroundScheduler)
         scheduler.start()
-        scheduler._thread.join()  # exit if that thread dies, so that the test notices
+        scheduler._thread.join()  # exit if the scheduler thread dies, so that the test notices

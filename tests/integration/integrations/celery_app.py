@@ -69,7 +69,7 @@ def deduplicated_task(self: Any, entry: str) -> None:
 def freeze_if_trap_set(mode: str, body: Any) -> None:
     """Suspend this process after it has recorded a run, but before it sends the task to the broker.
 
-    This happens only if the test has requested it by creating a trap file.
+    The process is suspended only if the test has created a file named ``trap-<mode>``.
     """
     if body[0][0].startswith(mode):
         with suppress(FileNotFoundError):

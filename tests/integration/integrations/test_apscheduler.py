@@ -11,7 +11,7 @@ import tomllib
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from importlib.metadata import EntryPoint
-from os import system  # noqa: F401 - a job must not reach it through this module
+from os import system  # noqa: F401 - used to check that jobs cannot call imported names
 from typing import Any
 from uuid import uuid4
 

@@ -1,6 +1,7 @@
-"""Run jobs 10,000 times in each delivery mode while injecting faults.
+"""Run jobs 10,000 times in each delivery mode (at most once and at least once) while injecting
+faults.
 
-Schedulers are killed, paused and isolated, and servers are killed. The test takes four minutes per
+The test kills, pauses and isolates schedulers, and also kills servers. It takes four minutes per
 server type, and runs only with --long.
 """
 
@@ -26,7 +27,7 @@ from tests.harness.polling import wait_for
 from tests.harness.process_cluster import start_cluster, wait_for_leader
 
 JOBS_PER_MODE, DURATION_SECONDS = 50, 200
-"""Each job is due once per second for the whole duration."""
+"""Each job is scheduled to run once per second for `DURATION_SECONDS`."""
 FAULT_SECONDS = 5
 """How long each fault lasts. Must exceed the schedulers' lease TTL."""
 

@@ -416,8 +416,8 @@ def test_custom_schedule_controls_when_runs_are_due(harness: CeleryBeatHarness) 
 
 
 def test_due_custom_schedule_run_survives_leader_change(harness: CeleryBeatHarness) -> None:
-    """The schedule is due only once, at a time when the leader cannot reach the broker. The next
-    leader must send the task."""
+    """The task is due only once, at a time when the leader cannot reach the broker. The next leader
+    must send it."""
     results = iter([False, False, True])  # the first call only validates the schedule
 
     class DueOnceSchedule(BaseSchedule):

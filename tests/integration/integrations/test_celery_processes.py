@@ -111,7 +111,8 @@ class CeleryDeployment:
         return beat
 
     def inject_fault(self, kind: str, mode: str) -> None:
-        """Inject a fault between recording and sending a run, and wait for recovery."""
+        """Inject a fault after the leader records a run but before it sends the task. Then wait for
+        the deployment to recover."""
         self.wait_for_candidates()
         beat = self.freeze_leader(mode)
         leader, standbys = self.list_candidates()[0], beat.count_log_messages("Standing by")
@@ -157,8 +158,8 @@ class CeleryDeployment:
         return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
 
     def stop_and_count_runs(self) -> dict[str, ScheduledRunCounts]:
-        """Stop the beat processes, wait for the worker to finish, and compare the tasks that it
-        received with the schedule."""
+        """Stop the beat processes and wait for the worker to finish. Then check the tasks that the
+        worker received against the schedule."""
         self.wait_for_candidates()
         self.wait_for_runs()
         for beat in self.beats:
@@ -231,7 +232,7 @@ def run_deployment(
             stack, directory, servers, beat_schedule=schedule, kvorum_ttl=ttl
         )
         deployment.beats += [BeatProcess(deployment, number) for number in range(beats)]
-        deployment.wait_for_runs()  # counting starts at each entry's first run
+        deployment.wait_for_runs()  # runs are counted from each entry's first run onward
         yield deployment
 
 

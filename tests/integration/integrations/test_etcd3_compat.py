@@ -171,7 +171,8 @@ def test_locks_match_python_etcd3(etcd: etcd3.Etcd3Client, key: str) -> None:
         with first:
             assert etcd.get(f"/locks/{key}")[0] == first.uuid
             assert not any([first.acquire(0), second.acquire(0.05), second.release()])
-            assert first.refresh()[0].TTL == 60  # the failed attempt has not replaced its lease
+            # The lock still has its original lease after the failed acquire().
+            assert first.refresh()[0].TTL == 60
             waiting = pool.submit(second.acquire, None)
         assert waiting.result(TIMEOUT_SECONDS)
     assert (first.is_acquired(), second.is_acquired()) == (False, True)
@@ -281,12 +282,15 @@ def test_single_endpoint_client_fails_over(members: MemberFactory, server: Path)
         )
         etcd.put("k0", "")
         assert next(changes).key == b"k0"
-        # While the member is paused, its watches appear connected but miss these writes.
+        # While the member is paused, its watches appear to be connected, but they do not receive
+        # the writes below.
         cluster[0].process.send_signal(signal.SIGSTOP)
         for name in "k1", "k2":
             wait_for(partial(try_create_key, other, name), "a new leader")
         cluster[0].kill()
-        etcd.get("k0")  # reconnect with a read, since a write could have an unknown outcome
+        # Use a read to make the client reconnect, because a write could fail with an unknown
+        # outcome.
+        etcd.get("k0")
         etcd.put("k3", "")
         assert [event.key for event in islice(changes, 3)] == [b"k1", b"k2", b"k3"]
         assert [received.get(timeout=TIMEOUT_SECONDS).key for _ in range(4)] == [
@@ -313,8 +317,8 @@ def test_single_endpoint_client_fails_over(members: MemberFactory, server: Path)
 
 
 def try_create_key(etcd: etcd3.MultiEndpointEtcd3Client, key: str) -> bool:
-    """Try to create a key, and return whether the request succeeded. It times out if it is
-    forwarded to a paused leader."""
+    """Try to create a key, and return whether the request succeeded. A request that is forwarded to
+    a paused leader times out."""
     etcd.timeout = 1
     with suppress(exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError):
         etcd.put_if_not_exists(key, "")

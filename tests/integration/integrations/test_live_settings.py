@@ -1,4 +1,5 @@
-"""Live settings keep their last valid value, on each kind of server."""
+"""Tests that live settings keep their last valid value. The tests run against both Kvorum and
+etcd."""
 
 from __future__ import annotations
 

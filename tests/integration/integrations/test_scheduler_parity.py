@@ -1,7 +1,8 @@
 """Differential tests against Celery's built-in scheduler and APScheduler's memory store.
 
-Each schedule must produce the same runs, or be rejected when it is added. Schedules run for days on
-a simulated clock, with real executors, serializers and task classes.
+For each schedule, Kvorum must either produce the same runs as these reference implementations or
+reject the schedule when it is added. Schedules run for days on a simulated clock, with real
+executors, serializers and task classes.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ def url(shared_server_kvorum: MemberProcess) -> str:
 
 START_TIMESTAMP = datetime(2030, 5, 30, 7, 7, tzinfo=UTC).timestamp()
 TICK_SECONDS = 300
-"""Celery's intervals drift by up to one tick, so all intervals here are multiples of the tick."""
+"""The step size of the simulated clock. All intervals in these tests are multiples of it, because
+Celery's schedule would otherwise drift by up to one step per run."""
 
 
 class WeekdayCrontab(crontab):
@@ -277,7 +279,7 @@ def test_triggers_match_apscheduler_memory_store(
     def collect_run_times(
         store: Any, settle: Callable[[], object]
     ) -> dict[str, list[float] | None]:
-        """Return each job's run times, or None if it was rejected."""
+        """Map each job to the times at which it ran, or to None if the store rejected the job."""
         run_times: dict[str, Any] = {}
         FakeDatetime.current = SIMULATION_START
         scheduler = ManualScheduler(
@@ -296,7 +298,8 @@ def test_triggers_match_apscheduler_memory_store(
                 run_times[name] = None
         while FakeDatetime.current < SIMULATION_END:
             FakeDatetime.current += timedelta(hours=12)
-            for _ in range(len(run_times) + 1):  # a slow pass may claim only one job
+            # On a slow machine, the scheduler may claim only one job per iteration.
+            for _ in range(len(run_times) + 1):
                 settle()
                 scheduler._process_jobs()
         scheduler.shutdown()

@@ -1,4 +1,7 @@
-"""Tests that do not need PyTorch. `make torch` runs the rest, in torch_rendezvous_tests.py."""
+"""Tests for the torchrun integration that run without PyTorch.
+
+The tests that need PyTorch are in torch_rendezvous_tests.py. Run them with `make torch`.
+"""
 
 from __future__ import annotations
 

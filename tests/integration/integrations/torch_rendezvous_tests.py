@@ -98,7 +98,7 @@ def run_rendezvous(*handlers: Any) -> list[Any]:
 
 
 def test_json_keeps_every_field_of_the_state() -> None:
-    """This fails if a new version of PyTorch adds a field."""
+    """This test fails if a new version of PyTorch adds a field to the rendezvous state."""
     state, now = dynamic._RendezvousState(), datetime.now(UTC)
     a, b, c = (dynamic._NodeDesc("host", 7, n) for n in range(3))
     fields = {
@@ -223,7 +223,7 @@ def test_new_job_does_not_see_old_job_store(node: NodeFactory, db: Client) -> No
     old = node()
     old.next_rendezvous().store.add("n", 1)
     old.shutdown()
-    db.delete("state")  # the state may expire before the store's keys
+    db.delete("state")  # Simulate the rendezvous state expiring before the store's keys do.
     assert node().next_rendezvous().store.add("n", 1) == 1
 
 
@@ -272,8 +272,8 @@ def test_backend_supports_tls_and_auth(
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
-    """Put a torchrun script on PATH, since TORCH_PYTHON provides PyTorch's modules but no
-    scripts."""
+    """Put a torchrun script on PATH. The tests import PyTorch from the TORCH_PYTHON environment,
+    but do not have access to its scripts."""
     script = tmp_path / "torchrun"
     script.write_text(f"#!{sys.executable}\nfrom torch.distributed.run import main\nmain()\n")
     script.chmod(0o755)
@@ -384,7 +384,8 @@ def test_training_survives_loss_of_worker_server_and_rank_0_node(
     servers = [members(binary, name=name) for name in "abc"]
     start_cluster(servers)
     first = wait_for_leader(servers)
-    servers.sort(key=lambda server: server is not first)  # clients start with the first one
+    # List the leader first, because clients connect to the first server.
+    servers.sort(key=lambda server: server is not first)
     training = TorchTrainingJob(tmp_path, environment, servers)
     with closing(training):
         training.add_node()

@@ -123,7 +123,8 @@ async def wait_for_watcher_count(member: MemberProcess, count: int) -> None:
 
 
 class RpcClient(GrpcChannel):
-    """A gRPC connection. ``await client("Put", key=b"a")`` makes a call, or raises `RpcError`."""
+    """A gRPC connection. Make calls with ``await client("Put", key=b"a")``. A call that fails
+    raises `RpcError`."""
 
     def __init__(self, server: MemberProcess, **options: Any) -> None:
         super().__init__("127.0.0.1", server.client_port, **options)

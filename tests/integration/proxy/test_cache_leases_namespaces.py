@@ -1,4 +1,4 @@
-"""The proxy's cache, lease renewals and namespaces."""
+"""Tests for caching, lease renewal and namespaces in the gRPC proxy."""
 
 from __future__ import annotations
 

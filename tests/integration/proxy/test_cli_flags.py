@@ -120,7 +120,8 @@ async def test_member_list_returns_advertised_or_registered_urls(
 
 @async_test
 async def test_auto_sync_switches_to_advertised_endpoint(members: MemberFactory) -> None:
-    """The proxy closes the old connection, and skips its own address among the advertised URLs."""
+    """The proxy closes its connection to the old endpoint. If one of the advertised URLs is the
+    proxy's own address, the proxy ignores it."""
     proxy, member, old_port = (
         create_proxy_process(members, "grpc-proxy"),
         members(KVORUM_BINARY),

@@ -45,9 +45,10 @@ async def test_watches_can_exceed_member_stream_limit(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> None:
-    """The lock is released immediately, even while the proxy has a backlog of watches to cancel
-    because the member limits the rate of HTTP/2 stream resets."""
-    member = start_single_member(members)  # the shared member sends frequent progress events
+    """The member limits the rate of HTTP/2 stream resets, so watch cancellations can pile up in the
+    proxy. The cancellation of a Lock call must not wait behind them."""
+    # Use a dedicated member, because the shared one sends frequent progress notifications.
+    member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(member) as direct, RpcClient(proxy) as waiter:
         first, second = [(await direct("LeaseGrant", TTL=300)).ID for _ in range(2)]
@@ -59,7 +60,8 @@ async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> 
             stream = await leaving.open_watch_stream()
             for index in range(3000):
                 stream.send(create_request={"key": b"many/%d" % index})
-            await wait_for_watcher_count(member, 3003)  # two belong to the pending Lock call
+            # The count includes the queue watch and two watchers for the pending Lock call.
+            await wait_for_watcher_count(member, 3003)
         lock_call.cancel()
         assert [event.type for event in (await queue.receive()).events] == [1]
 

@@ -193,7 +193,7 @@ async def test_watch_creation_survives_member_failure(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_watch_streams_survive_quorum_loss(members: MemberFactory) -> None:
-    """The proxy must keep its watch on the member open. It would be unable to reopen the watch,
+    """The proxy must keep its upstream watch open. If it closed the watch, it could not reopen it,
     because the start revision has been compacted."""
     survivor, *others = start_three_members(members)
     async with RpcClient(start_grpc_proxy(members, [survivor])) as client:

@@ -190,7 +190,8 @@ async def test_gateway_honors_srv_priorities_and_weights(members: MemberFactory)
 @pytest.mark.slow
 @async_test
 async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_path: Path) -> None:
-    """CVE-2020-15136. Only a member with a trusted certificate for the domain is used."""
+    """The gateway uses a member only if the member has a trusted certificate for the domain
+    (CVE-2020-15136)."""
     trusted, other = (
         CertificateAuthority(tmp_path / "trusted"),
         CertificateAuthority(tmp_path / "other"),
@@ -214,7 +215,8 @@ async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_pat
     for flag, expected_ports in (
         (f"--trusted-ca-file={trusted.ca_file}", ports[:1]),
         ("--insecure-discovery", ports),
-        ("--endpoints=localhost:9", [9]),  # no certificate is signed by a system CA
+        # The system CAs trust none of the certificates, so the gateway falls back to --endpoints.
+        ("--endpoints=localhost:9", [9]),
     ):
         entries = (await start_gateway_with_srv(members, records, flag)).log_entries()
         [ready] = [entry for entry in entries if entry["msg"].startswith("ready")]
@@ -226,8 +228,8 @@ async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_pat
 def test_endpoint_equal_to_listen_address_is_rejected(
     members: MemberFactory, command: str, host: str
 ) -> None:
-    """Regression test for CVE-2020-15114. Without this check, the proxy would keep connecting to
-    itself until it ran out of file descriptors."""
+    """The proxy must reject its own address as an endpoint. Otherwise it would keep connecting to
+    itself until it ran out of file descriptors (CVE-2020-15114)."""
     port = free_port()
     flags = f"--listen-addr=127.0.0.1:{port}", f"--endpoints=127.0.0.1:9,{host}:{port}"
     assert f"{host}:{port} is the same as --listen-addr" in get_startup_error(
@@ -237,6 +239,7 @@ def test_endpoint_equal_to_listen_address_is_rejected(
 
 def test_other_hosts_may_have_the_same_port(members: MemberFactory) -> None:
     gateway = create_proxy_process(members, "gateway")
-    hosts = "127.0.0.2", "[fe80::1%nowhere]"  # the second fails to resolve, with no DNS query
+    # Resolving the second host fails locally, so the test makes no DNS query.
+    hosts = "127.0.0.2", "[fe80::1%nowhere]"
     gateway.flags += [f"--endpoints={host}:{gateway.client_port}" for host in hosts]
     gateway.start()

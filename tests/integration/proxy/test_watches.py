@@ -149,7 +149,8 @@ async def test_progress_request_reports_revision_after_pending_events(
         stream = await client.open_watch_stream()
         revision = (await stream.create_watch(b"p1")).header.revision
         await stream.create_watch(b"p2")
-        for _ in range(3):  # the first time, nothing has been written since the watches started
+        # In the first iteration, nothing has been written since the watches started.
+        for _ in range(3):
             stream.send(progress_request={})
             response = await stream.receive()
             assert (response.watch_id, response.header.revision) == (-1, revision)
@@ -243,7 +244,8 @@ async def test_each_watcher_needs_permission(members: MemberFactory) -> None:
 @pytest.mark.slow
 @async_test
 async def test_invalid_token_on_upstream_reconnect_ends_stream(members: MemberFactory) -> None:
-    """The call ends with a status that makes clients log in again and resume."""
+    """The stream ends with a status that tells the client to log in again and resume its
+    watches."""
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     await enable_auth(proxy)
@@ -298,7 +300,8 @@ async def test_disconnect_with_many_watches_does_not_disrupt_other_clients(
 ) -> None:
     """The proxy must cancel the client's watches gradually. If it reset more than 2,000 calls at
     once, the member would close the connection, which other clients share."""
-    member = start_single_member(members)  # the shared member sends frequent progress events
+    # Use a dedicated member, because the shared one sends frequent progress notifications.
+    member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])
     async with RpcClient(proxy) as staying:
         await staying.watch(b"staying")

@@ -20,7 +20,8 @@ from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
 
 @pytest.fixture
 def db(store: MemberProcess) -> Iterator[Client]:  # noqa: F811
-    with Client(store.endpoint, timeout=30) as client:  # the machine may be busy
+    # Use a long timeout in case the machine is busy.
+    with Client(store.endpoint, timeout=30) as client:
         yield client
 
 

@@ -60,7 +60,7 @@ class OwnershipInterval:
 
 
 class RecipeWorkload:
-    """Recipe operations, each of which is one round of a worker's loop.
+    """The recipe operations that the workers run. Each worker calls one operation in a loop.
 
     The operations tolerate `LeaseLost`. Any unexpected error fails the test.
     """
@@ -104,7 +104,8 @@ class RecipeWorkload:
             with context as claim:
                 self._simulate_work({resource: claim}, intervals)
                 end = monotonic()
-            intervals[0].end = end  # no `LeaseLost`, so the entire block counts
+            # `LeaseLost` was not raised, so the worker owned the resource for the entire block.
+            intervals[0].end = end
 
     def use_semaphore(self, db: Client) -> None:
         self._acquire_and_work(

@@ -48,7 +48,8 @@ def test_killed_process_releases_lock_job_and_barrier_slot(
         process.kill()
     with lock.write(timeout=20), queue.take(timeout=20) as job:
         assert (job.text, job.attempt) == ("mail", 2)
-    while db.count(prefix=f"{name}/barrier/"):  # the barrier key has a separate lease
+    # Wait for the barrier key to expire too, since it has a separate lease.
+    while db.count(prefix=f"{name}/barrier/"):
         pass
-    with pytest.raises(TimeoutError):  # the killed party must not count
+    with pytest.raises(TimeoutError):  # the killed process no longer counts as a party
         Barrier(db, f"{name}/barrier", parties=2).wait(timeout=0.2)

@@ -1,4 +1,5 @@
-"""Recipes and locks wait out outages, and a request whose response is lost takes effect once."""
+"""Tests that recipes and locks keep waiting until an outage ends, and that a request takes effect
+exactly once even if its response is lost."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ def test_each_job_is_processed_once_async(store: MemberProcess, name: str) -> No
 
 
 def test_jobs_are_taken_in_fifo_order(store: MemberProcess, db: Client, name: str) -> None:
-    """The order holds even if different clients add the jobs."""
+    """Jobs stay in order even if they are added by different clients."""
     with Client(store.endpoint) as other:
         for client, job in zip([db, other] * 5, JOBS[:10], strict=True):
             Queue(client, name).put(job)

@@ -87,7 +87,8 @@ def test_readers_share_lock(store: MemberProcess, name: str) -> None:
 
 
 def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
-    """A new reader queues behind a waiting writer, even though only a reader holds the lock."""
+    """A new reader queues behind a waiting writer, even though it could share the lock with the
+    reader that currently holds it."""
     lock = ReadWriteLock(db, name)
     order = []
 

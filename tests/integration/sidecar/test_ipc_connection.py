@@ -1,4 +1,4 @@
-"""The IPC connection between a member's server and sidecar processes."""
+"""Tests for the IPC connection between a member's server process and its sidecar process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The sidecar process starts on demand, and the member keeps working if it dies."""
+"""Tests that the sidecar process starts on demand, and that the member keeps working if the sidecar
+dies."""
 
 from __future__ import annotations
 
@@ -42,10 +43,12 @@ async def test_sidecar_starts_on_first_request_and_stops_with_member(tmp_path: P
         assert (await call_insight(client, "Tree")).keys == 1
         [pid] = get_child_pids() - before
         assert read_proc_stat(pid)[16] == "10"  # the nice value
-        assert os.getpgid(pid) != os.getpgid(0)  # so that Ctrl-C does not reach the sidecar
+        # The sidecar has its own process group, so that Ctrl-C does not reach it.
+        assert os.getpgid(pid) != os.getpgid(0)
         autogroup = Path(f"/proc/{pid}/autogroup")
         if os.access(autogroup, os.R_OK) and os.getsid(pid) == pid:
-            os.kill(pid, signal.SIGPROF)  # normally sent after one second of CPU time
+            # Send the signal that the sidecar normally receives after using one second of CPU time.
+            os.kill(pid, signal.SIGPROF)
             await poll_until(lambda: autogroup.read_text().endswith("nice 10\n"))
         # The sidecar also knows about events from before it started.
         texts = [event.text for event in (await call_insight(client, "Events")).events]

@@ -1,4 +1,4 @@
-"""Check each fault injection method of a test member from a client's point of view."""
+"""Tests for the fault injection methods of `Member`. Each test checks what a client sees."""
 
 from __future__ import annotations
 

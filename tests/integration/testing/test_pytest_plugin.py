@@ -1,4 +1,5 @@
-"""Run the plugin the way users do: discovered by pytest in a directory with no configuration."""
+"""Tests that run the plugin as a user would, by letting pytest discover it in a project that has no
+configuration."""
 
 from __future__ import annotations
 
@@ -27,9 +28,9 @@ def run_sample_tests(
 
 @pytest.mark.slow
 def test_every_test_gets_empty_store(project: TempUserProject) -> None:
-    """The fixtures work with any event loop or none, and in every xdist worker.
+    """The fixtures work in synchronous tests, with any event loop scope, and in every xdist worker.
 
-    This also checks that their type annotations match their runtime behavior.
+    This test also checks that their type annotations match their runtime behavior.
     """
     output = run_sample_tests(
         project, "store_isolation", "event_loop_scopes", "fixture_typing", arguments=("-n2",)

@@ -12,7 +12,7 @@ Hash at compaction: HashKV at the compact revision fails with "compacted" before
 3.5.5, the server caches the hashes of recent compactions and returns them for those revisions,
 together with the previous compact revision.
 
-Hash of an empty store: if no key exists at a revision, no release can tell which compacted history
+Hash of an empty store: if no key exists at a revision, etcd cannot tell which compacted history
 to skip, so HashKV includes whatever has not been deleted yet. The result depends on timing.
 
 Sort option: 3.5 ignores an unknown sort order and crashes on an unknown sort target. Both have been
@@ -24,14 +24,14 @@ the operations in order, and the lease first. This only affects which of several
 Wrong wire type: the protobuf library in 3.5 rejects a known field with the wrong wire type. The
 library in 3.7 skips it as an unknown field.
 
-Negative watch start: 3.5 treats a negative start as a revision and may crash. Later releases create
+Negative watch start: 3.5 treats a negative start revision as valid and may crash. Later releases create
 the watch and cancel it immediately.
 
-Tombstone at the compact revision: 3.5 deletes such a tombstone during the compaction, while 3.5.16
-and later keep it until the next compaction. Only a watch that starts exactly at the compact
+Tombstone at the compact revision: before 3.5.16, the compaction deletes such a tombstone. Newer
+releases keep it until the next compaction. Only a watch that starts exactly at the compact
 revision sees the difference.
 
-Progress request: 3.5 responds immediately, even if events are pending. Since 3.5.8, the server
+Progress request: before 3.5.8, etcd responds immediately, even if events are pending. It now
 responds only when every watch on the stream has started and is synced.
 
 Negative lease: unlike 3.7, 3.5 loses leases with negative IDs when it restarts. The runner
@@ -45,10 +45,10 @@ Many keys compared: transactions whose comparisons cover more than 10,000 keys i
 sent. etcd executes them, blocking all other requests, while Kvorum rejects them. A transaction with
 the maximum number of comparisons therefore compares only single keys.
 
-Neither release uses a stable sort, so ties can be reordered. See ``response_comparison.py``.
+Neither release uses a stable sort, so ties can come in any order. See ``response_comparison.py``.
 
-Two requests are never sent because they crash both releases: a transaction that deletes a key with
-an open or inverted range and also puts it with ignore_value or ignore_lease, and an alarm request
+Two requests are never sent because they crash both releases. One is a transaction that deletes a key with
+an open-ended or inverted range and also puts that key with ignore_value or ignore_lease. The other is an alarm request
 with an unknown action.
 """
 
@@ -163,7 +163,9 @@ class CompactionHashTracker:
         if response.hash_revision != request.revision:
             return False
         if response.compact_revision == request.revision:
-            return True  # freshly computed, and 3.5 has no hash to compare it with
+            # The server computed this hash on demand. 3.5 returns no hash for this revision, so
+            # there is nothing to compare it with.
+            return True
         recorded = self._hashes.get(request.revision)
         return (
             recorded is None

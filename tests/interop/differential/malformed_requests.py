@@ -1,4 +1,4 @@
-"""Requests that no client library would send, which a server must either reject or tolerate."""
+"""Requests that no client library would send. A server must either reject or tolerate them."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ _INVALID_PROTOBUFS = {
 _NONCANONICAL_PROTOBUFS = [
     b"\x0a\x03k00\xa2\x1f\x03xyz",  # an unknown field
     b"\x0a\x01a\x0a\x03k00",  # a repeated key field: the last value wins
-    b"\x8a\x00\x03k00",  # a tag longer than needed
-    b"\x0a\x83\x00k00",  # a length longer than needed
+    b"\x8a\x00\x03k00",  # the tag is encoded in more bytes than needed
+    b"\x0a\x83\x00k00",  # the length is encoded in more bytes than needed
     b"\xa3\x1f\xa4\x1f\x0a\x03k00",  # an unknown group
 ]
 
@@ -75,8 +75,8 @@ def _make_noncanonical_protobuf_step(model: StoreModel) -> RequestStep:
 
 
 def _make_wrong_wire_type_step(model: StoreModel) -> RequestStep:
-    """Encode the key as a varint. Newer servers skip it as an unknown field, so the key is
-    missing."""
+    """Return a request whose key is wrongly encoded as a varint. Newer servers skip the field as
+    unknown, and then report that the key is missing."""
     rpc = model.rng.choice([RANGE, PUT, DELETE_RANGE])
     return RequestStep(
         StepKind.CALL,

@@ -1,4 +1,5 @@
-"""Random Range, Put, DeleteRange and Txn requests with every option."""
+"""Generators for random Range, Put, DeleteRange and Txn requests. They cover every request
+option."""
 
 from __future__ import annotations
 
@@ -181,10 +182,11 @@ def _set_compare_operand(model: StoreModel, comparison: Any, key: bytes) -> None
 
 
 def _clear_flags_that_crash_etcd(txn: Any) -> None:
-    """Clear ignore_value and ignore_lease if the transaction deletes an open or inverted range.
+    """Clear ignore_value and ignore_lease if the transaction deletes an open-ended or inverted
+    range.
 
     etcd crashes if a put needs the previous value of a key that the same transaction has deleted.
-    Its duplicate key check prevents this for all other ranges.
+    For all other ranges, etcd's duplicate key check rejects the transaction first.
     """
     puts, deletes = _collect_puts_and_deletes(txn)
     if not any(len(d.range_end) > 0 and d.range_end <= d.key for d in deletes):

@@ -95,7 +95,9 @@ class RequestGenerator:
             [model.compacted, model.compacted - 5, -1, model.revision + 500, 1 << 60]
         )
         if model.compacted == 0:
-            revision = model.revision + 500  # the first compaction at revision 0 would succeed
+            # Nothing has been compacted yet, so a compaction at revision 0 would succeed. Use a
+            # future revision instead.
+            revision = model.revision + 500
         return [
             _make_call_step(
                 COMPACT, pb.CompactionRequest(revision=revision, physical=model.percent_chance(50))
@@ -105,8 +107,9 @@ class RequestGenerator:
     def _generate_compaction(self) -> list[RequestStep]:
         """Return the steps for a compaction.
 
-        Before compacting, the steps trigger an event on every watch that might still be catching
-        up. Otherwise, it would depend on timing whether the compaction cancels such a watch.
+        The first steps trigger an event on every watch that might still be catching up. Without
+        them, the compaction would cancel such a watch in some runs but not in others, depending on
+        timing.
         """
         model = self.model
         span = model.revision - model.compacted

@@ -49,8 +49,8 @@ _SORT_FIELDS = {
 class _NormalizationOptions(NamedTuple):
     """How to normalize a response.
 
-    ``upgrade`` converts a 3.5 response to the 3.7 equivalent. ``max_stable`` is the largest result
-    that the server sorts stably.
+    If ``upgrade`` is set, a response from etcd 3.5 is converted to its 3.7 equivalent.
+    ``max_stable`` is the largest number of items for which the server's sort is stable.
     """
 
     upgrade: bool
@@ -60,7 +60,8 @@ class _NormalizationOptions(NamedTuple):
 class ResponseComparator:
     """Compares the responses of the reference server (old) and the server under test (new).
 
-    If ``newer`` is set, the server under test behaves like 3.7, so the known differences apply.
+    If ``newer`` is set, the server under test behaves like etcd 3.7, so the comparison allows for
+    the known differences between 3.5 and 3.7.
     """
 
     def __init__(self, *, newer: bool) -> None:
@@ -94,7 +95,7 @@ class ResponseComparator:
     def normalize_reply(
         self, step: RequestStep, reply: RpcResult, *, old_side: bool = False
     ) -> Any:
-        """Return a canonical form of ``reply`` that compares equal for equivalent responses."""
+        """Convert ``reply`` to a canonical form, so that equivalent responses compare equal."""
         if not reply.ok:
             prefixes = (
                 text
@@ -225,8 +226,8 @@ def _normalize_txn_response(request: Any, response: Any, options: _Normalization
 
 
 def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
-    """Return the differences between the two servers' watch streams, and clear the compared
-    events."""
+    """Return the differences between the two servers' watch streams, and discard the events that
+    have been compared."""
     diffs = []
     records = [_filter_comparable_watches(session.records) for session in (old, new)]
     if len(records[0]) != len(records[1]):
@@ -244,7 +245,8 @@ def diff_watch_sessions(old: WatchSession, new: WatchSession) -> list[str]:
 
 
 def _filter_comparable_watches(records: list[WatchState]) -> list[WatchState]:
-    """Drop watches with a negative start revision, which are only sent to the newer server."""
+    """Drop watches that have a negative start revision, because they are only requested from the
+    newer server."""
     return [record for record in records if record.request.start_revision >= 0]
 
 

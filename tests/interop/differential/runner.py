@@ -84,7 +84,7 @@ class DifferentialRunner:
         self.compare_watches()
 
     def run_steps(self, steps: Sequence[RequestStep]) -> list[RpcResult]:
-        """Run ``steps`` on both servers, report any mismatch, and return the reference's
+        """Run ``steps`` on both servers, report any mismatch, and return the reference server's
         replies."""
         first = len(self.executed_steps)
         self.executed_steps.extend(steps)
@@ -112,7 +112,8 @@ class DifferentialRunner:
         self.mismatches.setdefault(signature, mismatch)
 
     def _count_outcome(self, step: RequestStep, reply: RpcResult) -> None:
-        """Count the outcome by method, for the run's coverage report."""
+        """Count how often each method has each outcome. The counts appear in the run's coverage
+        report."""
         name = step.path.rsplit("/", 1)[-1] if step.kind is StepKind.CALL else step.kind.value
         text = reply.details.split(" (", 1)[0] if reply.code != "INTERNAL" else "unparsable"
         outcome = "not sent to the reference" if step.new_only else text or reply.code
@@ -133,8 +134,8 @@ class DifferentialRunner:
                 self.mismatches.setdefault("watches", mismatch)
 
     def run_lease_expiry_steps(self) -> None:
-        """Let two leases expire. Nothing else writes meanwhile, so the deletions have known
-        revisions."""
+        """Let two leases expire. There are no other writes in the meantime, so their keys are
+        deleted at predictable revisions."""
         grants = [pb.LeaseGrantRequest(TTL=ttl, ID=900 + ttl) for ttl in (1, 3)]
         self.run_steps(
             [
@@ -163,7 +164,8 @@ class DifferentialRunner:
     def restart_servers(self) -> None:
         """Revoke leases with negative IDs, then restart both servers.
 
-        See "Negative lease" in ``known_differences.py``.
+        etcd 3.5 loses such leases when it restarts (see "Negative lease" in
+        ``known_differences.py``).
         """
         revokes = [
             pb.LeaseRevokeRequest(ID=lease_id) for lease_id in (*LEASE_IDS, *UNKNOWN_LEASE_IDS)

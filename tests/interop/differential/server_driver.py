@@ -29,7 +29,8 @@ from tests.interop.differential.watch_checker import (
 )
 
 KEEP_ALIVE_TIMEOUT_SECONDS = 15.0
-_FATAL_STATUS_CODES = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}  # no response, so the run must stop
+# These status codes mean that the server did not respond, so the run cannot continue.
+_FATAL_STATUS_CODES = {"DEADLINE_EXCEEDED", "UNAVAILABLE"}
 
 
 class KeepAliveStream:
@@ -56,10 +57,10 @@ class KeepAliveStream:
 
 
 class ServerStepRunner:
-    """Runs steps on one server in order, and keeps all of its watch sessions.
+    """Runs steps on one server in order, and keeps track of that server's watch sessions.
 
-    ``newer`` means that the server behaves like 3.7. ``calls`` replaces the function that sends
-    unary requests, so that tests can inject faults.
+    Set ``newer`` if the server behaves like etcd 3.7. Tests can inject faults by passing ``calls``,
+    which replaces the function that sends unary requests.
     """
 
     def __init__(
@@ -86,7 +87,8 @@ class ServerStepRunner:
 
     @property
     def all_sessions(self) -> list[WatchSession]:
-        """Every watch stream so far, in an order that is the same on both servers."""
+        """All watch streams that have been opened so far. The order is the same for both
+        servers."""
         return [self.history_session, *self.closed_sessions, *self.sessions.values()]
 
     def run_steps(self, steps: Sequence[RequestStep]) -> list[RpcResult]:
@@ -95,7 +97,8 @@ class ServerStepRunner:
     def run_step(self, step: RequestStep) -> RpcResult:
         """Run a step and return the reply.
 
-        Once the server has violated a guarantee, this and all later steps return the code FAULT.
+        If the server violates a guarantee, the current step and all later steps return the code
+        FAULT.
         """
         if self.fault is None:
             try:
@@ -118,7 +121,8 @@ class ServerStepRunner:
 
     def _run_unary_call(self, step: RequestStep) -> RpcResult:
         if step.path == COMPACT.path:
-            self.wait_for_watch_events()  # otherwise a slow watch might be canceled
+            # Let the watches catch up first, or the compaction might cancel a slow one.
+            self.wait_for_watch_events()
         reply = self._transport(self.client, step)
         if reply.code in _FATAL_STATUS_CODES:
             self.fault = RpcResult(b"", "FAULT", f"{reply.code}: {reply.details}")
@@ -184,8 +188,8 @@ class ServerStepRunner:
     def _grant_and_revoke_lease(self, step: RequestStep) -> RpcResult:
         """Grant a lease and revoke it.
 
-        Server-generated lease IDs differ between servers, so the returned reply keeps only the sign
-        of such an ID.
+        If the server chose the lease ID, the returned reply keeps only the ID's sign, because each
+        server chooses a different ID.
         """
         granted = self.client.call_raw(LEASE_GRANT.path, step.request)
         if not granted.ok:
@@ -197,7 +201,8 @@ class ServerStepRunner:
         return RpcResult(lease.SerializeToString())
 
     def _grant_lease_and_wait_for_expiry(self, step: RequestStep) -> RpcResult:
-        """Attach keys to a short lease and wait until its expiry deletes them."""
+        """Attach keys to a short-lived lease, and wait until it expires and the keys are
+        deleted."""
         grant = step.parse_request()
         self.client.call(LEASE_GRANT, TTL=grant.TTL, ID=grant.ID)
         for name in (b"c", b"a", b"b"):

@@ -1,4 +1,5 @@
-"""Minimize a failing sequence. The caller supplies the predicate that tests each candidate."""
+"""Shrink a failing sequence of steps. The caller supplies a predicate that reports whether a
+shorter sequence still fails."""
 
 from __future__ import annotations
 

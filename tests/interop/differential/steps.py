@@ -28,11 +28,11 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RequestStep:
-    """A request, and the method and stream to send it to.
+    """A request, along with the method to call and the stream to use.
 
     If ``new_only`` is set, the step is not sent to etcd 3.5, which would crash or respond
-    differently. The value names an entry in ``known_differences.py``, and ``expected`` is the reply
-    that newer releases must return.
+    differently. In that case, ``new_only`` is the name of an entry in ``known_differences.py``, and
+    ``expected`` is the reply that newer releases must return.
     """
 
     kind: StepKind

@@ -1,4 +1,5 @@
-"""An approximate model of the store, which lets the generator target data that exists."""
+"""An approximate model of the store. The generator uses it to build requests that refer to existing
+data."""
 
 from __future__ import annotations
 
@@ -68,8 +69,8 @@ class StoreModel:
     def pick_range_end(self, key: bytes) -> bytes:
         """Return a random range end for ``key``.
 
-        The resulting range is a single key, a prefix, or an open-ended, bounded, inverted or empty
-        range.
+        The resulting range may cover a single key or a prefix, or it may be open-ended, bounded,
+        inverted or empty.
         """
         roll = self.rng.random()
         if roll < 0.35:
@@ -116,7 +117,8 @@ class StoreModel:
         return b"v%d" % self.value_counter
 
     def pick_lease_for_put(self) -> int:
-        """Return a lease ID for a put: usually 0, sometimes an existing or unknown lease."""
+        """Return a lease ID for a put. This is usually 0 (no lease), but sometimes the ID of an
+        existing or a nonexistent lease."""
         roll = self.rng.random()
         if roll < 0.70:
             return 0

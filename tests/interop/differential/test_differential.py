@@ -93,7 +93,8 @@ def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_c
 
 
 def check_range_stream(target: ServerStepRunner, generator: RequestGenerator) -> None:
-    """Check that RangeStream, which 3.5 lacks, returns the same results as Range."""
+    """Check that RangeStream returns the same results as Range. It cannot be compared with etcd
+    3.5, which has no such method."""
     compared = 0
     for _ in range(200):
         request = random_kv_requests.make_range_request(generator.model)

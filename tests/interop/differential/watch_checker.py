@@ -38,7 +38,7 @@ class WatchState:
 
     request: Any
     created: Any
-    compacted_at: int  # the member's compact revision at the time of creation
+    compacted_at: int  # the member's compact revision when the watch was created
     events: list[bytes] = field(default_factory=list)
     received: int = 0
     last_revision: int = 0
@@ -59,7 +59,8 @@ class WatchState:
 
     @property
     def starts_before_compaction(self) -> bool:
-        """Whether the start revision was already compacted, so the server must cancel the watch."""
+        """Whether the start revision had already been compacted. If so, the server must cancel the
+        watch."""
         return 0 < self.request.start_revision < self.compacted_at
 
     @property
@@ -79,7 +80,12 @@ class WatchState:
         )
 
     def is_ignored_tombstone(self, revision: int, deleted: bool) -> bool:
-        """See "Tombstone at the compact revision" in ``known_differences.py``."""
+        """Return whether an event is a delete at the compact revision, and this watch starts at
+        that revision.
+
+        Only some etcd releases send such an event (see "Tombstone at the compact revision" in
+        ``known_differences.py``).
+        """
         return deleted and self.starts_at_compaction and revision == self.compacted_at
 
     def record_response(self, response: Any) -> None:
@@ -149,7 +155,7 @@ def is_key_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 
 
 class WatchSession:
-    """A watch stream and its watches, in creation order."""
+    """A watch stream, with a list of its watches in the order in which they were created."""
 
     def __init__(self, client: GrpcClient, *, trust_progress: bool = False) -> None:
         self.changed = threading.Condition()
@@ -252,7 +258,8 @@ class WatchSession:
         self._stream.send(request.SerializeToString())
 
     def wait_until(self, condition: Any, description: str) -> None:
-        """Wait for ``condition``, with a timeout. The caller must hold ``changed``."""
+        """Wait until ``condition`` returns True, or fail after a timeout. The caller must hold the
+        ``changed`` lock."""
         if not self.changed.wait_for(lambda: bool(self.fault) or condition(), WAIT_SECONDS):
             raise WatchViolationError(f"no {description} within {WAIT_SECONDS:g} s")
         if self.fault:
@@ -261,7 +268,8 @@ class WatchSession:
     def wait_for_expected_events(
         self, history: list[HistoryEvent], watch_id: int | None = None
     ) -> None:
-        """Wait until every watch, or only ``watch_id``, has received all expected events."""
+        """Wait until every watch has received all of its expected events. If ``watch_id`` is given,
+        wait only for that watch."""
         with self.changed:
             selected = self.records if watch_id is None else [self.by_id[watch_id]]
             active = [record for record in selected if not record.is_terminated()]
@@ -291,7 +299,8 @@ class WatchSession:
 
 
 class FullHistoryWatchSession(WatchSession):
-    """A watch on all keys that resumes at the end of ``history`` and appends to it."""
+    """A watch on all keys. It starts after the last event in ``history``, and appends new events to
+    that list."""
 
     def __init__(self, client: GrpcClient, history: list[HistoryEvent]) -> None:
         self.history = history

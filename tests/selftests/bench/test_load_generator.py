@@ -34,7 +34,8 @@ def client(etcd: MemberProcess) -> Iterator[GrpcClient]:
 
 
 MEASUREMENT_SECONDS = (0.2, 5.0, 60.0)
-"""Durations to try in order. On a busy machine, a short measurement may get no responses."""
+"""The measurement durations to try, shortest first. On a busy machine, a short measurement might
+end before any response arrives."""
 
 
 def make_load(

@@ -1,4 +1,4 @@
-"""Test the benchmark runner with two real servers, and its handling of failures."""
+"""Test the benchmark runner against two real servers, and check how it handles failures."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ def test_short_soak_of_etcd_passes(
 ) -> None:
     monkeypatch.setattr(soak, "LEASE_SECONDS", (2,))
     monkeypatch.setattr(soak, "LEASE_RENEWALS", 1)
-    # A busy machine may not reach the target request rate.
+    # Do not require the target request rate, because a busy machine might not reach it.
     monkeypatch.setattr(soak, "SoakPassThresholds", partial(SoakPassThresholds, rate_share=0.0))
     arguments = ["--minutes", "0.04", "--rate", "200", "--keys", "50", "--max-p99", "3"]
     arguments += ["--kvorum", etcd_program.command[0], "--data-root", str(tmp_path / "data")]

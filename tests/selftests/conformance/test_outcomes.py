@@ -1,4 +1,4 @@
-"""Tests that only the listed failures of etcd's tests are accepted."""
+"""Tests that a failure in etcd's test suite is tolerated only if it is listed as expected."""
 
 from __future__ import annotations
 

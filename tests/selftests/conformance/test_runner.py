@@ -16,7 +16,8 @@ JOBS = [Job("e2e/TestGood"), Job("e2e/TestBad"), Job("e2e/TestGood", round=2)]
 def run_jobs(
     directory: Path, *, interrupt_at: Job | None = None, fail_fast: bool = False
 ) -> tuple[list[Job], list[str]]:
-    """Return the jobs that ran this time, and all results so far."""
+    """Start or resume a run. Return the jobs that finished during this call, and the results of all
+    jobs that have finished so far."""
     finished = []
 
     async def run_fake_test(job: Job, bin_dir: Path, log_path: Path) -> int:

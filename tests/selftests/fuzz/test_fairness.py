@@ -33,7 +33,8 @@ pytestmark = pytest.mark.interpreted_only
 SEED: Final = 3
 CASE_COUNTS: Final = {"json": 60, "websocket": 40, "frames": 40}
 MAX_LATENCY_ITERATIONS: Final = 100
-"""Limit on event loop iterations between a normal client's request and its response."""
+"""The maximum number of event loop iterations that a normal client should have to wait for a
+response."""
 
 REQUESTS_AFTER_FLOOD: Final = 30
 """How many more requests to send after a flood has ended, while the server is still processing the

@@ -1,4 +1,5 @@
-"""Run every fuzz target with a fixed seed. No member may crash, and responses must match etcd's.
+"""Run every fuzz target with a fixed seed. Members must not crash, and their responses must match
+etcd's.
 
 Use ``make fuzz`` for longer runs. Latency is checked in `test_fairness`.
 """
@@ -21,7 +22,8 @@ SEED = 20
 DEFAULT_CASE_COUNT = 150
 REDUCED_CASE_COUNTS = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
 REDUCED_CASE_COUNTS |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
-"""Targets whose cases are slow, because they flood the server or start a process."""
+"""These targets run fewer cases, because each case floods the server or starts a process and is
+therefore slow."""
 
 
 @pytest.fixture(scope="module")

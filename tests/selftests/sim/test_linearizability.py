@@ -164,7 +164,7 @@ def test_watch_events_constrain_the_order() -> None:
     assert not check(timed_out, events=[Event("delete", KeyValue(b"a", b"", mod=2))]).ok
 
 
-# Checks that also use the events applied by the members
+# Tests in which the checker is also given the events that the members applied
 
 
 def make_unacknowledged_puts(count: int) -> tuple[list[Operation], dict[int, tuple[Event, ...]]]:
@@ -219,7 +219,8 @@ def test_write_applied_before_its_request_is_detected() -> None:
 
 
 def test_stale_read_is_detected_despite_applied_events() -> None:
-    """This holds even if the read has no revision, and only its timing shows that it is stale."""
+    """The stale read is detected even if it reports no revision, so that only its timing gives it
+    away."""
     history, applied = make_unacknowledged_puts(50)
     first = applied[2][0].kv
     assert not check([*history, make_get(1, 4, 5, 2, first)], applied=applied).ok
@@ -319,8 +320,7 @@ def flip_txn_branch(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """Delay a read so that it starts after a revision newer than the one it returned has been
-    acknowledged."""
+    """Make a read stale by delaying its start until a newer revision has been acknowledged."""
     newest = max(op.result.revision for op in history if op.result is not None)
     for index, op in enumerate(history):
         if isinstance(op.result, GetResult) and 0 < op.result.revision < newest:
@@ -331,8 +331,7 @@ def move_read_later(rng: random.Random, history: list[Operation]) -> list[Operat
 
 
 def move_write_earlier(rng: random.Random, history: list[Operation]) -> list[Operation] | None:
-    """Move a write back in time, so that it ends before the start of the write that created the
-    previous revision."""
+    """Move a write back in time, so that it ends before the preceding write starts."""
     for index, op in enumerate(history):
         if isinstance(op.result, PutResult) and op.result.revision > 10:
             copy = list(history)

@@ -1,4 +1,5 @@
-"""Test the simulator: a few seeds pass, runs are deterministic, and injected bugs are detected.
+"""Test that the simulation passes with a few sample seeds, is deterministic, and detects injected
+bugs.
 
 Use ``make sim`` to run more seeds, and ``python -m sim --bugs`` to try every injected bug.
 """
@@ -17,7 +18,8 @@ from sim.run import RunReport, run_seed
 from sim.scenario import Scenario
 from tests.harness.user_project import ROOT
 
-pytestmark = pytest.mark.interpreted_only  # the simulation replaces parts of the modules
+# The simulator monkeypatches modules, which does not work if they are compiled.
+pytestmark = pytest.mark.interpreted_only
 
 SEEDS = (4, 7, 13, 16)
 """Together, these seeds trigger every type of fault that the tests below expect."""
@@ -79,7 +81,7 @@ def test_injected_bug_is_detected(name: str) -> None:
 
 
 def test_simulation_restores_patched_modules() -> None:
-    """Both the injected bug and the simulator undo their patches."""
+    """After a run, all monkeypatches are undone, including those that injected a bug."""
     module_globals = {
         name: vars(module).copy() for name, module in sys.modules.items() if "kvorum." in name
     }

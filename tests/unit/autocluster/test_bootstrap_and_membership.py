@@ -23,7 +23,8 @@ from kvorum.cli.up.errors import SetupError
 
 
 class BootstrapSimulation:
-    """Nodes that exchange status messages one at a time, and so act on stale information."""
+    """Simulates nodes that exchange status messages. The messages are delivered one at a time, so a
+    node may act on stale information."""
 
     def __init__(self, seed: int, addresses: str) -> None:
         self.random = random.Random(seed)
@@ -110,7 +111,8 @@ def test_one_surviving_data_dir_prevents_second_cluster(survivor: str) -> None:
 
 
 def test_accepted_proposal_is_kept_if_coordinator_loses_its_data() -> None:
-    """The coordinator may already have committed and started the cluster with the third node."""
+    """Before it lost its data, the coordinator may have committed the proposal and formed a cluster
+    with the third node."""
     simulation = BootstrapSimulation(0, "abc")
     while simulation.nodes["b"].state.stage is NodeLifecycleStage.EMPTY:
         for address in "ab":

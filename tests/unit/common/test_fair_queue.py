@@ -15,13 +15,16 @@ CLIENT_COUNT = 3
 def test_no_client_waits_for_more_than_two_rounds(steps: list[tuple[int, bool]]) -> None:
     queue: FairQueue[tuple[int, int]] = FairQueue()
     waiting: list[tuple[int, int]] = []
-    skipped: Counter[int] = Counter()  # how many items were taken while a client waited
+    # For each client, count how many other items have been served while it was waiting.
+    skipped: Counter[int] = Counter()
     for number, (client, is_take) in enumerate(steps):
         if not is_take:
             queue.put(client, (client, number))
             waiting.append((client, number))
             if queue.count(client) == 2:
-                skipped[client] = 0  # the client may have moved to the backlog queue
+                # A second item can move the client to the end of the backlog queue, so restart its
+                # count.
+                skipped[client] = 0
         elif waiting:
             client, number = queue.pop()
             assert (client, number) == next(item for item in waiting if item[0] == client)

@@ -1,4 +1,4 @@
-"""etcd 3.7 and Kvorum accept and reject the same syntax for settings."""
+"""Tests that Kvorum and etcd 3.7 agree on which setting values are syntactically valid."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ FLAG_VALUES: Final = {
         "",
     ],
 }
-"""Sample values to try, using one flag of each type. For values that Kvorum rejects deliberately,
-see `test_invalid_urls_are_rejected`."""
+"""Sample values for one flag of each type. Values that Kvorum deliberately rejects are covered by
+`test_invalid_urls_are_rejected` instead."""
 
 YAML_PREFIXES: Final = (
     "snapshot-count: ",
@@ -113,8 +113,8 @@ CONFIG_FILES: Final = [
     ),
 ]
 UNBINDABLE_URL_SETTING: Final = "listen-peer-urls: http://203.0.113.1:1\n"
-"""No machine has this address (RFC 5737), so if etcd accepts the file, it exits with a bind
-error."""
+"""A setting that makes etcd exit with a bind error once it has accepted the configuration file. The
+address is reserved (RFC 5737), so no machine has it."""
 
 
 def is_accepted_by_kvorum(*args: str) -> bool:

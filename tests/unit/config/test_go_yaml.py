@@ -1,4 +1,4 @@
-"""Tests for reading YAML in the same way as Go."""
+"""Tests that Kvorum interprets YAML in the same way as Go's YAML library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Test loading settings from flags, variables and files: precedence, defaults and validation."""
+"""Test loading settings from flags, environment variables and files, including precedence, defaults
+and validation."""
 
 from __future__ import annotations
 

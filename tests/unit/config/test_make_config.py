@@ -1,4 +1,5 @@
-"""Test settings passed as keyword arguments, and the defaults derived for omitted ones."""
+"""Test passing settings as keyword arguments, and check the defaults of the settings that are
+omitted."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ def test_generated_typed_kwargs_are_up_to_date() -> None:
 
 
 def test_every_default_is_a_valid_argument() -> None:
-    """Each default has its setting's type and is accepted unchanged."""
+    """Every setting's default value has the correct type, and is accepted without conversion."""
     for setting in all_settings():
         if setting.default != "":  # an empty default is not always a valid choice
             assert setting.kind.from_python(setting.default) == setting.default, setting.name
@@ -79,7 +80,7 @@ def test_errors_name_the_setting(name: str, value: Any, error: str) -> None:
 
 
 def format_addresses(config: ServerConfig) -> tuple[str, ...]:
-    """Return the listen and advertise URLs for clients and peers, and the initial cluster."""
+    """Return the listen URLs, the advertised URLs and the initial cluster as strings."""
     urls = (
         config.listen_client_urls,
         config.advertise_client_urls,

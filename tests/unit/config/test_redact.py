@@ -49,7 +49,8 @@ def test_public_settings_are_not_redacted(name: str) -> None:
 
 
 def test_secret_variables_are_not_logged() -> None:
-    """This includes variables that are meant for a container image and are not server settings."""
+    """A secret is kept out of the log even if its environment variable configures a container image
+    rather than the server."""
     loaded = load_config([], {"ETCD_ROOT_PASSWORD": "abc123", "ETCD_DISCOVERY_PASSWORD": "abc123"})
     assert isinstance(loaded, ResolvedConfig)
     assert len(loaded.notices) >= 2

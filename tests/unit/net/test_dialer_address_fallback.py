@@ -26,8 +26,8 @@ class DialedConnectionProtocol(asyncio.Protocol):
 
 @contextmanager
 def blackhole_address() -> Iterator[tuple[str, int]]:
-    """Yield an address that never responds, because the kernel drops SYNs when the backlog is
-    full."""
+    """Yield an address where connection attempts hang. The socket's listen backlog is full, so the
+    kernel drops incoming SYN packets."""
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(4):

@@ -1,5 +1,5 @@
-"""Tests for the lenient protobuf decoder. It reads log entries that etcd accepts but that upb, the
-protobuf library's parser, rejects."""
+"""Tests for the lenient protobuf decoder. This decoder is needed because upb (the protobuf
+library's parser) rejects some log entries that etcd accepts."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_valid_messages_decode_like_upb(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_corrupt_messages_accepted_by_upb_decode_identically(seed: int) -> None:
-    """Corrupt one byte of each message, which can produce arbitrary fields."""
+    """One byte of each message is corrupted, so the result can contain arbitrary fields."""
     rng = random.Random(seed)
     for _ in range(50):
         data = bytearray(make_random_message(rng, pb.TxnRequest).SerializeToString() or b"\n")

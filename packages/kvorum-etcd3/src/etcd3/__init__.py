@@ -1,4 +1,4 @@
-"""The interface of python-etcd3, implemented on Kvorum's client."""
+"""The python-etcd3 API, implemented on top of Kvorum's client."""
 
 from etcd3 import etcdrpc
 from etcd3._connection_settings import Endpoint

@@ -1,4 +1,4 @@
-"""Turns python-etcd3's connection arguments into the settings of Kvorum's client."""
+"""Converts python-etcd3's connection arguments into Kvorum client settings."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from kvorum.client.settings import ClientSettings, StrPath, resolve_settings
 GrpcOptions: TypeAlias = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
 _SERVER_NAME_OPTION: Final = "grpc.ssl_target_name_override"
-"""The only gRPC option that has an effect: the name to expect in the servers' certificates."""
+"""This is the only gRPC option that is supported. It sets the host name to expect in the servers'
+certificates."""
 
 
 class CertificateFiles(NamedTuple):
-    """The TLS files. Without a CA certificate, the system's CAs are trusted."""
+    """The paths of the TLS certificate and key files. If no CA certificate is given, the system's
+    trust store is used."""
 
     ca_cert: StrPath | None = None
     cert_key: StrPath | None = None

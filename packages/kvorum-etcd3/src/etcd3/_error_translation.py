@@ -1,4 +1,4 @@
-"""Translates the errors of Kvorum's client into those that python-etcd3 applications expect."""
+"""Translates Kvorum client errors into the exceptions that python-etcd3 applications expect."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ _EXCEPTION_BY_STATUS: Final = {
 
 @contextmanager
 def translate_errors() -> Iterator[None]:
-    """Translate Kvorum's exceptions in this block into python-etcd3's."""
+    """Translate Kvorum exceptions raised in the ``with`` block into their python-etcd3
+    equivalents."""
     try:
         yield
     except Error as error:
@@ -30,7 +31,7 @@ def translate_errors() -> Iterator[None]:
 
 @contextmanager
 def translate_watch_errors() -> Iterator[None]:
-    """Like `translate_errors`, but for watches, which have two exceptions of their own."""
+    """Like `translate_errors`, but also handle the two exceptions that are specific to watches."""
     try:
         yield
     except Compacted as error:

@@ -1,4 +1,4 @@
-"""The client, with the method names, arguments and results of python-etcd3."""
+"""A client whose method names, arguments and return values match python-etcd3's."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ ResponseT = TypeVar("ResponseT")
 CancelFunction: TypeAlias = Callable[[], None]
 
 _MAINTENANCE_TIMEOUT_SECONDS: Final = 3600.0
-"""The timeout for calls that process the whole database, if the client has no ``timeout``."""
+"""The default timeout for calls that process the whole database. The client's ``timeout`` overrides
+it."""
 _HASH: Final = RpcMethod("/etcdserverpb.Maintenance/Hash", pb.HashResponse, True, local=True)
 _LIST_ALARMS: Final = rpc_methods.ALARM._replace(retryable=True)
 _GRANT_ONCE: Final = rpc_methods.LEASE_GRANT._replace(retryable=False)
@@ -132,7 +133,8 @@ class MultiEndpointEtcd3Client:
         self._view = SessionWithOptions(self._session)
         self._transport = Transport(self._session)
         self._only_endpoint = self._session.endpoint if len(endpoint_list) == 1 else None
-        """The endpoint, if exactly one was specified. Member-specific calls must go there."""
+        """The endpoint if exactly one was specified, and None otherwise. Calls that apply to a
+        single member, such as `status`, are sent to this endpoint."""
         self.timeout = timeout
         self.uses_secure_channel = all(endpoint.secure for endpoint in endpoint_list)
         self.transactions = Transactions()
@@ -183,7 +185,8 @@ class MultiEndpointEtcd3Client:
     def get_response(
         self, key: StrOrBytes, serializable: bool = False, **options: Any
     ) -> pb.RangeResponse:
-        """Return etcd's response for one key. The options are those of `get_range_response`."""
+        """Read one key and return etcd's response. This accepts the same options as
+        `get_range_response`."""
         end = options.pop("range_end", None)
         return self.get_range_response(key, end, serializable=serializable, **options)
 
@@ -204,8 +207,9 @@ class MultiEndpointEtcd3Client:
         min_create_revision: int | None = None,
         max_create_revision: int | None = None,
     ) -> pb.RangeResponse:
-        """Return etcd's response for the keys from ``range_start`` up to, but not including,
-        ``range_end``. A ``serializable`` read needs no majority, but may be out of date."""
+        """Read the keys from ``range_start`` up to, but not including, ``range_end``, and return
+        etcd's response. A ``serializable`` read does not require a quorum, but may return stale
+        data."""
         request = pb.RangeRequest(
             key=to_bytes(range_start),
             range_end=to_bytes(range_end or b""),
@@ -224,7 +228,7 @@ class MultiEndpointEtcd3Client:
         return self._send_request(rpc_methods.RANGE, request, leaderless=serializable)
 
     def get_prefix_response(self, key_prefix: StrOrBytes, **options: Any) -> pb.RangeResponse:
-        """Return etcd's response for all keys with a prefix."""
+        """Read all keys that start with ``key_prefix``, and return etcd's response."""
         if options.keys() & {"key", "range_end"}:
             raise TypeError("Don't use key= or range_end=: the prefix already selects the keys")
         return self.get_range_response(*prefix_range(to_bytes(key_prefix)), **options)
@@ -236,7 +240,7 @@ class MultiEndpointEtcd3Client:
         keys_only: bool = False,
         **options: Any,
     ) -> pb.RangeResponse:
-        """Return etcd's response for all keys."""
+        """Read all keys and return etcd's response."""
         return self.get_range_response(
             *ALL_KEYS, sort_order, sort_target, keys_only=keys_only, **options
         )
@@ -248,17 +252,17 @@ class MultiEndpointEtcd3Client:
     def get_range(
         self, range_start: StrOrBytes, range_end: StrOrBytes, **options: Any
     ) -> Iterator[ValueWithMetadata]:
-        """Return the value and metadata of each key in a range, which excludes ``range_end``."""
+        """Return a (value, metadata) pair for each key in a range. ``range_end`` is exclusive."""
         return _iter_values_with_metadata(
             self.get_range_response(range_start, range_end, **options)
         )
 
     def get_prefix(self, key_prefix: StrOrBytes, **options: Any) -> Iterator[ValueWithMetadata]:
-        """Return the value and metadata of each key with a prefix."""
+        """Return a (value, metadata) pair for each key that starts with ``key_prefix``."""
         return _iter_values_with_metadata(self.get_prefix_response(key_prefix, **options))
 
     def get_all(self, **options: Any) -> Iterator[ValueWithMetadata]:
-        """Return the value and metadata of every key."""
+        """Return a (value, metadata) pair for every key."""
         return _iter_values_with_metadata(self.get_all_response(**options))
 
     # --- writing --------------------------------------------------------------------------------
@@ -294,8 +298,8 @@ class MultiEndpointEtcd3Client:
         return response if return_response else response.deleted > 0
 
     def delete_prefix(self, prefix: StrOrBytes) -> pb.DeleteRangeResponse:
-        """Delete all keys with a prefix, and return etcd's response. Raises ValueError for an empty
-        prefix, which python-etcd3 does not accept either."""
+        """Delete all keys that start with ``prefix``, and return etcd's response. Raises ValueError
+        if the prefix is empty. python-etcd3 also rejects an empty prefix."""
         if not prefix:
             raise ValueError("the prefix is empty, which would delete all keys")
         return self._send_request(
@@ -330,11 +334,12 @@ class MultiEndpointEtcd3Client:
     def watch_response(
         self, key: StrOrBytes, **options: Any
     ) -> tuple[Iterator[WatchResponse], CancelFunction]:
-        """Start a watch. Return an iterator over its responses, and a function that stops it.
+        """Start a watch. Return an iterator over the responses, and a function that cancels the
+        watch.
 
         The options are ``range_end``, ``start_revision``, ``progress_notify``, ``filters`` and
-        ``prev_kv``. The iterator waits during outages. It raises RevisionCompactedError if the
-        next events are no longer available.
+        ``prev_kv``. During an outage, the iterator blocks until the watch can resume. It raises
+        RevisionCompactedError if the next events have been compacted.
         """
         _, watch = self.watcher.start(key, **options)
         return iter(watch), watch.cancel
@@ -347,7 +352,8 @@ class MultiEndpointEtcd3Client:
     def watch_once_response(
         self, key: StrOrBytes, timeout: float | None = None, **options: Any
     ) -> WatchResponse:
-        """Return a watch's first response. Raises WatchTimedOut after ``timeout`` seconds."""
+        """Watch a key and return the first response. Raises WatchTimedOut if no response arrives
+        within ``timeout`` seconds."""
         deadline = None if timeout is None else monotonic() + timeout
         _, watch = self.watcher.start(key, deadline, **options)
         for response in watch:
@@ -355,13 +361,15 @@ class MultiEndpointEtcd3Client:
         raise WatchTimedOut("the client was closed before an event arrived")
 
     def watch_once(self, key: StrOrBytes, timeout: float | None = None, **options: Any) -> Event:
-        """Return a watch's first event. Raises WatchTimedOut after ``timeout`` seconds."""
+        """Watch a key and return the first event. Raises WatchTimedOut if no event arrives within
+        ``timeout`` seconds."""
         options["progress_notify"] = False
         return self.watch_once_response(key, timeout, **options).events[0]
 
     def add_watch_callback(self, key: StrOrBytes, callback: WatchCallback, **options: Any) -> int:
-        """Start a watch that passes each response to ``callback``, in another thread. If the watch
-        fails, the callback receives the exception. Return an ID for `cancel_watch`."""
+        """Start a watch, and return an ID that can be passed to `cancel_watch`. A background thread
+        calls ``callback`` with each response. If the watch fails, the callback receives the
+        exception instead."""
         return self.watcher.add_callback(key, callback, **options)
 
     def cancel_watch(self, watch_id: int) -> None:
@@ -371,19 +379,19 @@ class MultiEndpointEtcd3Client:
     def watch_prefix_response(
         self, key_prefix: StrOrBytes, **options: Any
     ) -> tuple[Iterator[WatchResponse], CancelFunction]:
-        """Like `watch_response`, for all keys with a prefix."""
+        """Like `watch_response`, but watch all keys that start with ``key_prefix``."""
         return self.watch_response(**options | _build_prefix_range_args(key_prefix))
 
     def watch_prefix(
         self, key_prefix: StrOrBytes, **options: Any
     ) -> tuple[Iterator[Event], CancelFunction]:
-        """Like `watch`, for all keys with a prefix."""
+        """Like `watch`, but watch all keys that start with ``key_prefix``."""
         return self.watch(**options | _build_prefix_range_args(key_prefix))
 
     def watch_prefix_once_response(
         self, key_prefix: StrOrBytes, timeout: float | None = None, **options: Any
     ) -> WatchResponse:
-        """Like `watch_once_response`, for all keys with a prefix."""
+        """Like `watch_once_response`, but watch all keys that start with ``key_prefix``."""
         return self.watch_once_response(
             timeout=timeout, **options | _build_prefix_range_args(key_prefix)
         )
@@ -391,13 +399,13 @@ class MultiEndpointEtcd3Client:
     def watch_prefix_once(
         self, key_prefix: StrOrBytes, timeout: float | None = None, **options: Any
     ) -> Event:
-        """Like `watch_once`, for all keys with a prefix."""
+        """Like `watch_once`, but watch all keys that start with ``key_prefix``."""
         return self.watch_once(timeout=timeout, **options | _build_prefix_range_args(key_prefix))
 
     def add_watch_prefix_callback(
         self, key_prefix: StrOrBytes, callback: WatchCallback, **options: Any
     ) -> int:
-        """Like `add_watch_callback`, for all keys with a prefix."""
+        """Like `add_watch_callback`, but watch all keys that start with ``key_prefix``."""
         return self.add_watch_callback(
             callback=callback, **options | _build_prefix_range_args(key_prefix)
         )
@@ -405,13 +413,14 @@ class MultiEndpointEtcd3Client:
     # --- leases and locks -----------------------------------------------------------------------
 
     def lease(self, ttl: int, lease_id: int | None = None) -> Lease:
-        """Create a lease of ``ttl`` seconds. Raises PreconditionFailedError if the ID is taken."""
+        """Create a lease that expires after ``ttl`` seconds. Raises PreconditionFailedError if
+        ``lease_id`` is already in use."""
         request = pb.LeaseGrantRequest(TTL=ttl, ID=lease_id or 0)
         response = self._send_request(_GRANT_ONCE if lease_id else rpc_methods.LEASE_GRANT, request)
         return Lease(response.ID, response.TTL, self)
 
     def revoke_lease(self, lease_id: int) -> None:
-        """Revoke a lease and delete its keys. Raises RpcError if it no longer exists."""
+        """Revoke a lease and delete its keys. Raises RpcError if the lease does not exist."""
         self._send_request(rpc_methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
 
     def refresh_lease(self, lease_id: int) -> Iterator[pb.LeaseKeepAliveResponse]:
@@ -455,7 +464,7 @@ class MultiEndpointEtcd3Client:
         self._send_request(rpc_methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id))
 
     def update_member(self, member_id: int, peer_urls: Iterable[str]) -> None:
-        """Change the URLs at which the other members connect to a member."""
+        """Change a member's peer URLs, which the other members use to connect to it."""
         self._send_request(
             rpc_methods.MEMBER_UPDATE, pb.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls)
         )
@@ -486,8 +495,8 @@ class MultiEndpointEtcd3Client:
         self._send_maintenance_request(rpc_methods.DEFRAGMENT, pb.DefragmentRequest())
 
     def compact(self, revision: int, physical: bool = False) -> None:
-        """Delete the history before a revision. With ``physical``, wait until the member has
-        removed it from its database."""
+        """Delete the history before a revision. If ``physical`` is set, wait until the member has
+        removed the old revisions from its database."""
         send = self._send_maintenance_request if physical else self._send_request
         send(rpc_methods.COMPACT, pb.CompactionRequest(revision=revision, physical=physical))
 
@@ -508,7 +517,7 @@ class MultiEndpointEtcd3Client:
         return self._send_alarm_request(rpc_methods.ALARM, "ACTIVATE", member_id, pb.NOSPACE)
 
     def disarm_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """Clear the NOSPACE alarm that was raised with this member ID. Return what was cleared."""
+        """Clear the NOSPACE alarm for the given member ID, and return the cleared alarms."""
         return self._send_alarm_request(rpc_methods.ALARM, "DEACTIVATE", member_id, pb.NOSPACE)
 
     def list_alarms(self, member_id: int = 0, alarm_type: str = "none") -> Iterator[Alarm]:
@@ -559,7 +568,7 @@ def _iter_values_with_metadata(response: pb.RangeResponse) -> Iterator[ValueWith
 
 
 def _build_prefix_range_args(prefix: StrOrBytes) -> dict[str, Any]:
-    """Return the arguments for a watch of all keys with a prefix."""
+    """Return the keyword arguments for watching all keys that start with ``prefix``."""
     key, range_end = prefix_range(to_bytes(prefix))
     return {"key": key, "range_end": range_end}
 

@@ -7,7 +7,7 @@ from enum import Enum
 
 
 class Etcd3Exception(Exception):
-    """The base class of all exceptions here, except `RpcError`."""
+    """The base class for all exceptions in this module except `RpcError`."""
 
 
 class ConnectionFailedError(Etcd3Exception):
@@ -24,7 +24,8 @@ class InternalServerError(Etcd3Exception):
 
 
 class NoServerAvailableError(Etcd3Exception):
-    """Never raised, because failed servers are always retried. Defined for code that catches it."""
+    """This exception is never raised, because failed servers are always retried. It exists for
+    compatibility with code that catches it."""
 
 
 class PreconditionFailedError(Etcd3Exception):
@@ -49,7 +50,8 @@ class WatchTimedOut(Etcd3Exception):
 
 
 class RpcError(Exception):
-    """Raised when a server rejects a request for any other reason, such as a missing permission.
+    """Raised when a server rejects a request and no more specific exception applies, for example
+    when permission is denied.
 
     python-etcd3 raises ``grpc.RpcError`` in these cases. If the program has imported ``grpc``, the
     exception is also an instance of that class, so existing handlers continue to work.
@@ -65,7 +67,7 @@ class RpcError(Exception):
         return self._code
 
     def details(self) -> str:
-        """Return the server's message."""
+        """Return the server's error message."""
         return self._details
 
     def __str__(self) -> str:

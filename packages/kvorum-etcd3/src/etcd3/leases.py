@@ -1,4 +1,4 @@
-"""Leases, which the application must refresh itself."""
+"""Leases. They are not renewed automatically, so the application must refresh them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ if TYPE_CHECKING:
 
 
 class Lease:
-    """A lease with its ``id``, and its ``ttl`` in seconds. Each property queries a server."""
+    """A lease. ``ttl`` is its time to live, in seconds. Reading `remaining_ttl`, `granted_ttl` or
+    `keys` sends a request to the server."""
 
     def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client) -> None:
         self.id = lease_id
@@ -22,7 +23,7 @@ class Lease:
         return f"<Lease {self.id:x}, ttl={self.ttl}>"
 
     def revoke(self) -> None:
-        """Revoke the lease and delete its keys. Raises RpcError if it no longer exists."""
+        """Revoke the lease and delete its keys. Raises RpcError if the lease no longer exists."""
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[pb.LeaseKeepAliveResponse]:
@@ -37,7 +38,8 @@ class Lease:
 
     @property
     def granted_ttl(self) -> int:
-        """Seconds that the lease lasts after each refresh."""
+        """The TTL that the server granted, in seconds. Each refresh resets the remaining time to
+        this value."""
         return self.etcd_client.get_lease_info(self.id).grantedTTL
 
     @property

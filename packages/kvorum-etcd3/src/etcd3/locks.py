@@ -31,12 +31,12 @@ class Lock:
         self.etcd_client = etcd_client
         self.key = self.lock_prefix + name
         self.uuid = uuid4().bytes
-        """The key's value while this object holds the lock."""
+        """The value that is stored in the lock's key while this object holds the lock."""
         self.lease: Lease | None = None
 
     def acquire(self, timeout: float | None = 10) -> bool:
-        """Wait up to ``timeout`` seconds for the lock, or indefinitely if it is None. Return
-        whether the lock was acquired."""
+        """Acquire the lock, and return whether that succeeded. Wait up to ``timeout`` seconds, or
+        indefinitely if ``timeout`` is None."""
         deadline = None if timeout is None else monotonic() + timeout
         while revision := self._try_acquire():
             remaining = None if deadline is None else deadline - monotonic()
@@ -66,8 +66,8 @@ class Lock:
                 return 0
             return response.header.revision
         finally:
-            # After an error, revoking the lease also deletes the key if it was created. If revoking
-            # fails, the lease eventually expires.
+            # If the request raised an error, it might still have created the key. Revoking the
+            # lease deletes that key. If the revocation fails too, the lease eventually expires.
             if self.lease is not lease:
                 with suppress(Etcd3Exception, RpcError):
                     lease.revoke()

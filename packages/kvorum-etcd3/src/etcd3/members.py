@@ -26,11 +26,11 @@ class Member:
         self.etcd_client.remove_member(self.id)
 
     def update(self, peer_urls: Iterable[str]) -> None:
-        """Change the URLs at which the other members connect to this one."""
+        """Change this member's peer URLs, which the other members use to connect to it."""
         self.etcd_client.update_member(self.id, peer_urls)
 
     @property
     def active_alarms(self) -> Iterator[Alarm]:
-        """The active alarms, requested with this member's ID. Note that etcd ignores the ID and
-        returns the alarms of all members."""
+        """The active alarms for the whole cluster. The request includes this member's ID, but etcd
+        ignores it."""
         return self.etcd_client.list_alarms(member_id=self.id)

@@ -1,4 +1,4 @@
-"""The conditions and operations of transactions."""
+"""The conditions and operations that make up a transaction."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class BaseCompare:
 
 
 class Value(BaseCompare):
-    """The key's value. All conditions on it are false if the key does not exist."""
+    """The key's value. If the key does not exist, every comparison is false."""
 
     _target, _field = "VALUE", "value"
 

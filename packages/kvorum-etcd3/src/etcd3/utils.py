@@ -1,4 +1,4 @@
-"""Conversions of keys, values and leases."""
+"""Helpers for converting keys, values and leases."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def to_bytes(maybe_bytestring: str | bytes) -> bytes:
-    """Return bytes unchanged, and text as UTF-8. Raises TypeError for anything else."""
+    """Encode a string as UTF-8, or return bytes unchanged. Raises TypeError for any other type."""
     if isinstance(maybe_bytestring, str):
         return maybe_bytestring.encode()
     if not isinstance(maybe_bytestring, bytes):
@@ -30,6 +30,6 @@ def increment_last_byte(byte_string: bytes) -> bytes:
 
 
 def lease_to_id(lease: Lease | int | None) -> int:
-    """Return the ID of a lease that is given as an object or an ID, or 0 for None."""
+    """Convert a `Lease` object or an integer to a lease ID. None is converted to 0."""
     lease_id: Any = getattr(lease, "id", lease)
     return int(lease_id or 0)

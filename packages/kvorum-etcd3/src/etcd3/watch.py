@@ -1,4 +1,5 @@
-"""Watches. If a server fails, they resume on another without missing or repeating events."""
+"""Watches. If a server fails, a watch resumes on another server without missing or repeating
+events."""
 
 from __future__ import annotations
 
@@ -26,7 +27,8 @@ from kvorum.pb import mvccpb
 log: Final = logging.getLogger(__name__)
 
 WatchCallback: TypeAlias = Callable[[Any], object]
-"""Receives each `WatchResponse`, or the exception that has ended the watch."""
+"""A function that is called with each `WatchResponse`. If the watch fails, the function is called
+with the exception."""
 
 _EVENT_TYPE_BY_FILTER: Final[dict[int, int]] = {
     pb.WatchCreateRequest.NOPUT: mvccpb.Event.PUT,
@@ -86,7 +88,8 @@ class Watch:
             self._stream.cancel_call()
 
     def _read_responses(self) -> Iterator[WatchResponse]:
-        """Wait for responses, even during an outage. Raises WatchTimedOut at the deadline."""
+        """Wait for responses and yield them. An outage does not interrupt the wait. Raises
+        WatchTimedOut if the deadline passes."""
         delivered = self._stream.position
         try:
             with translate_watch_errors():
@@ -94,7 +97,7 @@ class Watch:
         except DeadlineExceeded:
             raise WatchTimedOut("no event arrived in time") from None
         except RuntimeError:
-            if not self.is_canceled:  # otherwise, the client was closed during a reconnect
+            if not self.is_canceled:  # this error is expected if the client closes mid-reconnect
                 raise
         while self._responses and not self.is_canceled:
             response = self._responses.popleft()
@@ -108,13 +111,13 @@ class Watch:
                 yield WatchResponse(response.header, events)
 
     def cancel(self) -> None:
-        """Stop the watch. A loop over it ends without an error."""
+        """Stop the watch. Any loop that is iterating over the watch ends normally."""
         self.is_canceled = True
         self._stream.close()
 
 
 class Watcher:
-    """The watches of one client."""
+    """Manages all of a client's watches."""
 
     def __init__(self, transport: Transport, view: SessionWithOptions) -> None:
         self._transport = transport
@@ -123,13 +126,14 @@ class Watcher:
         self._watches: WeakValueDictionary[int, Watch] = WeakValueDictionary()
         self._registry_lock = threading.Lock()
         self._callback_lock = threading.Lock()
-        """Held during each callback. python-etcd3 runs all callbacks of a client in one thread, so
-        applications rely on them not overlapping."""
+        """Ensures that only one callback runs at a time. Applications rely on this, because
+        python-etcd3 runs all of a client's callbacks in one thread."""
 
     def start(
         self, key: StrOrBytes, deadline: float | None = None, **options: Any
     ) -> tuple[int, Watch]:
-        """Create a watch and return it with its ID. ``deadline`` is on the monotonic clock."""
+        """Create a watch and return (watch ID, watch). ``deadline`` is a ``time.monotonic()``
+        value."""
         watch = Watch(self._transport, self._view.replace(deadline=deadline), key, **options)
         with self._registry_lock:
             watch_id = next(self._ids)
@@ -137,7 +141,8 @@ class Watcher:
         return watch_id, watch
 
     def add_callback(self, key: StrOrBytes, callback: WatchCallback, **options: Any) -> int:
-        """Create a watch with a thread that calls ``callback``. Return the watch's ID."""
+        """Create a watch, and start a thread that passes its responses to ``callback``. Return the
+        watch ID."""
         watch_id, watch = self.start(key, **options)
         name = f"etcd3 watch {watch_id}"
         threading.Thread(

@@ -1,4 +1,5 @@
-"""Runs all cases of the corruption matrix, or those given as arguments, and counts the outcomes."""
+"""Runs the corruption matrix and counts the outcomes. To run only some of the cases, pass them as
+arguments."""
 
 from __future__ import annotations
 
@@ -32,7 +33,8 @@ def main() -> int:
     )
     print(f"{len(cases)} cases with --seed={options.seed}", flush=True)
     outcomes: Counter[str] = Counter()
-    # Each process must choose its own ports, and grpcio does not survive a fork.
+    # Spawn the workers instead of forking them, because each one must choose its own ports and
+    # grpcio is not fork-safe.
     with ProcessPoolExecutor(options.jobs, get_context("spawn")) as pool:
         for future in as_completed(
             [pool.submit(run_and_report_case, case, options.seed, etcd) for case in cases]

@@ -1,4 +1,5 @@
-"""A member process with authentication and optional TLS, and a client for that member only."""
+"""A member process that uses authentication and, optionally, TLS. Each member has its own
+client."""
 
 from __future__ import annotations
 
@@ -20,8 +21,8 @@ _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth s
 
 
 class AdminCredentials(NamedTuple):
-    """The administrator's credentials. ``up_dir`` holds the certificates of a ``kvorum up``
-    cluster."""
+    """The administrator's credentials. If the cluster was created with ``kvorum up``, its
+    certificates are in ``up_dir``."""
 
     user: str = "root"
     password: str = "for-the-matrix"
@@ -29,8 +30,8 @@ class AdminCredentials(NamedTuple):
 
 
 class AuthenticatedMember(MemberProcess):
-    """A member to which tests send requests as the administrator. It is started with ``kvorum up``
-    if ``up_dir`` is set."""
+    """A member process with methods for sending it requests as the administrator. If ``up_dir`` is
+    set, the member is started with ``kvorum up``."""
 
     def __init__(
         self, directory: Path, name: str, credentials: AdminCredentials, flags: list[str]
@@ -64,7 +65,7 @@ class AuthenticatedMember(MemberProcess):
         ]
 
     def launch(self) -> None:
-        """Start the process, and remember where its part of the log begins."""
+        """Start the process, and remember where its output begins in the log file."""
         self._log_start = len(self.log_text())
         self.spawn()
 
@@ -79,8 +80,8 @@ class AuthenticatedMember(MemberProcess):
         return "\n".join(lines)
 
     def read_server_log(self) -> str:
-        """Return the server log of all of this member's runs so far. ``kvorum up`` writes this log
-        to a separate file."""
+        """Return the member's complete server log, including earlier runs. ``kvorum up`` writes
+        this log to a separate file."""
         return self.log_text() if self.up_dir is None else Path(self.up_dir.log_file).read_text()
 
     def close(self) -> None:
@@ -92,7 +93,7 @@ class AuthenticatedMember(MemberProcess):
     def call_with_token(
         self, token: str, rpc: RpcMethod, timeout: float = 5.0, **fields: Any
     ) -> Any:
-        """Make a call with the given token, or anonymously if there is none. Raises
+        """Make a call with the given token. If the token is empty, the call is anonymous. Raises
         `RpcFailedError` on failure."""
         if self._client is None:
             up_dir = self.credentials.up_dir
@@ -145,9 +146,9 @@ class AuthenticatedMember(MemberProcess):
         return bool(status.leader == status.header.member_id)
 
     def read_all_records(self) -> None:
-        """Make the member read all records by requesting a hash, and ignore errors.
+        """Request a hash from the member, which forces it to read every record. Errors are ignored.
 
-        Uses the peer endpoint, which also works on learners.
+        This uses the peer endpoint so that it also works for learners.
         """
         connection = HTTPConnection(self.peer_url.partition("://")[2], timeout=10)
         with closing(connection), suppress(OSError, HTTPException):

@@ -1,4 +1,5 @@
-"""Runs one case: corrupts a member, acts as its supervisor and operator, and checks the cluster."""
+"""Runs one case. The runner corrupts a member, plays the roles of process supervisor and human
+operator, and then checks the cluster."""
 
 from __future__ import annotations
 
@@ -29,16 +30,16 @@ from tests.harness.porcupine import require_porcupine
 from tests.harness.wal_corruption import copy_sparse_directory
 
 RECOVERY_TIMEOUT_SECONDS = 150.0
-"""Long enough for a repair to wait 20 seconds for the other members twice before the simulated
-operator steps in."""
+"""The time limit for recovery. It allows a repair to time out twice, after waiting 20 seconds for
+the other members each time, before the simulated operator steps in."""
 MAX_EXITS = 6
 FAILED_OUTCOME = "FAILED"
 _REPAIR_MESSAGE = re.compile("damaged|index will be rebuilt|index does not match")
 
 
 class RecoveryOutcome(StrEnum):
-    """How the member recovered in a case that passed. If several outcomes apply, the one listed
-    last is reported."""
+    """The ways in which the member can recover in a passing test case. If several outcomes apply,
+    the last one in this list is reported."""
 
     HARMLESS = "served; only unused data was corrupted"
     REPAIRED = "repaired itself"
@@ -55,8 +56,8 @@ class RecoveryOutcome(StrEnum):
 def run_case(
     case: CorruptionCase, seed: int, directory: Path, etcd: Path | None
 ) -> RecoveryOutcome:
-    """Run a case in ``directory``, and leave the logs there. Raises AssertionError or
-    `RpcFailedError`."""
+    """Run a case in ``directory``, and leave the logs there. Raises AssertionError if a check
+    fails, or `RpcFailedError` if a request fails unexpectedly."""
     require_porcupine()
     rng = random.Random(f"{seed} {case}")
     snapshots = case.target == "snap" or rng.random() < 0.5
@@ -121,7 +122,8 @@ class _CaseRunner:
     # Setup
 
     def _save_older_data_dirs(self) -> None:
-        """Copy the data directories while every table has rows, for later rollbacks."""
+        """Save copies of the data directories so that they can be rolled back later. The copies are
+        made at a point when every table has rows."""
         self.workload.force_index_and_snapshot_files(self.cluster.get_running_voter())
         self.workload.set_alarm(self.cluster.get_running_voter(), is_on=True)
         for node in self.corrupt_nodes:
@@ -133,7 +135,8 @@ class _CaseRunner:
         self.workload.set_alarm(self.cluster.get_running_voter(), is_on=False)
 
     def _assign_role_and_write(self) -> None:
-        """Give the victim its role, and make the writes that a stopped member will miss."""
+        """Put the victim in the role that the case specifies, and then write more data. Any member
+        that the case requires to be down is stopped first, so it misses these writes."""
         cluster = self.cluster
         for node in self.stopped_nodes:
             node.stop()
@@ -172,10 +175,11 @@ class _CaseRunner:
     # Corruption
 
     def _corrupt_and_restart(self) -> None:
-        time.sleep(self.rng.uniform(0.3, 0.8))  # so that writes are in flight
+        time.sleep(self.rng.uniform(0.3, 0.8))  # wait until writes are in flight
         for node in self.corrupt_nodes:
-            # If the cluster has only one member, stop it cleanly. It would have no way to detect
-            # that the latest writes were missing from both its WAL and its database.
+            # If the cluster has only one member, stop it cleanly. After a crash, the latest writes
+            # could be missing from both its WAL and its database, and it would have no way to
+            # detect that.
             node.stop() if self.case.role == "single" else node.kill()
         for node in self.corrupt_nodes:
             older = node.directory / "older"
@@ -261,7 +265,7 @@ class _CaseRunner:
         result = subprocess.run(
             command, shell=True, env=environment, capture_output=True, text=True, check=False
         )
-        # Like etcd, a member refuses membership changes for five seconds after a start.
+        # As in etcd, a member rejects membership changes for five seconds after it starts.
         is_too_early = "unhealthy cluster" in result.stderr or "not enough started" in result.stderr
         assert result.returncode == 0 or is_too_early, f"{command} failed: {result.stderr}"
         if dropped := re.search(r"Dropped the damaged writes .*: (.*)\.", result.stdout):
@@ -307,7 +311,8 @@ class _CaseRunner:
             self.cluster.promote_learner(self.victim)  # learners reject most requests
 
         def are_members_equal() -> bool:
-            # A write that had timed out may be committed between two members' responses.
+            # The states can differ briefly, because a write that timed out may still be committed
+            # while we are querying the members.
             states = [self.workload.check_member_data(node) for node in self.nodes]
             return all(state == states[0] for state in states)
 

@@ -1,5 +1,5 @@
-"""Builds a cluster in which the data directory of the victim (the member to be corrupted) was
-created in a given way, such as by a restore."""
+"""Builds the cluster for a test case. The member that will be corrupted is called the victim. The
+case specifies how the victim's data directory is created, for example by restoring a backup."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class MatrixCluster:
     def close(self) -> None:
         for node in self._created:
             node.close()
-            # Free disk space: each WAL preallocates 128 MB.
+            # Delete the WALs to save disk space, because each one preallocates 128 MB.
             for wal_dir in node.directory.glob("**/wal"):
                 shutil.rmtree(wal_dir, ignore_errors=True)
 
@@ -86,7 +86,7 @@ class MatrixCluster:
         return node
 
     def build(self) -> None:
-        """Start all members, and write the initial data of the workload."""
+        """Start all members, and write the workload's initial data."""
         case, victim = self.case, self.victim
         is_learner, is_etcd = case.role == "learner", case.others == "etcd"
         if case.origin == "etcd":
@@ -98,7 +98,7 @@ class MatrixCluster:
             )
             return
         joins = is_learner or case.origin in ("joined", "learner")
-        # etcd has no `up` command, so for that origin the first member is always Kvorum.
+        # If the origin is "up", the first member must be Kvorum, because etcd has no `up` command.
         first_node = (
             self._create_node("a", is_etcd=is_etcd and case.origin != "up") if joins else victim
         )
@@ -146,8 +146,12 @@ class MatrixCluster:
             self._start_initial_cluster([first_node])
 
     def force_new_cluster(self, node: AuthenticatedMember) -> None:
-        """Restart a member with ``--force-new-cluster``, and leave the flag set, as operators often
-        do."""
+        """Restart a member with ``--force-new-cluster``.
+
+        For Kvorum, the flag stays set, because operators often forget to remove it. For etcd, the
+        flag has to be cleared, or etcd would remove all other members again the next time it
+        started.
+        """
         node.stop()
         (node.data_dir / "member" / "forced-new-cluster").unlink(missing_ok=True)
         if node.up_dir is None:
@@ -157,9 +161,7 @@ class MatrixCluster:
             config.write_text(f"{config.read_text()}force-new-cluster: true\n")
         node.launch()
         node.call_with_retry(RANGE, key=b"k")
-        if (
-            node.binary != KVORUM_BINARY
-        ):  # etcd would remove all other members again at its next start
+        if node.binary != KVORUM_BINARY:
             node.flags.remove("--force-new-cluster")
 
     def _bootstrap_with_kvorum_up(self, first_node: AuthenticatedMember) -> None:
@@ -214,7 +216,8 @@ class MatrixCluster:
         self.victim.launch()
 
     def _force_wal_purge(self, via: AuthenticatedMember) -> None:
-        """Make the victim purge its first WAL segment, by filling it with no-op transactions."""
+        """Fill the victim's first WAL segment with no-op transactions, so that the victim purges
+        that segment."""
         always_false = pb.Compare(key=b"k", target="VERSION", version=1)
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"k", value=b"x" * 1_400_000))
         for _ in range(SEGMENT_SIZE // 1_400_000 + 2):
@@ -259,7 +262,7 @@ class MatrixCluster:
         return next(node for node in voters if node.running)
 
     def get_member_list_entry(self, node: AuthenticatedMember) -> pb.Member:
-        """Return a node's entry in the member list, or an empty one."""
+        """Return a node's entry in the member list, or an empty entry if the node is not listed."""
         members = self.get_running_voter().call_with_retry(MEMBER_LIST, linearizable=True).members
         return next((member for member in members if node.peer_url in member.peerURLs), pb.Member())
 
@@ -270,8 +273,8 @@ class MatrixCluster:
     def is_caught_up(self, node: AuthenticatedMember) -> bool:
         with suppress(RpcFailedError):
             voter = self.get_running_voter()
-            # A learner cannot issue tokens. It accepts a token issued by a voter once it has
-            # applied the log entry for that login.
+            # A learner cannot issue tokens, so log in on a voter. The learner accepts the token
+            # once it has applied the log entry for that login.
             token = voter.log_in(self.credentials.user, self.credentials.password)
             applied = voter.call_with_token(token, STATUS).raftAppliedIndex
             time.sleep(0.1)

@@ -64,9 +64,11 @@ def _get_used_size(path: Path) -> int:
 
 
 def _list_page_offsets(path: Path, table: bytes | None) -> list[int]:
-    """Return the offsets of all pages in use, or of a table's leaf pages.
+    """Return the offsets of the leaf pages of ``table``, or of all pages in use if ``table`` is
+    None.
 
-    An empty table has no pages, so the pages of the table list are returned instead.
+    An empty table has no pages of its own. In that case, return the pages that hold the list of
+    tables.
     """
     if path.suffix != ".mdb":
         return list(range(0, _get_used_size(path), PAGE_BYTES))
@@ -94,7 +96,8 @@ def _flip_random_bit(page: bytes, rng: random.Random) -> bytes:
 def _choose_stale_page(
     path: Path, older: Path, table: bytes | None, rng: random.Random
 ) -> tuple[int, bytes]:
-    """Return the offset of a random page, and outdated content to write there."""
+    """Pick a random page, and return its offset along with the stale data that should overwrite
+    it."""
 
     def make_page_reader(file: Path) -> Callable[[int], bytes]:
         with file.open("rb") as stream:

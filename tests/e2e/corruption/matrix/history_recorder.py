@@ -16,7 +16,8 @@ from tests.harness.porcupine import RecordedHistory, check_with_both_checkers
 
 
 class HistoryRecorder:
-    """A history that several threads can add to. It must see every write until it is stopped."""
+    """Records a history of requests from multiple threads. Until recording stops, every write must
+    go through this object."""
 
     def __init__(self) -> None:
         self._initial = KeyspaceState()
@@ -24,23 +25,25 @@ class HistoryRecorder:
         self._stopped_at = math.inf
 
     def set_initial_state(self, response: Any) -> None:
-        """Start from the response to a read of all keys."""
+        """Set the initial state of the history from a Range response that contains all keys."""
         pairs = {kv.key: history_codec.convert_key_value(kv) for kv in response.kvs}
         self._initial = KeyspaceState(response.header.revision, pairs)
 
     def stop(self) -> None:
-        """End the history, because the operator is about to give up acknowledged writes."""
+        """Stop recording. This is called just before the operator takes a step that loses
+        acknowledged writes."""
         self._stopped_at = min(self._stopped_at, time.monotonic())
 
     def record_call(self, name: str, call: Callable[..., Any], request: Get | Txn) -> Any:
-        """Send a request with a member's ``call``, which must not repeat writes."""
+        """Send a request and record the result. ``call`` is the member method that sends the
+        request. It must not retry writes."""
         rpc = RANGE if isinstance(request, Get) else TXN
         message = rpc.request.FromString(history_codec.encode_request(request)[1])
         start = time.monotonic()
         try:
             response = call(rpc, **{field.name: value for field, value in message.ListFields()})
         except RpcFailedError:
-            if isinstance(request, Txn):  # it may still take effect
+            if isinstance(request, Txn):  # a failed write may still take effect
                 self._operations.append(Operation(name, request, start))
             raise
         end = time.monotonic()

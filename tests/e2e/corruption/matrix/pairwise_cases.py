@@ -1,4 +1,5 @@
-"""The dimensions of the matrix, and a small set of cases that covers every pair of their values."""
+"""Defines the dimensions of the matrix, and selects a small set of cases that gives pairwise
+coverage."""
 
 from __future__ import annotations
 
@@ -15,10 +16,11 @@ TARGET_TABLES: Final = (*map(str, Bucket), bucket_checksums.TABLE_NAME)
 
 
 class CorruptionCase(NamedTuple):
-    """One combination of conditions.
+    """One combination of test conditions.
 
-    ``origin`` is how the victim's data directory was created. A learner always joins an existing
-    cluster, so its ``origin`` may describe how the cluster was created instead.
+    ``origin`` specifies how the victim's data directory was created. If the victim is a learner,
+    its directory is always created by joining a cluster, so ``origin`` can instead specify how that
+    cluster was created.
     """
 
     origin: str
@@ -61,7 +63,8 @@ def list_valid_cases() -> list[CorruptionCase]:
 
 
 def select_pairwise_cases(seed: int) -> list[CorruptionCase]:
-    """Return cases that cover every valid pair of values. The selection depends on the seed."""
+    """Return a set of valid cases that gives pairwise coverage. The selection depends on the
+    seed."""
     rng = random.Random(seed)
     candidates = [(case, get_value_pairs(case)) for case in list_valid_cases()]
     missing = set().union(*(covered for _, covered in candidates))

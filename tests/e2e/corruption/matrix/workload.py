@@ -58,7 +58,8 @@ BACKGROUND_TIMEOUT_SECONDS = 1.0
 class VerifyingWorkload:
     """Writes test data and verifies it.
 
-    ``expected`` maps each key to its allowed values. None means that the key may be missing.
+    ``expected`` maps each key to the set of acceptable values. If the set contains None, the key is
+    allowed to be missing.
     """
 
     def __init__(self) -> None:
@@ -104,7 +105,7 @@ class VerifyingWorkload:
         self._compact(node, revision - 5)
 
     def modify_all_tables(self, node: AuthenticatedMember) -> None:
-        """Change every table, so that an older copy of any page is wrong."""
+        """Change every table, so that rolling back any page results in stale data."""
         node.call_with_retry(USER_DELETE, "not found", name="leaver")
         node.call_with_retry(ROLE_REVOKE, "not granted", role="reader", key=b"revoked")
         node.call_with_retry(LEASE_REVOKE, "not found", ID=REVOKED_LEASE_ID)
@@ -131,8 +132,8 @@ class VerifyingWorkload:
                 del self.expected[key]
 
     def allow_loss_of_revisions(self, revisions: Collection[int]) -> None:
-        """Stop checking each key whose last change was at one of these revisions, because
-        ``salvage`` dropped the revisions."""
+        """Stop checking the keys that were last changed in ``revisions``. Call this after
+        ``salvage`` has dropped those revisions."""
         for key, revision in list(self._revisions.items()):
             if revision in revisions:
                 self.expected.pop(key, None)
@@ -145,8 +146,8 @@ class VerifyingWorkload:
     def run_in_background(
         self, get_nodes: Callable[[], list[AuthenticatedMember]], victim: AuthenticatedMember
     ) -> Iterator[None]:
-        """In the background, keep writing to the nodes and reading from the victim, even while they
-        are down."""
+        """Continuously write to the nodes and read from the victim in the background. The requests
+        continue even while members are down."""
         stopped = Event()
 
         def repeat_until_stopped(step: Callable[[], None]) -> None:
@@ -191,7 +192,8 @@ class VerifyingWorkload:
             self.stale_reads.append(f"{node.name} returned wrong values for {wrong_keys}")
 
     def rewrite_corrupt_keys(self, node: AuthenticatedMember) -> bool:
-        """Rewrite corrupt records as doctor advises, and return whether there were any."""
+        """Overwrite any keys that have corrupt records, as ``doctor`` recommends. Return True if
+        corruption was found."""
         if node.call_with_retry(HASH_KV, CorruptRecord.message) is not True:
             return False
         self.history.stop()
@@ -202,7 +204,7 @@ class VerifyingWorkload:
         return True
 
     def check_member_data(self, node: AuthenticatedMember) -> object:
-        """Check a member's data, and return a value that must be equal on all members."""
+        """Check a member's data, and return a summary that can be compared across members."""
         response = self.history.record_call(node.name, node.call_with_retry, Get(b"\0", b"\0"))
         wrong_keys = _find_mismatched_keys(self.expected, _get_values_by_key(response))
         assert not wrong_keys, f"{node.name} has lost the writes of {wrong_keys}"

@@ -28,7 +28,8 @@ MISSING_ATTRIBUTES = {
     resource: "prlimit RUSAGE_THREAD",
     time: "CLOCK_BOOTTIME",
 }
-"""The attributes that each module lacks on macOS. Names that end in an underscore are prefixes."""
+"""The attributes that each module lacks on macOS. A name that ends in an underscore matches all
+attributes with that prefix."""
 MISSING_IN_LIBC = ("prctl", "mallopt", "malloc_trim")
 OPEN_MAX = 10240
 
@@ -72,7 +73,9 @@ def hide_proc(event, arguments):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
 
 
-sysconfig.get_config_vars()  # load these first: their file is named after sys.platform
+# Load the config variables before changing sys.platform, because the name of the file that contains
+# them depends on the platform.
+sysconfig.get_config_vars()
 sys.platform = "darwin"
 sys.modules["caio"] = None
 sys.addaudithook(hide_proc)
@@ -82,8 +85,10 @@ for module, text in MISSING_ATTRIBUTES.items():
     for name in dir(module):
         if name in names or name.startswith(prefixes):
             delattr(module, name)
-sys.modules.pop("selectors", None)  # it may already have chosen epoll
-os.process_cpu_count = os.cpu_count  # the original (3.13+) calls sched_getaffinity
+# Force `selectors` to be imported again, because it may already have chosen epoll.
+sys.modules.pop("selectors", None)
+# The real process_cpu_count (Python 3.13+) calls sched_getaffinity, which macOS lacks.
+os.process_cpu_count = os.cpu_count
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
 fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = fake_fcntl, fake_fsync, fake_dlsym

@@ -31,7 +31,7 @@ FAST_SERVER_FLAGS = ("--log-level=error", "--unsafe-no-fsync", "--bcrypt-cost=4"
 OUTPUT_FORMATS = ("simple", "json", "fields", "protobuf", "table")
 
 _VOLATILE_PATTERNS = (
-    (rb"Member [ 0-9a-f]{16} ", b"Member <id> "),  # padded with spaces
+    (rb"Member [ 0-9a-f]{16} ", b"Member <id> "),  # Member IDs are padded with spaces.
     (rb"\b\d{16,20}\b", b"<id>"),
     (rb" ?\b[0-9a-f]{14,16}\b", b"<id>"),
     (rb"took[ =:\"]+[\d.]+[a-z\xc2\xb5]+", b"took <time>"),
@@ -42,7 +42,7 @@ _VOLATILE_PATTERNS = (
     (rb'("raft(Applied)?Index":|"Raft(Applied)?Index" : )\d+', rb"\1<index>"),
     (rb'("dbSize(InUse)?":|"DBSize(InUse)?" : )\d+', rb"\1<size>"),
 )
-"""Patterns for output that varies between runs, and their placeholders."""
+"""(pattern, placeholder) pairs for masking output that varies between runs."""
 
 
 class CommandResult(NamedTuple):
@@ -57,8 +57,11 @@ class CtlComparisonServerPair:
     def __init__(self, binaries: EtcdBinaries, member_factory: MemberFactory) -> None:
         self.etcdctl = binaries.etcdctl
         self.ids: list[str] = []
-        """The values that replace the argument ``ID`` for etcdctl and kvorumctl, in that order."""
-        peer = f"http://127.0.0.1:{free_port()}"  # never contacted; only used to derive the IDs
+        """The values to substitute for an ``ID`` argument. The first is for etcdctl, and the second
+        is for kvorumctl."""
+        # Both servers advertise this peer URL, so that they derive the same IDs. Nothing connects
+        # to it.
+        peer = f"http://127.0.0.1:{free_port()}"
         flags = [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=m={peer}"]
         flags += [*FAST_SERVER_FLAGS, "--quota-backend-bytes=33554432"]
         self.etcdctl_server, self.kvorumctl_server = (
@@ -165,8 +168,8 @@ def _start_kvorumctl(
 
 
 class RunningCommand:
-    """A long-running command and its output so far. Uses kvorumctl unless ``etcdctl`` is
-    provided."""
+    """A long-running command, and the output that it has produced so far. The command is run with
+    kvorumctl, unless a path to ``etcdctl`` is given."""
 
     def __init__(self, args: Sequence[str], *, etcdctl: Path | None = None, **environ: str) -> None:
         self._out = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `wait_for_exit`

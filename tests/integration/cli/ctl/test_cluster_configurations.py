@@ -66,7 +66,8 @@ def test_tls_flags_behave_like_etcdctl(
     base_args = ["--endpoints", tls_member.endpoint, "--command-timeout", "400ms"]
     health = ["endpoint", "health", *base_args, *cert_flags, "--cacert", ca.ca_file]
     wait_for(lambda: run_kvorumctl(health, b"", {}).code == 0, "the member")
-    long_timeout = "--command-timeout=20s"  # the short timeout is for commands that must fail
+    # Override the short timeout for the commands that are expected to succeed.
+    long_timeout = "--command-timeout=20s"
     for flags in (
         [*cert_flags, "--cacert", ca.ca_file, long_timeout],
         [*cert_flags, "--insecure-skip-tls-verify", long_timeout],

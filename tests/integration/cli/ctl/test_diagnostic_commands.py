@@ -55,7 +55,7 @@ def test_doctor_reports_healthy_degraded_and_failing_cluster(kvorum_cluster: Clu
     assert (silent["severity"], silent["member"]) == ("WARNING", killed.name)
 
     other.kill()
-    # The diagnosis is cached for a second.
+    # Polling is necessary, because the member caches its diagnosis for one second.
     lines = wait_for(
         lambda: get_doctor_output_if_failing(kvorum_cluster.endpoints), "doctor to report a failure"
     )
@@ -91,7 +91,8 @@ def test_hung_sidecar_is_not_reported_as_outage(members: MemberFactory) -> None:
 
 @pytest.mark.slow
 def test_doctor_authenticates_without_quorum(kvorum_cluster: Cluster) -> None:
-    """Normal logins fail without a quorum, which is exactly when doctor is needed."""
+    """``doctor`` must be able to log in after quorum is lost. Normal logins fail in that situation,
+    but it is when ``doctor`` is needed most."""
     endpoints = kvorum_cluster.endpoints
     for line in ("user add root:secret", "user grant-role root root", "auth enable"):
         assert run_ctl(endpoints, *line.split())[1] == 0, line
@@ -154,7 +155,8 @@ def test_doctor_diagnoses_etcd_member(etcd_endpoints: list[str]) -> None:
         run_kvorumctl(["--endpoints", *etcd_endpoints, "put", "a"], b"x" * 1_000_000, {})
     lines, code = run_ctl(etcd_endpoints, "doctor")
     assert code == 2
-    # The write that triggers the alarm is rejected, so the database might be only half full.
+    # Accept either reason. The write that triggers the alarm is rejected, so the database might be
+    # only half full.
     reasons = ("the database is full", "the NOSPACE alarm is still active")
     assert lines[0] in [f"FAILING  Writes are refused: {reason}" for reason in reasons]
     assert any(line.startswith("         do: kvorumctl ") for line in lines), lines

@@ -1,5 +1,7 @@
-"""An invalid environment variable is an error, because falling back to the default could target a
-different cluster."""
+"""Tests that kvorumctl rejects invalid values in environment variables.
+
+If it fell back to the defaults instead, it could send a command to the wrong cluster.
+"""
 
 from __future__ import annotations
 

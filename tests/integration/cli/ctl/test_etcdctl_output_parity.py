@@ -283,7 +283,8 @@ def test_member_commands_match_etcdctl(etcd_pair: CtlComparisonServerPair) -> No
 
 
 def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: CtlComparisonServerPair) -> None:
-    """Each server assigns the learner a different ID, which affects the order of the members."""
+    """The members can be listed in a different order, because each server assigns its own ID to the
+    learner."""
     differences = []
     for port, flags in enumerate(("-w simple", "-w json", "-w json --hex"), 1):
         urls = f"--peer-urls http://127.0.0.1:{port},http://localhost:{port}"
@@ -297,7 +298,8 @@ def test_adding_and_removing_learner_matches_etcdctl(etcd_pair: CtlComparisonSer
         ]
         differences.append(_diff_with_ids(etcd_pair, "member promote ID", ids))
         update = f"member update ID --peer-urls http://[::1]:3 {flags}"
-        if ids[0] == ids[1]:  # both servers added the learner in the same second
+        # The IDs are equal if both servers added the learner within the same second.
+        if ids[0] == ids[1]:
             differences.append(_diff_with_ids(etcd_pair, update, ids))
         else:
             expected, actual = etcd_pair.run_both(update.split())
@@ -328,7 +330,8 @@ def _parse_learner_id(result: CommandResult) -> str:
 def test_invalid_endpoints_fail_with_same_exit_code(
     etcd_pair: CtlComparisonServerPair, endpoints: str
 ) -> None:
-    """Only the exit codes match, because etcdctl keeps retrying and then reports a timeout."""
+    """Compare only the exit codes. The error messages differ, because etcdctl keeps retrying and
+    eventually reports a timeout."""
     args = [f"--endpoints={endpoints}", "--command-timeout=200ms", "get", "a"]
     expected = subprocess.run([etcd_pair.etcdctl, *args], capture_output=True, check=False)
     actual = run_kvorumctl(args, b"", {})

@@ -1,4 +1,4 @@
-"""Features that kvorumctl has and etcdctl does not."""
+"""Tests for kvorumctl features that etcdctl does not have."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"", **environ: st
 def test_health_waits_until_all_members_are_healthy(
     etcd37: EtcdBinaries, members: MemberFactory
 ) -> None:
-    """``--wait`` waits for a member that is still starting, as needed during a rolling restart."""
+    """With ``--wait``, the command waits for a member that is still starting. This is useful during
+    a rolling restart."""
     member = members(etcd37.etcd, flags=FAST_SERVER_FLAGS)
     member.spawn()
     assert run_ctl(member, "endpoint", "health", "--cluster", "--wait", "1m").code == 0
@@ -233,7 +234,8 @@ def test_check_perf_reports_result_and_cleans_up(
 def test_slow_cleanup_does_not_affect_measured_throughput(
     server: MemberProcess, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Cleanup has its own timeout, and its duration is not counted as write time."""
+    """``check perf`` deletes its test keys at the end. That step has its own timeout, and does not
+    count toward the time spent writing."""
     clock_offset = 0.0
 
     async def slow_clean_up(*args: Any) -> None:
@@ -298,7 +300,8 @@ def test_top_runs_full_screen_until_quit(server: MemberProcess) -> None:
     args = ("--endpoints", server.endpoint, "top", "--interval", "100ms")
     output = run_in_terminal(*args, quit_after=b"q: quit")
     assert "1 of 1 members responding" in output
-    assert output.endswith("\x1b[?1049l")  # leaves the alternate screen
+    # This escape sequence exits the terminal's alternate screen.
+    assert output.endswith("\x1b[?1049l")
 
 
 def test_debug_prints_flags_without_secrets(server: MemberProcess) -> None:

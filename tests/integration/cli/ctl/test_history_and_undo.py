@@ -25,10 +25,10 @@ def run_ctl(server: MemberProcess, *args: str, stdin: bytes = b"") -> CommandRes
 
 
 def run_ctl_in_new_interpreter(server: MemberProcess, *args: str) -> bytes:
-    """Run a command that reads an archive, and return its output.
+    """Run kvorumctl in a new interpreter, and return its output.
 
-    Such commands cannot use `run_ctl`, because it forks to save startup time and the object store
-    library is not fork-safe.
+    Use this for commands that read a backup archive. `run_ctl` forks to save startup time, but the
+    object store library is not fork-safe.
     """
     command = [*KVORUMCTL_COMMAND, "--endpoints", server.endpoint, *args]
     return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout

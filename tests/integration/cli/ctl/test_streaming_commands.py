@@ -1,4 +1,4 @@
-"""Commands that run until they are stopped: watches, locks, elections and mirrors."""
+"""Tests for commands that run until they are stopped: watches, locks, elections and mirrors."""
 
 from __future__ import annotations
 
@@ -88,8 +88,8 @@ LAST_EVENT_MARKERS = {
     "protobuf": b"*\x03end",
     "ETCD_WATCH_VALUE": b'\n"end"\n',
 }
-"""The text that identifies the last event, by output format. Formats that are not listed print the
-line "end"."""
+"""Maps an output format to the text that shows that the last event has been printed. For all other
+formats, that text is the line "end"."""
 WATCH_OPTIONS = (
     "-w simple",
     "-w json",
@@ -195,7 +195,8 @@ def test_locks_and_elections_are_released_on_signal(
 def test_interrupted_waiter_fails_and_leaves_queue(
     runner: EtcdctlAndKvorumctlRunner, line: str
 ) -> None:
-    """Scripts rely on the exit code to know whether the lock was acquired."""
+    """A command that is interrupted while waiting must exit with an error, because scripts rely on
+    the exit code to tell whether the lock was acquired."""
     holder = runner.start_command(line)
     holder.wait_for_output(b"\n")
     for signum in (signal.SIGINT, signal.SIGTERM):
@@ -264,7 +265,9 @@ def test_snapshot_save_matches_etcdctl(
     assert expected[1] == 0o600
     while True:
         actual, later = save_snapshot(None), save_snapshot(etcd37.etcdctl)
-        if later == expected:  # no lease from an earlier test expired in between
+        # The snapshots are comparable only if the data did not change between them. It changes when
+        # a lease from an earlier test expires.
+        if later == expected:
             break
         expected = later
     assert actual == expected

@@ -1,4 +1,5 @@
-"""Tests for the server's command line. Some compare it with etcd's, and some run a real member."""
+"""Tests for the server's command line. Some of the tests compare Kvorum with etcd, and some run a
+real member."""
 
 from __future__ import annotations
 
@@ -43,7 +44,8 @@ def run_program(
 
 @pytest.fixture
 def in_process_cli(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Lets a test call `main` in this process without changing its signal handlers or logging."""
+    """Lets a test call `main` directly, without affecting the signal handlers or logging of the
+    test process."""
     monkeypatch.setattr(process_setup, "configure_signals", lambda: None)
     monkeypatch.setattr(startup, "configure_logging", lambda config: None)
     for variable in [name for name in os.environ if name.startswith(("ETCD_", "GOFAIL_"))]:
@@ -94,7 +96,8 @@ def test_closed_stdout_pipe_causes_silent_exit(kvorum: Path, args: list[str]) ->
 
 
 def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
-    """If a file reused descriptor 2, the member's error output would be written into that file."""
+    """If the server starts with stderr closed, a file that it opens later must not get descriptor
+    2. Otherwise, error output would be written into that file."""
     code = (
         "import os, sys; from kvorum.cli.server.main import main; main(['--version']); "
         "sys.exit(os.open(os.devnull, os.O_RDONLY))"
@@ -185,8 +188,8 @@ def test_exit_code_matches_etcd(
 
 
 def run_server_subprocess(args: list[str]) -> int:
-    """Run the server and return its exit code. A subprocess is needed because the error is detected
-    only after process-wide setup."""
+    """Run the server in a subprocess, and return its exit code. Use this for errors that the server
+    detects only after it has changed process-wide state."""
     command = [sys.executable, "-m", "kvorum.cli.server.main", *args]
     result = subprocess.run(command, capture_output=True, text=True, check=False, env=MINIMAL_ENV)
     sys.stderr.write(result.stderr)
@@ -373,8 +376,8 @@ def test_unused_settings_do_not_prevent_startup(
 def test_member_waiting_for_quorum_responds_to_probes(
     members: MemberFactory, binary: str, request: pytest.FixtureRequest
 ) -> None:
-    """Probes on the metrics address must get a response, or a supervisor would keep restarting the
-    member."""
+    """While a member waits for a quorum, it must respond to probes on its metrics address.
+    Otherwise, a supervisor would keep restarting it."""
     member = members(request.getfixturevalue(binary))
     metrics_url = f"http://127.0.0.1:{free_port()}"
     initial_cluster = f"m=http://127.0.0.1:{member.peer_port},absent=http://127.0.0.1:{free_port()}"
@@ -388,7 +391,7 @@ def test_member_waiting_for_quorum_responds_to_probes(
         except HTTPError as error:
             return error.code
         except OSError:
-            return None  # not listening yet
+            return None  # The server is not listening yet.
 
     assert wait_for(lambda: get_status("/livez"), "a response") == 200
     assert get_status("/readyz") == 503

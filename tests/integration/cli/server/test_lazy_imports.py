@@ -1,4 +1,5 @@
-"""A member imports rarely used modules only on demand, because imports dominate startup time."""
+"""Tests that a member imports rarely used modules only on demand. This matters because imports
+account for most of the startup time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The server process: signals, startup failures, exit codes and output on standard error."""
+"""Tests for the server process, covering signals, startup failures, exit codes and stderr
+output."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ import pytest
 
 from tests.harness.forkserver import get_fork_server
 
-# A server process with a fake member, so that tests can trigger rare conditions on demand.
+# This script runs the server with a fake member, so that tests can trigger rare conditions on
+# demand.
 FAKE_SERVER_SCRIPT = """
 import asyncio, signal, sys
 from types import SimpleNamespace
@@ -178,7 +180,8 @@ def test_failed_start_logs_one_fatal_line(
 
 
 def test_stderr_contains_only_log_records(fake_server_factory: Any) -> None:
-    """`wait_for_log` and `wait_for_exit` fail on any line that is not JSON."""
+    """The check is implicit: `wait_for_log` and `wait_for_exit` fail if they read a line that is
+    not JSON."""
     start = (
         "import logging, threading, warnings; "
         "logging.getLogger('asyncio').error('slow %s', 'callback'); "

@@ -1,4 +1,5 @@
-"""Cluster fixtures and continuous fault injection for the tests of the client's guarantees."""
+"""Fixtures for testing the client's guarantees. They start clusters and continuously inject faults
+into them."""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ Fault = Callable[[Cluster, random.Random], None]
 
 @pytest.fixture(scope="session")
 def duration_seconds(pytestconfig: pytest.Config) -> float:
-    """Duration of each fault injection test: a few seconds by default, or up to two minutes with
-    --fault-seconds."""
+    """How long each fault injection test runs. The default is a few seconds, and --fault-seconds
+    can raise it to as much as two minutes."""
     return float(pytestconfig.getoption("fault_seconds"))
 
 
@@ -71,7 +72,8 @@ FAULTS = (
 def inject_faults(
     cluster: Cluster, seed: int, faults: tuple[Fault, ...] = FAULTS
 ) -> Iterator[list[str]]:
-    """Kill, pause, isolate or compact one member at a time during the ``with`` block.
+    """Inject faults during the ``with`` block, one at a time. Each fault either kills, pauses or
+    isolates a member, or compacts the history.
 
     Yield a list that records the names of the injected faults.
     """

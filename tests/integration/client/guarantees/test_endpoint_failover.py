@@ -1,4 +1,5 @@
-"""Client behavior with unreachable addresses, failing servers and expiring auth tokens."""
+"""Tests for how the client handles unreachable addresses, failing servers and expiring auth
+tokens."""
 
 from __future__ import annotations
 
@@ -95,8 +96,8 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
     with Client(first.endpoint, user=login[0], password=login[1]) as db, db.watch() as changes:
         db.put("a", "1")
         first.kill()
-        # Read first, because a write sent before the client notices the disconnect would have an
-        # unknown outcome.
+        # Use a read to make the client notice the lost connection. A write sent on that connection
+        # would have an unknown outcome.
         db.get("a")
         db.put("a", "2")
         assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]  # type: ignore[union-attr]
@@ -113,8 +114,8 @@ def test_client_does_not_use_discovered_address_of_another_cluster(
             url = parse_endpoint(other.endpoint, secure=False)
             db._transport.session.endpoints.append(Endpoint(url, is_configured=False))
             member.kill()
-            # Read first, because a write sent before the client notices the disconnect would have
-            # an unknown outcome.
+            # Use a read to make the client notice the lost connection. A write sent on that
+            # connection would have an unknown outcome.
             with pytest.raises(Unavailable):
                 db.get("a")
             with pytest.raises(Unavailable):
@@ -134,7 +135,8 @@ SESSION_PLANS: dict[str, Callable[[SharedConnectionState], Plan[object]]] = {
 def test_token_is_not_sent_to_unverified_address(plan: str) -> None:
     url = parse_endpoint("localhost", secure=False)
     session = SharedConnectionState(ClientSettings((url,), token="secret"))
-    session.endpoint = Endpoint(url, is_configured=False)  # as if another call had failed over
+    # Simulate another call that has switched the session to a discovered endpoint.
+    session.endpoint = Endpoint(url, is_configured=False)
     first_step = next(SESSION_PLANS[plan](session))
     assert isinstance(first_step, RpcAttemptStep)
     assert not first_step.metadata
@@ -174,7 +176,8 @@ def enable_auth_with_root_user(endpoint: str) -> None:
 
 @pytest.mark.slow
 def test_quorum_loss_is_not_reported_as_auth_error(kvorum_factory: Factory) -> None:
-    """Without a quorum, the member cannot authenticate users."""
+    """A member cannot authenticate users without a quorum. The client must report this as an
+    availability problem, not as bad credentials."""
     with kvorum_factory.cluster(3, bcrypt_cost=4) as cluster:
         with Client(cluster.endpoints) as db:
             db.auth.add_user("root", password="pw")
@@ -186,7 +189,8 @@ def test_quorum_loss_is_not_reported_as_auth_error(kvorum_factory: Factory) -> N
         with Client(first.endpoint, user="root", password="pw", timeout=2.0) as db:
             with pytest.raises(Unavailable):
                 db.cluster.members()
-            with pytest.raises((Unavailable, OutcomeUnknown)):  # the login may use up the timeout
+            # Accept either error, because logging in may use up the call's timeout.
+            with pytest.raises((Unavailable, OutcomeUnknown)):
                 db.put("a", "b")
 
 
@@ -208,7 +212,8 @@ def test_tokens_are_renewed_transparently(kvorum_factory: Factory) -> None:
             db.put("a", "1")
             time.sleep(1.5)  # let the token expire
             db.put("a", "2")
-            db.auth.add_user("ada", password="x")  # makes the token's auth revision stale
+            # Adding a user increments the auth revision, which makes the client's token stale.
+            db.auth.add_user("ada", password="x")
             assert db.get("a", default="").text == "2"
             with db.watch("a") as changes:
                 db.put("a", "3")

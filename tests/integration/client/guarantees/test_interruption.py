@@ -1,5 +1,5 @@
 """Inject an exception, cancellation or fork at every step of acquiring, holding and releasing a
-resource. The resource must still be released, and nothing may leak."""
+resource. Check that the resource is still released and that nothing leaks."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ def trace_lines(
         yield
     finally:
         sys.settrace(None)
-        thread_id = None  # suspended frames keep `trace`, and may be resumed during a later call
+        # Make `trace` a no-op. Suspended frames still refer to it, and they might be resumed later.
+        thread_id = None
 
 
 def use_resource_blocking(member: Member, kind: str) -> None:
@@ -103,7 +104,8 @@ Scenario = Callable[[Member, str], None]
 
 
 def collect_executed_lines(member: Member, scenario: Scenario) -> dict[SourceLine, str]:
-    """Map each line that the scenario executes to one kind of resource for which that line runs."""
+    """Run the scenario with every kind of resource. Return a dict that maps each executed line to
+    the first kind of resource that reached it."""
     kind_by_line: dict[SourceLine, str] = {}
     for _ in range(2):
         kind_by_line.clear()  # discard the first pass, which includes one-time work such as imports
@@ -193,8 +195,8 @@ def test_interrupted_watch_resumes_without_losing_events(member: Member) -> None
 
 
 class CancellationInjector:
-    """Wraps a coroutine and counts how often it is suspended. Cancels its task whenever the count
-    is in `cancel_at`."""
+    """Wraps a coroutine and counts the number of times that it suspends. Whenever the count reaches
+    a value in `cancel_at`, the coroutine's task is canceled."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, None], cancel_at: range) -> None:
         self.coroutine = coroutine
@@ -290,8 +292,8 @@ def test_async_client_survives_fork_at_any_line(member: Member) -> None:
     """The parent must keep its resources after a fork.
 
     Each child runs its own event loop and calls ``os._exit``, as multiprocessing does. The children
-    do not close the inherited loop, because that would break the parent's loop in any program, with
-    or without Kvorum.
+    leave the inherited loop open, because closing it would break the parent's loop. That limitation
+    is not specific to Kvorum.
     """
     exit_statuses: dict[SourceLine, int] = {}
     seen: set[SourceLine] = set()

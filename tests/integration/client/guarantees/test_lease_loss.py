@@ -1,7 +1,7 @@
-"""Tests that a client reports the loss of a lease, lock or leadership in time.
+"""Tests that a client promptly reports when it loses a lease, a lock or leadership.
 
-The loss must be reported by the time the lease expires according to the client's own clock. This
-ensures that two clients never believe that they hold the same lock.
+The report must come no later than the lease's expiry time, as measured by the client's own clock.
+This ensures that two clients never believe that they hold the same lock at once.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from kvorum.testing import Cluster
 
 TTL_SECONDS = 2
 MIN_ACQUISITIONS = 4
-"""The test runs until the lock has been acquired this many times, even if faults make that take
-longer than planned."""
+"""The test runs until the lock has been acquired at least this many times, even if it has to exceed
+its planned duration."""
 
 
 def test_lock_never_has_two_holders(faulty_cluster: Cluster, duration_seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""Resources are released no matter how a process, event loop or client ends."""
+"""Tests that resources are released no matter how a process, event loop or client shuts down."""
 
 from __future__ import annotations
 

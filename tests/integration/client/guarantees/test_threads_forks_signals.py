@@ -1,4 +1,4 @@
-"""Client behavior with threads, forks and signals."""
+"""Tests for how the client handles threads, forks and signals."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Writes, watches and mirrors stay consistent while members are killed, paused, isolated and
-compacted."""
+"""Tests that writes, watches and mirrors stay consistent when members are killed, paused or
+isolated, and when the history is compacted."""
 
 from __future__ import annotations
 
@@ -92,7 +92,9 @@ def test_watch_events_are_never_lost_duplicated_or_reordered(
         ]
         for thread in (*watchers, *writers):
             thread.start()
-        for writer in writers:  # killing the leader too early could fail every write
+        # Let each writer succeed once before injecting faults. Otherwise, killing the leader could
+        # cause every write to fail.
+        for writer in writers:
             assert writer.has_written.wait(60)
         inject_member_faults(cluster, duration_seconds)
         stop_event.set()
@@ -108,8 +110,8 @@ def test_watch_events_are_never_lost_duplicated_or_reordered(
 
 
 def inject_member_faults(cluster: Cluster, seconds: float) -> None:
-    """Kill, pause and isolate members. Compaction is left out, because it could legitimately end
-    the watches."""
+    """Kill, pause and isolate members. The history is not compacted, because a compaction is
+    allowed to cancel watches."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         leader = cluster.leader()

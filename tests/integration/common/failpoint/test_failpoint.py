@@ -157,7 +157,8 @@ def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
 
 
 def test_failpoint_names_match_etcd() -> None:
-    """Test harnesses use etcd's failpoint names, so they must match exactly, including typos."""
+    """Kvorum's failpoint names must match etcd's exactly, including typos, because test harnesses
+    refer to failpoints by name."""
     assert len(failpoint.NAMES) == 50
     assert json.loads(json.dumps(sorted(failpoint.NAMES))) == sorted(failpoint.NAMES)
     assert {"raftBeforeWALSaveSnaphot", "defragdbFail", "raftDropHeartbeat"} <= failpoint.NAMES

@@ -1,4 +1,7 @@
-"""Tests for reads that the client has canceled. See test_kv_rpcs.py for read results."""
+"""Tests for reads that the client has canceled.
+
+Reads that run to completion are tested in test_kv_rpcs.py.
+"""
 
 from __future__ import annotations
 
@@ -155,7 +158,7 @@ def test_read_canceled_while_queued_is_not_executed(
     first()
     assert member.store.read_count == 0
     second()
-    while len(member.waiting) > 2:  # run the remaining stream chunks
+    while len(member.waiting) > 2:  # produce the remaining chunks of the stream
         member.waiting.pop()()
     assert member.store.read_count > 0
     assert active.done

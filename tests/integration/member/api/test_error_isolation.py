@@ -41,7 +41,8 @@ ERROR_BOUNDARIES: Final = frozenset(
         "TaskManager.spawn_request_handler.<locals>.run_and_report_errors",
     )
 )
-"""Exceptions raised in code called by these functions must affect only one client."""
+"""If one of these functions calls code that raises an exception, only one client should be
+affected."""
 STATE_CHANGING_FUNCTIONS: Final = frozenset(
     (
         "Applier.apply",
@@ -160,7 +161,8 @@ REQUEST_SENDERS: Final[dict[str, RequestSender]] = {
 
 
 async def _find_injection_points(member: Member) -> dict[CodeType, str]:
-    """Map each function that serves clients to the name of a request that causes it to run.
+    """Find the functions that run while a client is being served, and map each one to the name of a
+    request that triggers it.
 
     The requests are sent twice. Only the second pass is used, because the first also runs code that
     fills caches.

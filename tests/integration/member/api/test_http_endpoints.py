@@ -1,4 +1,5 @@
-"""Tests for HTTP on the client port: routing, health checks, and origin and host checks."""
+"""Tests for HTTP on the client port: routing, health checks, and validation of the Origin and Host
+headers."""
 
 from __future__ import annotations
 
@@ -520,7 +521,9 @@ def test_metrics_are_compressed_when_client_accepts_gzip() -> None:
         ("/v3/kv/range", "/v3/kv/range"),
         ("/%76%33/kv%2frange", "/v3/kv%2Frange"),
         ("/v3%2fkv/range", "/v3%2Fkv/range"),
-        ("/v3%2f{}", "/v3/{}"),  # re-escaped, because the braces were not escaped
+        # The unescaped braces make this path invalid, so it is decoded and escaped again, which
+        # turns %2f into a real slash.
+        ("/v3%2f{}", "/v3/{}"),
     ],
 )
 def test_path_is_normalized_for_routing(path: str, expected: str) -> None:

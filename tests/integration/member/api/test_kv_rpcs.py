@@ -81,7 +81,8 @@ async def test_large_range_does_not_block_other_clients(
 @async_test
 @pytest.mark.interpreted_only
 async def test_keys_per_lease_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The limit exists because all keys of a lease are deleted at once when it expires."""
+    """The limit exists because all the keys attached to a lease are deleted at once when the lease
+    expires."""
     monkeypatch.setattr(kv, "MAX_KEYS_PER_LEASE", 2)
     async with run_embedded_member(tmp_path) as (_, client):
         await client.call(LEASE_GRANT, ID=5, TTL=60)
@@ -306,7 +307,8 @@ async def test_range_stream_reads_at_fixed_revision(tmp_path: Path) -> None:
 async def test_slow_reader_blocks_only_its_own_stream(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (_, client):
         await put_keys(client, 400, 100_000)
-        failpoint.enable("beforeRangeStreamChunk", "sleep(0)")  # only counts the chunks
+        # This failpoint adds no delay. It is enabled only to count the chunks.
+        failpoint.enable("beforeRangeStreamChunk", "sleep(0)")
         try:
             stream = await open_range_stream(client, **ALL_KEYS)
             stream.rpc.pause_reading()
@@ -378,7 +380,7 @@ async def test_invalid_range_streams_are_rejected(
         assert await wait_for_stream_end(await open_range_stream(client, **fields)) == expected
 
 
-# HashKV over the same history
+# HashKV
 
 
 @async_test

@@ -260,7 +260,8 @@ def test_duplicate_detection_matches_reference_model(ops: list[pb.RequestOp]) ->
 
 
 def compute_written_keys(ops: Iterable[pb.RequestOp]) -> tuple[set[bytes], set[bytes]]:
-    """Return the keys that `ops` put and delete, using a naive set-based reference model.
+    """A naive reference model that returns two sets: the keys that `ops` put, and the keys that
+    they delete.
 
     Deletes are processed first, then nested transactions in order, then puts. Each put is checked
     against everything processed before it.
@@ -333,7 +334,7 @@ def fake_record_size(key: bytes) -> int:
 
 
 def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
-    """Return the count and size of the live keys in a range. There are none if `end` is
+    """Return a fake (count, size) pair for the live keys in a range. The count is 0 if `end` is
     b"deleted"."""
     return 0 if end == b"deleted" else int(key), 0
 
@@ -429,7 +430,8 @@ def test_compares_of_empty_ranges_count_toward_limit() -> None:
 
 
 def test_txn_flattening_stops_at_total_operation_limit() -> None:
-    """Each list is within its own limit, but the total exceeds the overall limit."""
+    """No single list of operations is too long, but together the lists exceed the limit for the
+    whole transaction."""
     inner = pb.RequestOp(request_txn=make_txn([range_op()] * 100))
     middle = pb.RequestOp(request_txn=make_txn([inner] * 20))
     request = make_txn([middle] * 5)

@@ -1,4 +1,5 @@
-"""Large deletes are prepared before they are proposed, while other writes continue."""
+"""Tests that a member prepares a large delete before proposing it, and keeps serving other writes
+in the meantime."""
 
 from __future__ import annotations
 
@@ -104,7 +105,7 @@ async def test_repeated_deletes_wait_only_while_others_write(
             await poll_until(lambda: bool(key_index._delete_plans))
             await client.put(b"other")
         assert (await delete).deleted == 100
-        assert now() - started_at > 2.9  # half of the request timeout
+        assert now() - started_at > 2.9  # the delete was delayed by half of its timeout
 
 
 @async_test

@@ -52,7 +52,8 @@ async def test_lease_can_be_granted_listed_inspected_and_revoked(tmp_path: Path)
     async with run_embedded_member(tmp_path) as (_, client):
         granted = await client.call(LEASE_GRANT, ID=7, TTL=100)
         assert (granted.ID, granted.TTL, granted.error) == (7, 100, "")
-        assert (await client.call(LEASE_GRANT, ID=8, TTL=1)).TTL == 2  # the minimum TTL
+        # The requested TTL is raised to the minimum.
+        assert (await client.call(LEASE_GRANT, ID=8, TTL=1)).TTL == 2
         for key in (b"b", b"a"):
             await client.put(key, lease=7)
         assert {lease.ID for lease in (await client.call(LEASE_LEASES)).leases} == {7, 8}
@@ -110,8 +111,8 @@ async def test_stream_renews_many_leases_and_returns_zero_ttl_for_unknown_ids(
 async def test_pending_renewals_of_expired_lease_are_limited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A renewal that exceeds the limit ends its stream with an error. Other streams are unaffected,
-    and the member keeps running."""
+    """If too many renewals are already waiting, the next one fails and its stream is closed. Other
+    streams are unaffected, and the member keeps running."""
     async with run_embedded_member(tmp_path) as (member, client):
         lessor = member.server.state.lessor
         monkeypatch.setattr(lessor, "limits", LessorLimits(max_waiters=3))
@@ -135,7 +136,8 @@ async def test_pending_renewals_of_expired_lease_are_limited(
 
 @async_test
 async def test_renewals_wait_until_lessor_is_primary(tmp_path: Path) -> None:
-    """Simulates a new leader that must first apply all entries from the previous term."""
+    """This test simulates a new leader, which cannot renew leases until it has applied all entries
+    from the previous term."""
     async with run_embedded_member(tmp_path) as (member, client):
         await client.call(LEASE_GRANT, ID=7, TTL=60)
         lessor = member.server.state.lessor
@@ -157,7 +159,8 @@ async def test_renewals_wait_until_lessor_is_primary(tmp_path: Path) -> None:
 
 @async_test
 async def test_keep_alive_responses_preserve_request_order(tmp_path: Path) -> None:
-    """The order holds even if a renewal blocks and the client has half-closed the stream."""
+    """Responses stay in order even if a renewal blocks and the client has half-closed the
+    stream."""
     async with run_embedded_member(tmp_path) as (member, client):
         for lease in (7, 8):
             await client.call(LEASE_GRANT, ID=lease, TTL=60)
@@ -204,7 +207,7 @@ async def test_checkpoints_preserve_remaining_ttl_across_restart(
 ) -> None:
     """With the LeaseCheckpoint feature gate, the remaining TTL is persisted periodically.
 
-    A renewal gets its response only after the TTL reset has gone through the log.
+    A renewal must reset the persisted TTL through the Raft log before the member responds.
     """
     limits = LessorLimits(min_ttl=1, checkpoint_interval=0.2)
     original_init = Lessor.__init__

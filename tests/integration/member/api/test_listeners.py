@@ -115,7 +115,7 @@ def test_close_keeps_socket_file_of_other_listener(tmp_path: Path) -> None:
     path = tmp_path / "s"
     first, second = ListenerGroup(reuse_port=False), ListenerGroup(reuse_port=False)
     first.bind(make_unix_urls(path))
-    second.bind(make_unix_urls(path))  # takes over the address, like etcd
+    second.bind(make_unix_urls(path))  # as in etcd, the new listener takes over the path
     first.close()
     assert path.is_socket()
     second.close()

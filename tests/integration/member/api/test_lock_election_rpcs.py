@@ -103,7 +103,8 @@ async def test_waiter_with_revoked_lease_never_gets_lock(tmp_path: Path) -> None
 
 @async_test
 async def test_aborted_call_leaves_queue(tmp_path: Path) -> None:
-    """Covers cancellation, timeout and a closed connection."""
+    """A waiting call is removed from the queue if it is canceled, times out or loses its
+    connection."""
     async with run_embedded_member(tmp_path) as (member, client):
         await grant_lease(client, 1)
         lock = await client.call(LOCK, name=b"l", lease=1)
@@ -136,7 +137,8 @@ async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -
             await asyncio.sleep(rng.choice((0, 0, 0.0003)))
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await grant_lease(client, 2)  # barrier: applied after all earlier requests
+        # Once this request completes, all earlier requests have been applied.
+        await grant_lease(client, 2)
         await wait_for_queue_length(client, b"l", 1)
         assert await list_queue_keys(client, b"l") == [lock.key]
 

@@ -186,7 +186,8 @@ async def test_database_hash_changes_after_write(tmp_path: Path) -> None:
 async def test_malformed_body_is_rejected_for_request_without_fields(
     tmp_path: Path, path: str
 ) -> None:
-    """Field number 0 is invalid protobuf, and would crash an etcd member if it reached the log."""
+    """The request contains field number 0, which protobuf does not allow. If the request reached
+    the log, it would crash any etcd member of the cluster."""
     async with run_embedded_member(tmp_path) as (_, client):
         code, message = await client.expect_raw_error(path, b"\x00\x01")
         assert code is Code.INTERNAL

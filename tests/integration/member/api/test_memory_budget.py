@@ -57,9 +57,10 @@ ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 async def start_populated_member(
     directory: Path, count: int
 ) -> AsyncIterator[tuple[Member, MemberClient, MemoryBudget]]:
-    """Start a member that holds the first `count` of `LARGE_VALUES`.
+    """Start a member and store the first `count` items of `LARGE_VALUES` in it.
 
-    On exit, assert that the member stayed within its budget and released all of it.
+    On exit, assert that the member stayed within its memory budget and released all the memory that
+    it had reserved.
     """
     async with run_embedded_member(directory, **MEMBER_SETTINGS) as (member, client):
         for number, value in enumerate(LARGE_VALUES[:count]):
@@ -110,7 +111,8 @@ def test_budget_must_fit_largest_request(tmp_path: Path) -> None:
 @pytest.mark.slow
 @async_test
 async def test_response_can_exceed_budget(tmp_path: Path) -> None:
-    """The response reflects one revision, even if the keys are deleted and compacted meanwhile."""
+    """The response reflects a single revision, even if the keys are deleted and compacted while it
+    is being sent."""
     async with start_populated_member(tmp_path, len(LARGE_VALUES)) as (member, client, budget):
         stream = await start_call(
             client, RANGE.path, pb.RangeRequest(**ALL_KEYS), read_responses=False
@@ -326,7 +328,8 @@ async def test_lock_is_not_granted_to_closing_connection(tmp_path: Path) -> None
         lock_task = asyncio.ensure_future(closing_client.call(LOCK, name=b"job"))
         await poll_until(lambda: member.server.state.hub.watcher_total == 2)
         (stream,) = member.server.state.hub.streams
-        stream.sink._call.conn.closed = True  # closed, but its calls are not canceled yet
+        # Mark the connection as closed without canceling its calls.
+        stream.sink._call.conn.closed = True
         await client.call(UNLOCK, key=lock.key)
         await client.call(LOCK, name=b"job", timeout=20)
         await closing_client.close()

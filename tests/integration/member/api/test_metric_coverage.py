@@ -216,7 +216,8 @@ async def get_http_paths(member: Member, *paths: str) -> None:
 async def add_and_promote_learner(
     client: MemberClient, members: list[Member], nonzero: set[str], config: ServerConfig
 ) -> AsyncIterator[None]:
-    """Add a learner that needs a snapshot because the log is compacted, then promote it."""
+    """Add a learner and then promote it. The log has been compacted, so the learner has to catch up
+    from a snapshot."""
     first_config = members[0].config
     existing_cluster = f"{first_config.name}={first_config.initial_advertise_peer_urls[0]}"
     url = str(config.initial_advertise_peer_urls[0])

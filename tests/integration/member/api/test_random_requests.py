@@ -1,7 +1,7 @@
-"""A member responds to arbitrary requests, keeps running and can restart afterwards.
+"""Tests that a member responds to arbitrary requests, keeps running, and can restart afterwards.
 
-A log entry that cannot be applied would crash the member on every start, so only requests that can
-be decoded and applied may enter the log.
+A log entry that cannot be applied would crash the member on every start. The member must therefore
+write a request to the log only if the request can be decoded and applied.
 """
 
 from __future__ import annotations
@@ -197,7 +197,8 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
                 await disarm_alarms(client)
             assert not member.server.failure.done(), (path, message)
         await disarm_alarms(client)
-        await client.put(b"last")  # avoids hashing at the compaction revision
+        # Advance the revision, so that the hash is not taken at the compaction revision.
+        await client.put(b"last")
         before = await fetch_store_fingerprint(client)
     assert successes > REQUEST_COUNT / 4
     delete_database(config.snap_dir)

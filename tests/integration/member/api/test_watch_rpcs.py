@@ -157,7 +157,7 @@ async def test_slow_reader_eventually_receives_all_events(tmp_path: Path) -> Non
             for link in listener.connections
             for call in link._core.streams.values()  # type: ignore[union-attr]
         )
-        assert unsent < 4_000_000  # 9 MB were written
+        assert unsent < 4_000_000  # far less than the 9 MB that the test wrote
         slow.rpc.resume_reading()
         assert [revision for _, _, revision in await read_events(slow, 300)] == list(range(2, 302))
         for other_client in other_clients:

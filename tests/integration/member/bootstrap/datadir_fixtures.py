@@ -29,7 +29,8 @@ from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 PEER_URL = "http://127.0.0.1:22380"
-LOCAL_ID = MemberID(0xFCE4CCDB9802DA4A)  # the ID that etcd derives from this URL and token
+# etcd derives this member ID from `PEER_URL` and the cluster token "tok1".
+LOCAL_ID = MemberID(0xFCE4CCDB9802DA4A)
 
 
 def make_member_config(directory: Path, **settings: Any) -> ServerConfig:

@@ -1,4 +1,4 @@
-"""Fakes of the DNS resolver and the peer HTTP client that are used during bootstrap."""
+"""A fake DNS resolver and a fake peer HTTP client for the bootstrap tests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class FakeResolver:
 
 
 class FakeHttpClient(HttpClient):
-    """Serves GET requests from a table keyed by ``url + path``. Other URLs refuse connections."""
+    """Serves GET requests from a table keyed by ``url + path``. Any other request fails with
+    "connection refused"."""
 
     def __init__(self, responses: Mapping[str, HttpClientResponse] | None = None) -> None:
         self.responses = dict(responses or {})

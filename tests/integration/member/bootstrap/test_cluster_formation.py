@@ -30,7 +30,8 @@ from tests.harness.process_cluster import (
 )
 from tests.harness.server_binaries import EtcdBinaries
 
-# The strict reconfig check is off: it treats members connected for less than 5 s as unhealthy.
+# Disable the strict reconfiguration check, because it treats a member as unhealthy until that
+# member has been connected for 5 seconds.
 MEMBER_FLAGS = [
     "--heartbeat-interval=20",
     "--election-timeout=200",
@@ -160,7 +161,8 @@ def test_older_etcd_cannot_join_kvorum_only_cluster(
 def test_kvorum_takes_over_etcd_data_dir(
     new_member: NamedMemberFactory, etcd_binary: Path, kvorum: Path
 ) -> None:
-    """Kvorum starts from the data directory of a killed etcd member in a three-member cluster."""
+    """In a three-member cluster, Kvorum can take over the data directory of an etcd member that was
+    killed."""
     cluster = start_cluster([new_member(name, etcd_binary) for name in "abc"])
     put_keys(cluster[0], 30)
     for member in cluster[:2]:
@@ -249,7 +251,8 @@ def read_stored_member_names(member: MemberProcess) -> list[str]:
 def test_force_new_cluster_removes_promoted_members_from_database(
     new_member: NamedMemberFactory, kvorum: Path
 ) -> None:
-    """etcd's TestForceNewCluster_MemberCount checks this too, but cannot read our database."""
+    """This test replaces etcd's TestForceNewCluster_MemberCount, which cannot read Kvorum's
+    database format."""
     survivor = new_member("a", kvorum).start()
     cluster = [survivor]
     for name in "bc":

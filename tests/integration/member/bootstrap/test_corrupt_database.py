@@ -18,7 +18,7 @@ from tests.harness.grpc_client import COMPACT, PUT, RANGE, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 
-pytestmark = pytest.mark.slow  # checks run in subprocesses
+pytestmark = pytest.mark.slow  # the database checks run in subprocesses
 
 PAGE_BYTES = 4096
 
@@ -55,7 +55,7 @@ def assert_rebuilds_from_log(member: MemberProcess) -> None:
 def test_malformed_record_triggers_rebuild(member: MemberProcess) -> None:
     """The record's contents must not appear in the log output."""
     backend = Backend(member.database_path())
-    # Malformed record for an existing key.
+    # Overwrite an existing record with a malformed one.
     backend.put("key", encode_rev_key(400), b"\x0a\x07secret1 hidden")
     backend.close()
     assert_rebuilds_from_log(member)
@@ -89,7 +89,8 @@ async def test_start_fails_if_database_cannot_be_rebuilt(tmp_path: Path) -> None
         await client.put(b"k")
     path = Path(config.snap_dir) / DB_FILE_NAME
     path.write_bytes(bytes(path.stat().st_size))
-    (path.parent.parent / "manifest").unlink()  # the log can no longer be proven complete
+    # Without the manifest, the member cannot verify that its log is complete.
+    (path.parent.parent / "manifest").unlink()
     with pytest.raises(UnusableDatabaseError) as exc_info:
         await EmbeddedMember(config).start()
     for part in (str(path), "restore a backup", "kvorumutl snapshot restore BACKUP"):
@@ -128,8 +129,9 @@ def test_index_is_checked_after_crash(member: MemberProcess) -> None:
 
 @pytest.mark.asyncio
 async def test_crash_marker_exists_while_embedded_member_runs(tmp_path: Path) -> None:
-    """The marker file lets the next start detect a crash, even one that happens while the member is
-    still catching up and the `kvorum` command has not enabled crash reports yet."""
+    """The marker file tells the member on its next start that it crashed. This works even if the
+    crash happens while the member is still catching up, before the `kvorum` command has enabled
+    crash reports."""
     config = make_member_config(tmp_path)
     marker = Path(config.member_dir) / "reading-database"
     for _ in ("first start", "restart"):

@@ -241,7 +241,8 @@ def test_restart_resumes_at_applied_index(config: ServerConfig) -> None:
 
 
 def test_commit_index_is_raised_to_applied_index(config: ServerConfig) -> None:
-    """The commit index is written to the WAL lazily, so the database may be ahead of it."""
+    """The commit index is written to the WAL lazily, so the database's applied index can be higher
+    than the stored commit index."""
     with boot_member(config) as booted:
         append_entries(booted, 19, commit=2)
         mark_applied(booted, 15)
@@ -290,7 +291,7 @@ def test_missing_snapshot_file_is_tolerated(config: ServerConfig) -> None:
     (file,) = get_snap_dir(config).glob("*.snap")
     file.unlink()
     with boot_member(config) as booted:
-        assert booted.snapshot_index == 15  # the WAL record is enough
+        assert booted.snapshot_index == 15  # the index is also recorded in the WAL
 
 
 def test_corrupt_snapshot_file_is_quarantined(config: ServerConfig) -> None:
@@ -338,7 +339,8 @@ def test_lost_database_with_purged_wal_is_rejected(config: ServerConfig) -> None
 
 
 def test_stray_bolt_file_is_ignored(config: ServerConfig) -> None:
-    """etcdutl creates an empty database if it finds none."""
+    """A stray bbolt file can appear because etcdutl creates an empty database if it does not find
+    one."""
     create_data_dir(config)
     write_bolt_file(get_snap_dir(config) / "db", {})
     with boot_member(config) as booted:
@@ -349,7 +351,8 @@ def test_stray_bolt_file_is_ignored(config: ServerConfig) -> None:
 def test_stray_bolt_file_does_not_replace_lost_database(config: ServerConfig, buckets: Any) -> None:
     create_data_dir(config)
     with boot_member(config) as booted:
-        booted.manifest.mark_copied_from_peer()  # so the log alone may not yield the data
+        # If the database was copied from a peer, the log might not be enough to rebuild it.
+        booted.manifest.mark_copied_from_peer()
     write_bolt_file(get_snap_dir(config) / "db", buckets)
     (get_snap_dir(config) / DB_FILE_NAME).unlink()
     assert "kvorum.mdb is missing" in expect_boot_error(config, UnusableDatabaseError)
@@ -449,8 +452,8 @@ def test_first_start_can_be_retried_after_full_disk(
 def test_database_of_other_cluster_logs_warning(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """The local member is missing from the database's member list. This causes only a warning,
-    because the same is true of a member that has just joined."""
+    """If the local member is missing from the database's member list, bootstrap only logs a
+    warning, because this is normal for a member that has just joined."""
     local_config, other_config = (
         make_member_config(tmp_path / name, initial_cluster_token=name) for name in "ab"
     )

@@ -13,7 +13,7 @@ from kvorum.member.bootstrap.discovery_registry import (
 
 
 def make_registry(*ids: int, token: str = "t") -> DiscoveredMemberList:
-    """Return a registry with the members `ids` registered in order."""
+    """Return a registry in which the given member IDs have been registered in order."""
     registry = DiscoveredMemberList(token)
     for revision, number in enumerate(ids, 10):
         assert (

@@ -246,7 +246,7 @@ def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries
                     assert not join_task.done()
             retried.clear()
             await asyncio.to_thread(process.kill)
-            await retried.wait()  # the watch broke
+            await retried.wait()  # the member retries when its watch fails
             await asyncio.to_thread(process.start)
             async with DiscoveryRegistryClient(process) as registry:
                 await registry.put("late/members/2", "m2=http://10.0.0.2:1")

@@ -157,7 +157,7 @@ def test_stale_entries_after_received_snapshot_are_dropped() -> None:
     )
 
 
-# With a real data directory
+# Tests with a real data directory
 
 
 def create_three_member_data_dir(directory: Path) -> ServerConfig:
@@ -186,7 +186,7 @@ def populate_log_and_database(booted: BootState) -> None:
 
 def test_flag_commits_removal_of_other_members_to_wal(tmp_path: Path) -> None:
     config = create_three_member_data_dir(tmp_path)
-    with boot_member(config) as booted:  # without the flag
+    with boot_member(config) as booted:  # first, start without --force-new-cluster
         assert len(booted.storage.initial_state()[1].voters) == 3
         assert booted.storage.last_index() == 20
     force_config = make_member_config(tmp_path, force_new_cluster=True)
@@ -215,7 +215,8 @@ def test_interrupted_forced_start_resumes(tmp_path: Path, force: bool) -> None:
 
 @pytest.mark.parametrize("applied", [21, 25])
 def test_flag_is_rejected_if_database_is_ahead_of_wal(tmp_path: Path, applied: int) -> None:
-    """The removals would get indexes that count as applied, so they would never take effect."""
+    """The entries that remove the other members would be written at indexes that the database has
+    already applied, so they would never take effect."""
     config = create_three_member_data_dir(tmp_path)
     with boot_member(config) as booted:
         write_consistent_index(booted.backend, Index(applied), Term(1))
@@ -266,12 +267,14 @@ def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
         removed = booted.removed_by_log
         assert removed == booted.cluster.members.keys() - {LOCAL_ID}
     with boot_member(force_config) as booted:
-        assert booted.removed_by_log == removed  # although the removals have not been applied
+        # The removals are found in the log even though they have not been applied.
+        assert booted.removed_by_log == removed
         booted.manifest.update(fault=StorageFault.LOG_LOST)
     expect_boot_error(force_config, LogLossError)
     expect_boot_error(config, LogLossError)
-    # A start without the flag re-enables the flag only if it succeeds. A failed start might just be
-    # a second process trying to use the same directory.
+    # The flag is still ignored, because it takes effect again only after a successful start without
+    # it. A failed start does not count, since it might just be a second process trying to use the
+    # same directory.
     expect_boot_error(force_config, LogLossError)
     (Path(config.member_dir) / "forced-new-cluster").unlink()
     with boot_member(force_config) as booted:

@@ -1,4 +1,4 @@
-"""Tests for joining a running cluster: finding the local member ID, and reasons for failure."""
+"""Tests for joining a running cluster: how a member finds its own ID, and when joining fails."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_bootstrap_succeeds_before_peers_start(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "members",
     [
-        (OTHER_MEMBER,),  # a different cluster, or a list without the local member
+        (OTHER_MEMBER,),  # the peer does not list the local member
         # The local member never published client URLs.
         (OTHER_MEMBER, ClusterMember(LOCAL_ID, (PEER_URL,), "m")),
     ],

@@ -1,4 +1,5 @@
-"""Tests for restarting after a leader's snapshot was saved and logged, but not yet installed."""
+"""Tests for a member that restarts after it has saved a snapshot from the leader and recorded it in
+the WAL, but before it has installed the snapshot."""
 
 from __future__ import annotations
 
@@ -29,7 +30,8 @@ OTHER_MEMBER = ClusterMember(MemberID(0xB), ("http://10.0.0.2:1",), "b", ("http:
 
 
 def write_snapshot_db(config: ServerConfig, index: int, *, applied: int | None = None) -> Path:
-    """Write a received snapshot database for `index` that lists two members."""
+    """Write a database file as if it had been received with the snapshot at `index`. The database
+    lists two members."""
     path = get_snap_dir(config) / f"{index:016x}.snap.db"
     local_member = ClusterMember(LOCAL_ID, (PEER_URL,), "m")
     consistent_index = index if applied is None else applied
@@ -57,7 +59,7 @@ def test_restart_installs_snapshot_db(tmp_path: Path) -> None:
     config = create_data_dir_behind_snapshot(tmp_path)
     path = write_snapshot_db(config, 15)
     older = write_snapshot_db(config, 7)
-    for _ in range(2):  # already installed on the second start
+    for _ in range(2):  # the second start finds the snapshot already installed
         with boot_member(config) as booted:
             assert (booted.applied, booted.term, booted.snapshot_index) == (15, 1, 15)
             assert booted.cluster.members[OTHER_MEMBER.id] == OTHER_MEMBER

@@ -83,7 +83,8 @@ def test_host_names_are_resolved(left: list[str], right: list[str]) -> None:
             ["http://10.0.0.1:1"],
             'failed to resolve "http://nowhere:1" (lookup nowhere: no such host)',
         ),
-        (["http://localhost:1"], ["http://127.0.0.1:1"], "localhost"),  # never resolved, as in etcd
+        # As in etcd, "localhost" is never resolved to an address.
+        (["http://localhost:1"], ["http://127.0.0.1:1"], "localhost"),
         (["unix://m:1"], ["unix://m:2"], 'resolved urls: "unix://m:1" != "unix://m:2"'),
     ],
 )

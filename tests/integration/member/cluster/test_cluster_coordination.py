@@ -285,7 +285,7 @@ async def test_downgrade_persists_across_restart(
         with pytest.raises(errors.InvalidDowngradeTargetVersion):
             await node.server.coordinator.downgrades.enable("3.5")
         assert await node.server.coordinator.downgrades.enable("3.6") == "3.7.0"
-        # The second error occurs if the cluster version is already 3.6.
+        # InvalidDowngradeTargetVersion is raised if the cluster version is already 3.6.
         with pytest.raises((errors.DowngradeInProcess, errors.InvalidDowngradeTargetVersion)):
             await node.server.coordinator.downgrades.validate("3.6")
         await cluster.wait_until(

@@ -18,7 +18,8 @@ from tests.harness.inprocess_cluster import run_inprocess_cluster
 async def test_starting_members_advance_election_ticks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Eight of the ten election ticks are skipped once the peers are connected."""
+    """To speed up the first election, a starting member skips eight of the ten ticks in its
+    election timeout once it has connected to its peers."""
     skipped: list[int] = []
 
     def record_skipped_ticks(raft: RaftNode, ticks: int) -> None:
@@ -111,7 +112,8 @@ async def test_batch_is_sent_as_single_message_per_peer(tmp_path: Path) -> None:
         first.server.consensus.raft.wake()
         leader = await cluster.wait_for_leader()
         await cluster.wait_for_bootstrap()
-        # Count only messages with entries: the number of commit index updates depends on timing.
+        # Count only the messages that carry entries, because the number of messages that just
+        # update the commit index depends on timing.
         network = cluster.network
         before = network.nonempty_appends
         await asyncio.gather(*(leader.put(f"k{i}") for i in range(500)))

@@ -20,7 +20,7 @@ async def test_replication_pauses_until_silent_follower_responds(tmp_path: Path)
 
         cluster.network.cut_links.add((follower.id, leader.id))
         await cluster.wait_until("probing", lambda: progress.state is ProgressState.PROBE)
-        assert not progress.recent_active  # so it is not sent a snapshot either
+        assert not progress.recent_active  # an inactive follower is not sent snapshots either
         await leader.put("key", "value")
         assert progress.is_paused()
 

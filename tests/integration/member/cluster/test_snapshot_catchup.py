@@ -144,7 +144,7 @@ async def test_key_index_is_ready_when_snapshot_is_installed(
         await cluster.wait_for_same_state()
         index = lagging.server.state.store.index
         assert index.disk is not None
-        assert index.unflushed_changes < 500  # only the later writes
+        assert index.unflushed_changes < 500  # the first 500 keys are already indexed on disk
         assert await lagging.get("key99") == "later99"
         assert await lagging.get("key499") == "v499"
 
@@ -328,8 +328,8 @@ def list_received_snapshots(node: InProcessNode) -> list[Path]:
 async def test_rejected_snapshot_does_not_break_snapshot_with_same_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A snapshot from the old leader is rejected. Its file must not be deleted, because the current
-    leader's snapshot has the same index and therefore the same file name."""
+    """When the member rejects a snapshot from the old leader, it must keep the file, because the
+    current leader's snapshot has the same index and therefore the same file name."""
     async with start_cluster_with_lagging_member(tmp_path) as (cluster, leader, lagging):
         host = lagging.server.peers.host
         receive = host.receive_snapshot

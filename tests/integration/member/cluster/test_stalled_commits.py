@@ -27,13 +27,15 @@ SHORT_LOG_SETTINGS = {
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lower the limit on uncommitted bytes, and check it after every entry."""
+    """Lower the limit on uncommitted bytes, and make the member check the limit after every
+    entry."""
     monkeypatch.setattr(event_dispatcher, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
     monkeypatch.setattr(wiring, "MAX_APPLY_BATCH_BYTES", 1)
 
 
 async def write_past_limit(node: InProcessNode) -> None:
-    """Write five times `LIMIT_BYTES`, then commit until the node resumes applying entries."""
+    """Write five times as much data as `LIMIT_BYTES`, then commit the database until the node
+    resumes applying entries."""
     await asyncio.gather(*(node.put(f"key{i}", LARGE_VALUE) for i in range(100)))
     while node.server.consensus.raft.apply_paused:
         await node.server.state.backend.commit()

@@ -25,8 +25,9 @@ async def run_tcp_server(handler: ConnectionHandler) -> AsyncIterator[str]:
 class ScriptedHttpServer:
     """Responds to each request with the next item of `responses`, as raw bytes.
 
-    None closes the connection, and ``...`` leaves it open without responding. If a response ends
-    with `CLOSE`, the connection is closed after it is sent.
+    If the item is None, the server closes the connection. If it is ``...``, the server keeps the
+    connection open without responding. If it ends with `CLOSE`, the server sends the response and
+    then closes the connection.
     """
 
     CLOSE = b"<close>"

@@ -1,4 +1,5 @@
-"""Tests for the peer handshake: identity headers, and rejections with etcd's error messages."""
+"""Tests for the peer handshake: the headers that identify a member, and the errors for rejected
+requests, which must match etcd's."""
 
 from __future__ import annotations
 
@@ -299,7 +300,8 @@ def test_peer_port_responses_match_etcd(
 def test_message_rejected_by_host_returns_500_instead_of_403(
     tmp_path: Path, error: Exception
 ) -> None:
-    """An etcd member that receives a 403 shuts down permanently."""
+    """The status must not be 403, because an etcd member that receives a 403 shuts down
+    permanently."""
 
     async def run_scenario(node: PeerTransportHarness) -> None:
         node.host.receive_error = type(error)

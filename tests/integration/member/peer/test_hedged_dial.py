@@ -1,4 +1,5 @@
-"""Streams open as soon as a peer starts, even if earlier attempts to connect still hang."""
+"""Tests that streams are opened as soon as a peer starts, even if earlier connection attempts are
+still hanging."""
 
 from __future__ import annotations
 

@@ -165,7 +165,8 @@ async def test_post_is_never_retried() -> None:
 
 @async_test
 async def test_early_response_stops_upload() -> None:
-    """A peer responds early when it rejects a snapshot after reading the first bytes."""
+    """A response can arrive before the upload has finished, for example when a peer rejects a
+    snapshot after reading its first few bytes."""
     sent = 0
 
     async def generate_endless_body() -> AsyncIterator[bytes]:

@@ -50,7 +50,7 @@ def test_browsers_cannot_access_etcd_peer_paths(member: MemberProcess, header: s
 @pytest.mark.slow
 def test_concurrent_database_downloads_are_limited(member: MemberProcess) -> None:
     with GrpcClient(member.endpoint) as client:
-        for number in range(30):  # more than the sockets can buffer
+        for number in range(30):  # write more data than fits in the socket buffers
             client.call(PUT, key=b"%d" % number, value=os.urandom(1 << 20))
     with ExitStack() as stack:
         statuses = [send_get(member, stack, "/kvorum/database").status for _ in range(5)]

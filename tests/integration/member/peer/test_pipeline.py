@@ -74,7 +74,7 @@ async def test_message_queued_as_all_posts_finish_is_sent(tmp_path: Path) -> Non
     await poll_until(lambda: len(posts.pending) == MAX_WORKERS)
     for _ in range(MAX_WORKERS):
         posts.respond()
-    await asyncio.sleep(0)  # the posts have finished, but their callbacks have not run yet
+    await asyncio.sleep(0)  # Let the POST requests finish, but do not let their callbacks run yet.
     node.transport.send([node.make_message(peer, commit=7)])
     await poll_until(lambda: posts.pending)
     assert posts.respond().commit == 7

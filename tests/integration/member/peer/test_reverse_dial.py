@@ -48,7 +48,8 @@ async def reset_large_uploads(reader: asyncio.StreamReader, writer: asyncio.Stre
 async def connect_one_way(
     tmp_path: Path, url: str
 ) -> AsyncIterator[tuple[PeerTransportHarness, PeerTransportHarness]]:
-    """Yield two nodes. The first dials the second at `url`, which is the wrong address."""
+    """Yield two nodes. The first cannot dial the second, because it is given `url` instead of the
+    second node's real address."""
     timing = FAST_TIMING._replace(dial=0.3)
     async with (
         PeerTransportHarness(1, tmp_path, timing=timing) as node1,
@@ -157,7 +158,8 @@ async def test_direct_connection_is_preferred(tmp_path: Path) -> None:
 async def test_etcd_peer_is_not_sent_reverse_dial_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """etcd would pass the request to Raft, which would mistake it for a local message."""
+    """etcd does not support reverse dial requests. It would pass such a request to Raft, which
+    would mistake it for a local message."""
     # Clear the header value that identifies Kvorum peers, so that the peer looks like etcd.
     monkeypatch.setattr(handshake, "RAW_COPY_FORMAT", "")
     async with connect_one_way(tmp_path, "http://127.0.0.1:1") as (node1, node2):

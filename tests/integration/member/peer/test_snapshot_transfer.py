@@ -203,7 +203,8 @@ async def test_raw_copy_is_sent_to_peer_that_supports_it(tmp_path: Path) -> None
         await poll_until(lambda: node1.host.snapshot_reports)
         assert node1.host.snapshot_reports == [(node2.id, True)]
         ((_, path),) = node2.host.snapshots
-        assert path.read_bytes() == b"".join(generate_blocks(50))  # without the checksum
+        # The saved file does not include the checksum.
+        assert path.read_bytes() == b"".join(generate_blocks(50))
         log_entries = [
             fields for text, fields in node2.log.lines if text.startswith("received and")
         ]
@@ -316,7 +317,7 @@ async def test_malformed_snapshot_body_is_rejected(
     tmp_path: Path, body: bytes, status: int, text: bytes
 ) -> None:
     async def iter_bytes() -> AsyncIterator[bytes]:
-        for byte in body:  # one byte per chunk
+        for byte in body:
             yield bytes((byte,))
 
     async with PeerTransportHarness(1, tmp_path) as node:

@@ -150,8 +150,9 @@ async def test_new_stream_replaces_old_stream(tmp_path: Path) -> None:
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="needs Linux's TCP_INFO")
 @async_test
 async def test_election_does_not_wait_for_blackholed_streams(tmp_path: Path) -> None:
-    """After a partition, TCP stalls until its next retransmission. Votes are therefore sent through
-    the pipeline, and the streams are redialed."""
+    """After a network partition heals, an existing TCP connection stays stalled until its next
+    retransmission. The transport therefore sends votes through the pipeline and reconnects the
+    streams."""
     timing = FAST_TIMING._replace(idle=1000.0, silence=0.3)
     async with start_nodes(2, tmp_path, timing=timing) as (node1, node2):
         writers = node1.transport.peers[2]._message_writer, node1.transport.peers[2]._msgapp_writer
@@ -207,7 +208,8 @@ async def test_peer_with_only_inbound_connections_is_active(tmp_path: Path) -> N
         assert node1.transport.active_since(node2.id) == since is not None
         node1.transport.send([node1.make_message(node2)])
         await poll_until(lambda: node2.host.received)
-        node2.transport.send([node2.make_message(node1)])  # no stream, so it is posted
+        # There is no stream in this direction, so the message is sent in a POST request.
+        node2.transport.send([node2.make_message(node1)])
         await poll_until(lambda: node1.host.received)
         assert disconnects.value == 0
         await node2.transport.close()
@@ -247,7 +249,8 @@ async def test_dead_peer_behind_proxy_is_inactive(tmp_path: Path) -> None:
 
 @async_test
 async def test_peer_that_connects_is_dialed_back_immediately(tmp_path: Path) -> None:
-    """An incoming connection cancels the redial backoff, however long it is."""
+    """When a peer connects, the node dials it back without waiting for the reconnect backoff to
+    end."""
     async with PeerTransportHarness(
         1, tmp_path, timing=FAST_TIMING._replace(redial=1000.0)
     ) as node1:
@@ -278,14 +281,15 @@ async def test_dead_peer_is_not_redialed_for_each_message(tmp_path: Path) -> Non
             node1.transport.send([node1.make_message(node2)])
             await poll_until(lambda lost=lost: len(node1.host.unreachable) == lost)
         assert dials.count == 2  # one dial per stream
-        node1.transport.send([node1.make_message(node2, MsgType.PRE_VOTE)])  # skips backoff
+        # A pre-vote triggers a new dial even during the backoff.
+        node1.transport.send([node1.make_message(node2, MsgType.PRE_VOTE)])
         await poll_until(lambda: len(node1.host.unreachable) == 6)
         assert dials.count == 3
         await node2.close()
 
 
 class DialCounter:
-    """Counts the connections that a node opens, or tries to."""
+    """Counts a node's outgoing connection attempts."""
 
     def __init__(self, node: PeerTransportHarness) -> None:
         self.count = 0
@@ -474,7 +478,9 @@ async def test_catch_up_appends_do_not_monopolize_event_loop(
         node1.transport.ctx.loop = loop
         assert [m for m in node2.host.received if m.type is MsgType.APP] == [*old, *new]
         pause = stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005
-        assert delays == pytest.approx([0, pause, 0, pause, 0, 0, 0])  # starts far behind
+        # There is no pause after the first burst, because the follower is not yet known to be
+        # catching up.
+        assert delays == pytest.approx([0, pause, 0, pause, 0, 0, 0])
 
 
 # --- membership changes

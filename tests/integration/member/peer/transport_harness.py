@@ -53,7 +53,8 @@ class FakeTransportHost:
         self.serves_raw_copies = False
         self.raw_copy_requests: list[bool] = []
         self.index: bytes | None = None  # the key index to send
-        self.indexes: list[Path] = []  # received indexes; each precedes its database
+        # The key indexes received so far. Each index arrives before its database.
+        self.indexes: list[Path] = []
 
     def receive(self, message: Message) -> None:
         if self.receive_error is not None:
@@ -216,7 +217,8 @@ class PeerTransportHarness:
     def make_append(
         self, to: PeerTransportHarness, index: int, *sizes: int, term: int = 1
     ) -> Message:
-        """Return a MsgApp with one entry per size, starting after `index`."""
+        """Return a MsgApp with one entry for each item in `sizes`. The first entry is at `index` +
+        1."""
         entries = [Entry(term, index + n, data=b"%d" % n * size) for n, size in enumerate(sizes, 1)]
         return Message(
             MsgType.APP, to.id, self.id, term, log_term=term, index=index, entries=entries

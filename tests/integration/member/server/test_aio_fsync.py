@@ -37,8 +37,8 @@ StartSyncMethod = Callable[[AioFileSyncer, int, SyncCallback], None]
 def _force_aio_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the WAL writer always sync with kernel AIO.
 
-    Normally, it switches to its worker thread after a slow write, and to syncing directly on the
-    event loop after a fast sync.
+    Normally, the writer adapts to the disk: after a slow write it uses its worker thread, and after
+    a fast sync it syncs directly on the event loop.
     """
     monkeypatch.setattr(wal_writer, "MAX_INLINE_SECONDS", math.inf)
     monkeypatch.setattr(wal_writer.WALWriter, "can_write_inline", False)

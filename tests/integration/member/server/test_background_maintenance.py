@@ -114,7 +114,7 @@ async def test_purge_continues_until_all_old_segments_are_deleted(
         directory = member.server.maintenance.snapshots.wal.directory
         needed = set(directory.glob("*.wal"))
         for name in "abc":
-            (directory / f"0-{name}.wal").touch()  # sorted before the first real segment
+            (directory / f"0-{name}.wal").touch()  # these names sort before all real segments
         member.server._purge_old_files()
         await poll_until(lambda: set(directory.glob("*.wal")) == needed)
 
@@ -181,7 +181,8 @@ async def test_every_failpoint_is_hit_without_blocking_event_loop(
         tmp_path, snapshot_count=10, backend_batch_interval=0.001, compaction_batch_limit=5
     )
     async with run_member_with_config(config) as (member, client):
-        sleeping_threads.clear()  # startup may block, because there are no clients yet
+        # Ignore sleeps during startup, when there are no clients to block.
+        sleeping_threads.clear()
         watch = await client.open_stream("/etcdserverpb.Watch/Watch")
         create = pb.WatchCreateRequest(key=b"k")
         await watch.send(pb.WatchRequest(create_request=create).SerializeToString())
@@ -199,7 +200,8 @@ async def test_every_failpoint_is_hit_without_blocking_event_loop(
         await member.server.state.backend.commit()
         watch.cancel()
         missed = {name for name in expected if not failpoint.get_failpoint_status(name)[1]}
-        slept = set(sleeping_threads)  # copy the set now, because shutdown may block
+        # Copy the set now, because failpoints are allowed to block the event loop during shutdown.
+        slept = set(sleeping_threads)
     assert missed == set()
     assert slept
     assert threading.current_thread() not in slept
@@ -304,7 +306,7 @@ async def test_stop_times_out_on_stalled_wal(
         await asyncio.to_thread(disk.stalled.wait)
         with pytest.raises(WALWriteError, match="not responding"):
             await stack.aclose()
-        await put  # fails at the latest when the connection closes
+        await put  # If the put has not failed already, it fails when the connection closes.
 
 
 # Disk problems at startup
@@ -323,7 +325,7 @@ async def test_disk_error_during_startup_fails_start_without_data_loss(
 
     with monkeypatch.context() as patch:
         patch.setattr("kvorum.member.wal.log.sync_data", fail_sync)
-        # Sync in the WAL thread.
+        # Disable kernel AIO, so that the sync runs in the WAL thread.
         patch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
         for _ in range(2):
             with pytest.raises(WALWriteError, match="Input/output error"):

@@ -35,7 +35,8 @@ from tests.harness.grpc_client import (
 from tests.harness.wal_frames import ENTRY, read_wal_frames
 
 OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
-"""-1 as a varint, with extra bits in the last byte that overflow 64 bits."""
+"""The varint encoding of -1, with extra bits set in the last byte so that the value overflows 64
+bits."""
 LENGTH_DELIMITED_TYPES = (
     FieldDescriptor.TYPE_BYTES,
     FieldDescriptor.TYPE_STRING,
@@ -81,7 +82,8 @@ def assert_strict_encoding(data: bytes, descriptor: Any) -> None:
 
 
 def read_minimal_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return a varint and the offset after it. Assert that its encoding is minimal."""
+    """Decode the varint at `offset` and return (value, next offset). Assert that the varint uses
+    the shortest possible encoding."""
     number = shift = 0
     while True:
         byte = data[offset]

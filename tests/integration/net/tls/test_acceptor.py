@@ -305,7 +305,8 @@ async def test_only_allowed_names_and_hosts_are_accepted(
 async def test_revoked_certificates_are_rejected(
     ca: CertificateAuthority, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
-    """Revocation applies to both the client's certificate and its intermediate CA."""
+    """A client is rejected if either its own certificate or its intermediate CA has been
+    revoked."""
     revoked_ca, valid_ca = create_intermediate_ca(ca, "middle"), create_intermediate_ca(ca, "other")
     good = valid_ca.issue("good", chain=valid_ca.pem)[:2]
     revoked = valid_ca.issue("revoked", chain=valid_ca.pem)

@@ -162,7 +162,7 @@ async def test_all_tls_listeners_reject_revoked_or_missing_certificates(
 async def test_users_are_authenticated_by_certificate(
     ca: CertificateAuthority, etcd35: EtcdBinaries
 ) -> None:
-    """A client without a token is authenticated as the common name in its certificate."""
+    """If a client sends no token, the common name in its certificate is used as its user name."""
     config = make_mtls_config(ca)
     ctl = (etcd35.etcdctl, f"--endpoints={config.listen_client_urls[0]}")
 
@@ -250,7 +250,9 @@ async def test_http_and_grpc_are_served_with_and_without_tls(
         )
         assert result[1].endswith(" 415 2")
         code, _ = await run_command(*curl, f"https://127.0.0.1:{http_url.port}/version")
-        assert code == (0 if shared_port else 35)  # fails immediately instead of hanging
+        # On a plaintext-only port, the TLS handshake fails immediately (curl exit code 35) instead
+        # of hanging.
+        assert code == (0 if shared_port else 35)
         for credentials in (None, make_client_credentials(ca, None)):
             url = http_url if credentials is None else https_url
             async with GrpcChannel("127.0.0.1", url.port, credentials=credentials) as channel:
@@ -306,7 +308,7 @@ async def test_certificates_are_replaced_under_load(
 ) -> None:
     """Rotate the server certificate and then the CA.
 
-    No request may fail, whether its client stays connected or reconnects for every request.
+    Every request must succeed, whether the client stays connected or reconnects for each request.
     """
     monkeypatch.setattr(kvorum.member.api.tls, "RELOAD_POLL_SECONDS", 0.02)
     old_ca, new_ca = ca, CertificateAuthority(ca.directory, "new")
@@ -317,7 +319,8 @@ async def test_certificates_are_replaced_under_load(
     port = config.listen_client_urls[0].port
     seen_serials = set()
     done = asyncio.Event()
-    call_counts = [0, 0, 0, 0]  # per worker; only the first worker stays connected
+    # There is one count per worker. Only the first worker keeps its connection open between calls.
+    call_counts = [0, 0, 0, 0]
 
     async def generate_load(number: int) -> None:
         channel = GrpcChannel("localhost", port, credentials=credentials)

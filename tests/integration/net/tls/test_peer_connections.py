@@ -42,10 +42,10 @@ class PeerTlsCluster(ClusterEtcdctlRunner):
 def test_mixed_cluster_replicates_over_tls(
     members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, tmp_path: Path, cert_source: str
 ) -> None:
-    """Use either mutual TLS with provided certificates, or self-signed ones from
-    ``--peer-auto-tls``.
+    """Writes must reach all members, whether Kvorum or etcd is the leader.
 
-    Writes must reach all members, whether Kvorum or etcd is the leader.
+    One case uses mutual TLS with certificates that the test provides. The other uses the
+    self-signed certificates that ``--peer-auto-tls`` generates.
     """
     cluster = PeerTlsCluster(members, kvorum, etcd35.etcdctl, tmp_path)
     if cert_source == "auto":
@@ -127,7 +127,7 @@ async def test_peer_certificates_are_replaced_under_load(
 ) -> None:
     """Trust a new CA, replace the certificate, then remove the old CA.
 
-    No write may fail, and a restarted member must be able to rejoin.
+    Every write must succeed, and a restarted member must be able to rejoin.
     """
     monkeypatch.setattr(kvorum.member.api.tls, "RELOAD_POLL_SECONDS", 0.02)
     old_ca, new_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "new")

@@ -31,7 +31,7 @@ from kvorum.net.tls_credentials import TlsCredentials
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.tls_handshake import handshake_with_credentials
 
-pytestmark = pytest.mark.slow  # a large matrix of handshakes
+pytestmark = pytest.mark.slow  # these tests perform many handshakes
 
 SHARED_NAME = "etcd"
 SERVER_AND_CLIENT_AUTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -113,7 +113,8 @@ def issue_via_intermediate(
 
 
 def issue_overlong_chain(root_ca: CertificateWithKey) -> CertificateChain:
-    """Return a chain with two intermediate CAs, which violates the upper CA's path length limit."""
+    """Return a chain with two intermediate CAs. The chain is invalid, because the upper CA has a
+    path length limit of 0."""
     upper = issue_cert(root_ca, ca=True, path_length=0)
     return [*issue_via_intermediate(upper), upper]
 

@@ -119,7 +119,8 @@ def test_changed_files_are_reloaded_once_complete(ca: CertificateAuthority) -> N
 
 @pytest.mark.parametrize("encoding", ["DER", "PEM"])
 def test_der_and_pem_revocation_lists_are_loaded(ca: CertificateAuthority, encoding: str) -> None:
-    """etcd 3.7 requires DER. A PEM file can contain the revocation lists of several CAs."""
+    """etcd 3.7 accepts only DER. Kvorum also accepts PEM, which lets one file hold the revocation
+    lists of several CAs."""
     crl = ca.directory / "crl"
     crl_data = ca.make_crl(5, 6)
     if encoding == "PEM":
@@ -160,7 +161,8 @@ def test_cipher_suites_are_strong_by_default_and_configurable() -> None:
         "TLS_AES_128_GCM_SHA256",
     }
     assert tls13_suites < get_enabled_ciphers(TlsConfig())
-    weak = ("RC4", "DES", "MD5", "NULL", "EXP", "-SHA ")  # finding 15 of etcd's 2020 security audit
+    # These ciphers are considered weak. See finding 15 of etcd's 2020 security audit.
+    weak = ("RC4", "DES", "MD5", "NULL", "EXP", "-SHA ")
     assert not [
         name
         for name in get_enabled_ciphers(TlsConfig())

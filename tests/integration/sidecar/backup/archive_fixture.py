@@ -1,4 +1,4 @@
-"""A backup archive for tests, with helpers that restore any point in time."""
+"""A backup archive for tests, with helpers for restoring the data as of any point in time."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ class ArchiveFixture:
     async def restore(
         self, at: str = "", prefix: bytes = b""
     ) -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
-        """Return the revision, records, leases and roles at a revision or time."""
+        """Restore the state as of `at`, which is a revision or a time. Return (revision, records,
+        leases, roles)."""
         loader = BackupDownloader(self.archive, self.work_dir)
         target = parse_revision_or_time(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
         all_timelines = group_into_timelines(await self.list_backups())
@@ -59,7 +60,8 @@ class ArchiveFixture:
             return revision, read_live_records(view), leases, roles
 
     def restore_keys(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
-        """Return the revision and the live records at a revision or time."""
+        """Restore the state as of `at`, which is a revision or a time. Return (revision, live
+        records)."""
         return asyncio.run(self.restore(str(at), prefix))[:2]
 
     def restore_leases(self, at: object) -> list[bytes]:

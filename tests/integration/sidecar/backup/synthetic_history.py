@@ -33,8 +33,8 @@ KEYS: Final = [f"{prefix}{name}".encode() for prefix in ("a/", "b/") for name in
 class SyntheticHistory:
     """A random sequence of writes to a cluster.
 
-    `states` and `leases` hold the live records and the leases, indexed by revision. Leases change
-    only together with a write.
+    `states` and `leases` hold the live records and the leases, indexed by revision. Every change to
+    the leases coincides with a write.
     """
 
     def __init__(self, seed: int, revisions: int = 60, cluster: int = 0xC1) -> None:

@@ -1,4 +1,4 @@
-"""Tests for archives whose storage is slow, unreachable or otherwise misbehaves."""
+"""Tests for archives whose storage is slow, unreachable or otherwise faulty."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def test_unreadable_backup_is_uploaded_only_once(
 
 
 def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Messages must be short and stable, because they are shown to users and each one is compared
-    with the previous message."""
+    """Error messages must be short, because they are shown to users. They must also stay the same
+    when an error recurs, because each message is compared with the previous one."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ALLOW_HTTP", "AWS_REGION"):
         monkeypatch.setenv(name, "true")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")

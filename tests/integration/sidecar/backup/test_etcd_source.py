@@ -100,7 +100,8 @@ async def test_any_etcd_revision_can_be_restored(
         storage, writer, *random.sample(revisions, 9), writer.last_revision
     )
     assert (await storage.restore())[2] == [lease_id.to_bytes(8, "big")]
-    # A compaction leaves a gap, which starts a new timeline.
+    # A compaction removes revisions that have not been backed up, so the next run starts a new
+    # timeline.
     await writer.write(client, 5)
     await client.call(COMPACT, revision=writer.last_revision)
     await writer.write(client, 5)
@@ -125,11 +126,11 @@ async def test_source_catches_up_on_large_backlog(
     limits: dict[str, Any],
     delay_seconds: float,
 ) -> None:
-    """The backlog of changes is either too large for the memory limit or too slow to arrive within
-    the timeout.
+    """The source catches up even if the backlog of changes exceeds the memory limit, or takes
+    longer than the timeout to arrive.
 
-    etcd sends 1,000 revisions per response. The test delays each response, so that the total time
-    exceeds the timeout no matter how fast etcd is.
+    etcd sends 1,000 revisions per response. In the timeout case, the test delays each response, so
+    that the total time exceeds the timeout no matter how fast etcd is.
     """
     read = client_source.WatchStream.read
 
@@ -185,7 +186,8 @@ async def test_retried_batch_includes_its_leases(
             patched.setattr(source, "_send_request", fail_ttl_requests)
             with pytest.raises(BackupError, match="no response"):
                 await source.take_changes()
-        for _ in range(2):  # a batch can also be lost before it reaches the disk
+        # The second pass simulates a batch that was collected but never saved to disk.
+        for _ in range(2):
             await source.start_collecting(LastArchivedRevision(before.last, before.revision_crc))
             assert [lease.id for lease in (await source.take_changes()).leases] == [lease_id]
     await client.close()

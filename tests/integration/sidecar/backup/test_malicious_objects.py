@@ -71,7 +71,7 @@ def _generate_many_revisions() -> Iterator[bytes]:
 def test_increment_over_memory_limit_is_rejected(
     tmp_path: Path, content: type[Iterator[bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The reader fails before it allocates the memory."""
+    """The reader rejects the backup before loading all of it into memory."""
     bytes_read = 0
 
     def read_and_count(path: Path) -> Iterator[bytes]:

@@ -108,7 +108,7 @@ def test_time_inside_gap_raises_error(storage: ArchiveFixture) -> None:
     times = [format_time(START_TIME + revision) for revision in (14, 18, 22)]
     assert [storage.restore_keys(time)[0] for time in times] == [14, 18, 22]
     lost.unlink()
-    storage = ArchiveFixture(storage.directory.parent)  # start without downloaded files
+    storage = ArchiveFixture(storage.directory.parent)  # discard previously downloaded files
     shutil.rmtree(storage.work_dir)
     storage.work_dir.mkdir()
     assert storage.restore_keys(times[0])[0] == 14
@@ -148,8 +148,8 @@ def test_time_is_ambiguous_after_clock_is_set_back(storage: ArchiveFixture) -> N
 
 
 def test_leases_that_end_as_full_backup_starts_are_restored(storage: ArchiveFixture) -> None:
-    """A full backup contains the keys as of one revision, but its leases are read slightly later. A
-    lease that ends in between is therefore missing from it."""
+    """A full backup contains the keys as of one revision, but the leases are read slightly later. A
+    lease that expires or is revoked in between is therefore missing from the backup."""
     history = SyntheticHistory(14)
     leases = history.leases
     revision = next(rev for rev in range(10, 50) if leases[rev].keys() - leases[rev + 2].keys())

@@ -60,7 +60,8 @@ def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObje
 def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
     retained = apply_retention(make_backups(400), "2d,30daily,12monthly")
     full_backups = [backup for backup in retained if backup.kind is BackupObjectKind.FULL]
-    assert len(full_backups) == 30 + 11  # this month's backup is also one of the 30 dailies
+    # The monthly backup for the current month is also one of the 30 daily backups.
+    assert len(full_backups) == 30 + 11
     [timeline] = group_into_timelines(retained)
     for revision in range(NOW - 2 * DAY_SECONDS, timeline.last_revision, 3600):
         assert find_restore_chain(timeline, revision).last_revision >= revision

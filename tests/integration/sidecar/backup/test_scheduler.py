@@ -207,7 +207,7 @@ async def test_corrupt_backup_is_reported_and_replaced(tmp_path: Path) -> None:
         await wait_for_report(
             member, lambda report: report.HasField("tested") and not report.damage
         )
-        # The two backups need different timestamps to show which one is newer.
+        # The two backups must have different timestamps, so that it is clear which one is newer.
         times = {path.name.split("-")[1] for path in storage.list_files(BackupObjectKind.FULL)}
         assert len(times) == len(storage.list_files(BackupObjectKind.FULL)) == 2
         [summary] = (await insight.backups.list_archive()).timelines
@@ -245,7 +245,9 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
         await wait_for_report(
             member, lambda report: any("cannot be written" in error for error in report.errors)
         )
-        assert not storage.directory.exists()  # not recreated: it may be an unmounted share
+        # The member must not recreate the directory, because it could be on a network share that is
+        # not mounted.
+        assert not storage.directory.exists()
         storage.directory.mkdir()
         # Check the events, because the report shows the problem only until the next backup.
         events = (await get_sidecar_insight(member)).events
@@ -263,8 +265,8 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
 async def test_member_continues_backups_until_another_takes_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member keeps taking backups until the other member has actually started to take them,
-    because the other member might be unable to reach the archive."""
+    """A member keeps taking backups until its successor has actually taken over, because the
+    successor might be unable to reach the archive."""
     monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
     other = insightpb.BackupReport(member=1, rank=service.RANK_FOLLOWER)
     polls = []
@@ -288,7 +290,8 @@ async def test_member_continues_backups_until_another_takes_over(
 async def test_member_that_takes_over_replaces_corrupt_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member that detected the corruption fails before it can take a new full backup."""
+    """One member detects a corrupt backup, but fails before it can replace it. The member that
+    takes over must take a new full backup."""
     monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
     config, storage = make_backup_config(tmp_path), ArchiveFixture(tmp_path)
     async with run_member_with_config(config) as (member, _):
@@ -414,7 +417,7 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
 
 @async_test
 async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> None:
-    """The cause is in the cluster, so the failure must not be reported as an archive error."""
+    """The failure is caused by the cluster, so it must not be reported as an archive error."""
     writer = RandomWriter()
     async with run_member_with_config(make_member_config(tmp_path)) as (member, client):
         await writer.write(client, 9)
@@ -422,7 +425,8 @@ async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> Non
         insight = await get_sidecar_insight(member)
         source = MemberBackupSource(insight.context, insight.authors)
         files: Any = insight.context.files
-        old: Any = SimpleNamespace(rev=writer.last_revision - 1)  # before the compaction
+        # A revision that has been compacted.
+        old: Any = SimpleNamespace(rev=writer.last_revision - 1)
         insight.context.files = SimpleNamespace(
             refresh=AsyncMock(), committed_revision=old.rev, open_view=files.open_view
         )

@@ -1,4 +1,4 @@
-"""Tests for backup signatures, against an attacker with write access to the archive."""
+"""Tests that backup signatures protect against an attacker who has write access to the archive."""
 
 from __future__ import annotations
 
@@ -208,8 +208,8 @@ def test_unsigned_backups_require_unsigned_flag(storage: SignedArchiveFixture) -
 def test_signed_increments_on_unsigned_full_backup_require_flag(
     tmp_path: Path, capfd: OutputCapture
 ) -> None:
-    """Signing was enabled after the last full backup, and the cluster was lost before it could take
-    another one."""
+    """In this scenario, signing was enabled after the last full backup, and the cluster was lost
+    before it could take a signed full backup."""
     storage = SignedArchiveFixture(tmp_path, capfd)
     storage.save_history(REAL_HISTORY)
     storage.endorse_key(storage.key.public_key, storage.key)
@@ -224,7 +224,8 @@ def test_signed_increments_on_unsigned_full_backup_require_flag(
 
 
 def test_ignored_newer_backups_cause_warning(storage: SignedArchiveFixture) -> None:
-    """The unsigned backups may come from a member that still runs an earlier version."""
+    """The user is warned, because the unsigned backups might be genuine ones from a member that
+    still runs an earlier version."""
     assert "Warning" not in storage.run_export()[1]
     storage.save_history(FORGED_HISTORY)
     assert "Warning: ignoring newer backups, up to " in storage.run_export()[1]

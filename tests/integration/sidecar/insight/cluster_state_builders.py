@@ -1,4 +1,4 @@
-"""Builders for the synthetic cluster states that the diagnostic rules are tested with."""
+"""Helpers that build synthetic cluster states for testing the diagnostic rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compare estimates from sampled calls with exact counts."""
+"""Tests that the call counts estimated by sampling are close to the exact counts."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_every_call_is_sampled_at_low_rates() -> None:
 def test_few_samples_estimate_caller_shares_at_high_rates() -> None:
     seed = get_session_seed()
     sampler = SamplingSimulator(seed)
-    # A sudden flood in which the callers follow a repeating pattern.
+    # Simulate a sudden flood of calls in which the callers follow a repeating pattern.
     callers = ["a", "b", "a", "c"] * 5000
     assert sampler.simulate_second(callers) < 8 * SAMPLES_PER_SECOND
     for _ in range(20):

@@ -27,7 +27,8 @@ def fetch_diagnosis(member: Member) -> pb.DiagnoseResponse:
 def wait_for_finding(
     member: Member, rule: str, *, member_name: str = "", ended: bool = False
 ) -> pb.Finding:
-    """Wait for a finding of ``rule`` and return it. ``member_name`` selects the faulty member."""
+    """Wait until ``rule`` produces a finding, and return the finding. If ``member_name`` is given,
+    the finding must be about that member."""
 
     def poll() -> pb.Finding | None:
         for finding in fetch_diagnosis(member).findings:
@@ -104,7 +105,8 @@ def test_full_database_is_diagnosed(kvorum_factory: Factory) -> None:
 @pytest.mark.slow
 @async_test
 async def test_request_flood_is_diagnosed(tmp_path: Path) -> None:
-    """A client that sent one request per second for an hour starts sending as fast as it can."""
+    """After sending one request per second for an hour, a client starts sending requests as fast as
+    it can."""
     async with run_embedded_member(tmp_path) as (member, client):
         insight = await get_sidecar_insight(member)
         now = int(insight.context.unix_time())

@@ -32,7 +32,7 @@ def test_healthy_cluster_has_no_findings() -> None:
     assert response.checks == len(RULES) == len(RESOLVED_TEXTS)
 
 
-# --- quorum ------- ------------------------------------------------------------------------------
+# --- quorum -------------------------------------------------------------------------------------
 
 
 def test_lost_majority_finding_names_members_to_start() -> None:
@@ -124,7 +124,7 @@ def test_unpromoted_learner_is_reported() -> None:
     assert not get_findings("learner", N1, N2, N3, lagging)
 
 
-# --- outliers -- ---------------------------------------------------------------------------------
+# --- outliers -----------------------------------------------------------------------------------
 
 
 def test_single_slow_disk_is_reported() -> None:

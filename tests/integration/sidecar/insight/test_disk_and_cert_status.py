@@ -1,4 +1,4 @@
-"""Reading certificate expiry dates and free disk space."""
+"""Tests for reading certificate expiry dates and free disk space."""
 
 from __future__ import annotations
 

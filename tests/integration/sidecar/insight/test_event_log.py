@@ -54,7 +54,7 @@ async def test_only_bulk_writes_and_deletes_are_logged(tmp_path: Path) -> None:
         initial_count = len(await get_event_texts(member))
         await client.call(TXN, success=make_put_ops([f"/app/{n}/a" for n in range(12)]))
         await client.call(DELETE_RANGE, key=b"/app/", range_end=b"/app0")
-        # Writes of only a few keys at a time do not create an event.
+        # A request that writes only a few keys does not create an event.
         for number in range(20):
             await client.call(PUT, key=b"/b/%d" % number)
         await client.call(TXN, success=make_put_ops([f"/b/{n}" for n in range(5)]))
@@ -74,7 +74,7 @@ async def test_repeated_bulk_writes_are_merged_into_one_event(tmp_path: Path) ->
         for _ in range(70):
             now += 50
             await client.call(TXN, success=make_put_ops([f"/app/{n}" for n in range(100)]))
-        # A new event starts only after an hour.
+        # Bulk writes are merged into the same event for up to an hour.
         assert (await get_event_texts(member))[initial_count:] == [
             "7,000 keys under /app/ were written"
         ]

@@ -1,4 +1,5 @@
-"""Every Insight response field has an access level, and secrets do not leak to other users."""
+"""Tests that every field in an Insight response has an access level, and that secrets do not leak
+to unauthorized users."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ SECRET_ERROR = "hidden-host refused"
 SECRET_USER = "hidden-user"
 SECRET_KEY = "hidden-key"
 ROOT_ONLY_SECRETS = (SECRET_ARCHIVE, "hidden-folder", "hidden-name", "hidden-host", SECRET_USER)
-"""Strings that no method may reveal to a user other than root."""
+"""Strings that must never be revealed to any user other than root."""
 
 
 def _iter_response_descriptors() -> Iterator[Any]:
@@ -202,7 +203,7 @@ def _post_json(port: int, path: str, body: object, token: str) -> str:
 
 
 def _make_cluster_state_with_secrets() -> Any:
-    """Return a cluster state that triggers every finding that can mention a secret."""
+    """Return a cluster state that triggers all the findings whose text can contain a secret."""
     certificate = pb.Certificate(
         use="server", file=SECRET_CERT_PATH, name="hidden-name", ends=NOW_MS + 1
     )

@@ -1,4 +1,5 @@
-"""Start times of findings, and how long resolved findings remain visible."""
+"""Tests for the start times of findings, and for how long a finding stays visible after it is
+resolved."""
 
 from __future__ import annotations
 

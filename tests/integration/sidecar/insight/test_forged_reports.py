@@ -1,5 +1,5 @@
-"""An attacker who listens on a member's port must not be able to influence the commands that are
-suggested to the operator."""
+"""An attacker can forge a member's reports by running a fake server on its port. Such reports must
+not influence the commands that are suggested to the operator."""
 
 from __future__ import annotations
 

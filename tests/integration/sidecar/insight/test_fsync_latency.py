@@ -1,4 +1,4 @@
-"""Quantiles of fsync latency, and how long samples are retained."""
+"""Tests for fsync latency quantiles, and for how long the samples are retained."""
 
 from __future__ import annotations
 

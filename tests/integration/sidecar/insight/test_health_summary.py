@@ -1,4 +1,4 @@
-"""The health summary at the top of the overview."""
+"""Tests for the health summary at the top of the cluster overview."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Insight queries for key history, revision authors, leases, locks and permissions."""
+"""Tests for the Insight queries about key history, revision authors, leases and locks, and for the
+permissions that they require."""
 
 from __future__ import annotations
 
@@ -82,8 +83,8 @@ async def test_writers_merges_records_from_all_members() -> None:
             assert [writer.HasField("time") for writer in writers] == [True, True, True, False]
             local = (await call_insight(client, "Writers", revisions=revisions, local=True)).writers
             assert sum(writer.HasField("address") for writer in local) == 1
-        # A restarted member applies the entries that it missed well after they were written, so
-        # only its peers know the original write times.
+        # A restarted member applies missed entries long after they were written, so only its peers
+        # know the original write times.
         restarted = cluster.members[2]
         await clients[2].close()
         await restarted.stop()
@@ -148,7 +149,8 @@ async def test_key_queries_require_read_permission(tmp_path: Path) -> None:
 
 @async_test
 async def test_peer_port_does_not_expose_keys(tmp_path: Path) -> None:
-    """The peer port does not check the caller's permissions."""
+    """Keys must not be served on the peer port, because it does not check the caller's
+    permissions."""
     async with run_embedded_member(tmp_path) as (member, client):
         await client.put(b"k", b"secret")
         (handler,) = member.server.insight.get_peer_routes().values()

@@ -66,8 +66,8 @@ def test_merged_keys_still_count_toward_their_prefix() -> None:
     for prefix in (b"/app/sessions/", b"/registry/events/", b"/noise/", b"jobs:"):
         expected = sum(size for key, size in naive.items() if key.startswith(prefix))
         actual = sum(amount.size for name, amount in totals.items() if name.startswith(prefix))
-        # The total can be slightly too low: while a prefix was still tiny, it may have been merged
-        # into its parent, which keeps those bytes.
+        # The total can be slightly too low. While a prefix held very little data, it may have been
+        # merged into its parent, and those bytes are still counted under the parent.
         assert expected * 0.98 <= actual <= expected, f"{prefix!r}, seed {seed}"
 
 

@@ -1,4 +1,4 @@
-"""Listing the key tree one level at a time, and the cost of doing so."""
+"""Tests for listing the key tree one level at a time, including how much work a listing takes."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_deleted_keys_are_skipped(tmp_path: Path) -> None:
 
 
 def test_pages_add_up_to_full_listing(tmp_path: Path) -> None:
-    """Also compare the key counts with a brute-force scan of all keys."""
+    """This test also checks the key counts against a brute-force scan of all keys."""
     rng = random.Random(7)
     keys = {bytes(rng.choices(b"ab/", k=rng.randrange(1, 7))) for _ in range(400)}
     with open_store_fixture(tmp_path) as state:

@@ -1,4 +1,5 @@
-"""Keys and user names are truncated in length and depth before the sidecar stores them."""
+"""Tests that the sidecar truncates long keys, deeply nested keys and long user names before storing
+them."""
 
 from __future__ import annotations
 
@@ -42,8 +43,8 @@ HOSTILE_KEYS = {
     "digits": b"7" * 10_000,
 }
 MAX_LEVELS = MAX_KEY_PARTS + MAX_PREFIX_BYTES.bit_length() + 1
-"""The maximum depth of a key in the prefix tree. Each text segment adds one level. Binary data at
-the end of the key adds one level for each time that its length can be halved."""
+"""The maximum depth of a key in the prefix tree. Each text segment adds one level, and n bytes of
+binary data at the end of the key add about log2(n) levels."""
 
 
 def _iter_prefixes(name: Prefix) -> Iterator[Prefix]:

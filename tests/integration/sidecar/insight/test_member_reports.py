@@ -1,4 +1,4 @@
-"""The status reports that real members return for themselves and their peers."""
+"""Tests for the status reports that real members return about themselves and their peers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Peer error messages and clock offsets, tested with real failing connections."""
+"""Tests for the error messages and clock offsets that the peer client reports. The errors come from
+real connection failures."""
 
 from __future__ import annotations
 
@@ -118,7 +119,8 @@ async def test_time_spent_on_failed_url_does_not_count_as_clock_offset() -> None
 
 @async_test
 async def test_expiring_certificate_is_diagnosed(tmp_path: Path) -> None:
-    key_pair = CertificateAuthority(tmp_path / "ca").issue("n1", days=32)  # issued 20 days ago
+    # The certificate is backdated by 20 days, so it expires in 12 days.
+    key_pair = CertificateAuthority(tmp_path / "ca").issue("n1", days=32)
     urls = parse_urls("https://127.0.0.1:0")
     config = make_member_config(
         tmp_path,

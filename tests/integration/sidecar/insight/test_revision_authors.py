@@ -107,7 +107,8 @@ def test_read_only_request_is_not_recorded_as_author() -> None:
 
 def test_entries_applied_during_catch_up_have_author_but_no_time() -> None:
     harness = AuthorTrackingHarness()
-    harness.catch_up_index = 102  # committed while this member was down
+    # Entries up to this index were committed while the member was down.
+    harness.catch_up_index = 102
     old = harness.apply_writes(APP_CALL, APP_CALL, at=5000.0)
     new = harness.apply_writes(APP_CALL, at=5000.1)
     assert harness.authors.get(old) == RevisionAuthorInfo(None, "app", "10.0.0.1")
@@ -173,7 +174,7 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert table._authors._compressed_bytes <= 2_000
     newest = harness.state.rev
     assert table.get(newest) == RevisionAuthorInfo(1200000, "user199", "10.0.0.199")
-    assert table.get(newest - 5000).user is not None  # in a packed block
+    assert table.get(newest - 5000).user is not None  # this revision is in a compressed block
     assert table.get(60) == UNKNOWN_AUTHOR
 
 

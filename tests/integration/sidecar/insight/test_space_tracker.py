@@ -100,7 +100,7 @@ def test_writes_during_and_after_scan_are_counted_once(tmp_path: Path) -> None:
 
     for _ in range(800):
         write_random_key()
-    for _ in range(60):  # a history long enough to take several scan steps
+    for _ in range(60):  # give one key so many versions that scanning them takes several steps
         harness.put(b"/app/2/counter", 5)
     while not harness.run_scan_step():
         write_random_key()

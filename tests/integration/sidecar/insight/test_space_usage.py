@@ -1,4 +1,4 @@
-"""Space usage as reported by a running member."""
+"""Tests for the space usage that a running member reports."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_prefixes_report_live_and_history_bytes(tmp_path: Path) -> None:
         tree = await client.call(TREE_RPC, prefix=b"/app/", order=insightpb.TreeRequest.SIZE)
         assert [node.name for node in tree.nodes] == [b"/app/sessions/", b"/app/leader"]
         assert tree.nodes[0].size.live == sessions.live
-        # Changes made after the scan are added to its totals.
+        # The totals also reflect changes that are made after the initial scan.
         await client.call(DELETE_RANGE, key=b"/app/sessions/", range_end=b"/app/sessions0")
         rows = {row.prefix: row for row in (await fetch_space_usage(client)).prefixes}
         assert rows[b"/app/sessions/"].keys == 0

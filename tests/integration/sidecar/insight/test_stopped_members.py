@@ -37,7 +37,8 @@ def make_exit_report(time: int = NOW_MS, **fields: Any) -> pb.LastWords:
 def get_assigned_report_time(
     first: pb.LastWords, second: pb.LastWords, third: pb.MemberReport
 ) -> int:
-    """Return the time of the exit report that is assigned to the third member, or 0."""
+    """Give two peers one exit report each. Return the time of the report that is chosen for the
+    third member, or 0 if neither is chosen."""
     peers = [make_report("n1", heard_words=[first]), make_report("n2", heard_words=[second])]
     attach_exit_reports([*peers, third])
     return third.last_words.time

@@ -1,4 +1,4 @@
-"""Traffic statistics as reported by running members."""
+"""Tests for the traffic statistics that running members report."""
 
 from __future__ import annotations
 

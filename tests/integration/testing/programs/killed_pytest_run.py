@@ -14,7 +14,8 @@ from kvorum.testing import Cluster
 
 def test_pytest_is_killed_while_member_is_paused(kvorum_cluster: Cluster) -> None:
     first = kvorum_cluster.members[0]
-    if not (child_pid := os.fork()):  # the child outlives pytest and keeps its sockets open
+    # The child process outlives pytest and keeps the inherited sockets open.
+    if not (child_pid := os.fork()):
         signal.pause()
     first.pause()
     member_pids = [member._require_process().pid for member in kvorum_cluster.members]

@@ -117,7 +117,8 @@ def test_token_round_trips() -> None:
 
 
 def test_corrupt_token_is_rejected() -> None:
-    # Use a fixed token, because the one-byte checksum misses 1 in 256 changes.
+    # Use a fixed token. The one-byte checksum fails to detect 1 in 256 changes, so a random token
+    # would make this test flaky.
     text = str(
         generate_join_token("10.0.0.1:2379", CA_HASH, "")._replace(id=bytes(12), secret=bytes(16))
     )

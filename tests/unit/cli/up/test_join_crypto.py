@@ -1,5 +1,5 @@
-"""Only a machine that has the token can send a join request, and only the sender can decrypt the
-response."""
+"""Tests that a machine needs the join token to send a join request, and that only the sender can
+decrypt the response."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def test_forged_or_malformed_requests_are_rejected(value: bytes) -> None:
 
 
 def test_all_zero_public_key_is_rejected() -> None:
-    """The shared secret would be zero for any private key (RFC 7748, section 6.1)."""
+    """With an all-zero public key, the shared secret would be zero regardless of the private key
+    (RFC 7748, section 6.1)."""
     with pytest.raises(ValueError, match=r"."):
         encrypt_join_response("papers", REQUEST._replace(public_key=bytes(32)), SECRET)
 

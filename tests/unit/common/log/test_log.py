@@ -240,7 +240,7 @@ def test_failing_sink_does_not_affect_other_sinks(
     captured_log: log.SharedLoggerState, sink: MemorySink
 ) -> None:
     read_fd, write_fd = os.pipe()
-    os.close(read_fd)  # SIGPIPE is ignored in Python: the write fails with EPIPE
+    os.close(read_fd)  # Python ignores SIGPIPE, so writing to the pipe fails with EPIPE
     captured_log.sinks = [StdioLogSink(write_fd), sink]
     logger = log.Logger(captured_log)
     logger.info("one")

@@ -142,7 +142,7 @@ def test_journal_sink_uses_fallback_without_journal(tmp_path: Path) -> None:
 def test_stream_sink_waits_for_slow_reader() -> None:
     read_fd, write_fd = os.pipe()
     os.set_blocking(write_fd, False)
-    long_line = b"z" * 300_000  # more than a pipe holds
+    long_line = b"z" * 300_000  # larger than the pipe buffer
     received = bytearray()
 
     def drain_pipe() -> None:

@@ -1,4 +1,4 @@
-"""Tests for how the queue of large deletes handles canceled calls."""
+"""Tests for canceling calls that are in the queue of large delete requests."""
 
 from __future__ import annotations
 

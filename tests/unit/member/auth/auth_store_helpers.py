@@ -11,7 +11,7 @@ from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
 
 READ, WRITE, READWRITE = 0, 1, 2
-PASSWORD_HASH = "JDJhJDA0JA=="  # $2a$04$
+PASSWORD_HASH = "JDJhJDA0JA=="  # the bcrypt prefix "$2a$04$", encoded in base64
 
 
 class FakeBackend:

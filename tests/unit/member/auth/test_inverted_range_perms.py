@@ -1,4 +1,5 @@
-"""Compare permission checks for inverted ranges (key > end) with etcd 3.7.1's interval tree."""
+"""Tests that permission checks on inverted ranges (key > end) give the same results as the interval
+tree in etcd 3.7.1."""
 
 from __future__ import annotations
 
@@ -36,11 +37,11 @@ ETCD_VECTORS = [
         "hf- ie- jd- ki+ la- ml+ nl+ ob- pn+ qe- rb- sk+ tg- ur+ vt+ wk- xc-",
     ),
 ]
-"""Pairs of (permissions, cases).
+"""A list of (permissions, cases) pairs.
 
-Permissions are listed in insertion order. Each has two characters: the start and the end of its
-range, where 0 means open-ended. Each case has three characters: the key, the range end, and +
-(allowed) or - (denied).
+Permissions are listed in insertion order. Each is written as two characters: the start and the end
+of its range. An end of 0 means that the range is open-ended. Each case is written as three
+characters: the key, the range end, and the expected result (+ for allowed, - for denied).
 """
 
 

@@ -1,4 +1,5 @@
-"""Tests for JSON Web Tokens: etcd's options and claims, and known forgery techniques."""
+"""Tests that JSON Web Tokens support etcd's options and claims, and that forged tokens are
+rejected."""
 
 from __future__ import annotations
 
@@ -132,7 +133,8 @@ def test_forged_tokens_are_rejected() -> None:
     forged = [
         f"{unsigned}.",
         f"{unsigned}.{signature}",
-        f"{confused}.{base64.urlsafe_b64encode(mac).decode().rstrip('=')}",  # HMAC with public key
+        # This token is signed with HMAC, using the public key as the secret.
+        f"{confused}.{base64.urlsafe_b64encode(mac).decode().rstrip('=')}",
         pyjwt.encode(CLAIMS, OTHER_RSA_KEYS[0], "RS256"),
         pyjwt.encode(CLAIMS, RSA_KEYS[0], "RS512"),
         pyjwt.encode(CLAIMS, RSA_KEYS[0], "PS256"),

@@ -210,6 +210,8 @@ def test_lease_permission_is_cached_until_keys_or_roles_change(
 def test_cache_reset_detects_keys_attached_without_check(harness: PermissionHarness) -> None:
     attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
     assert harness.is_allowed("put", attach)
-    harness.lessor.attach(OWN_LEASE, b"z")  # for example, while auth was disabled
+    # This key bypasses the permission check, as it would if it had been attached while auth was
+    # disabled.
+    harness.lessor.attach(OWN_LEASE, b"z")
     harness.permissions.clear_cache()
     assert not harness.is_allowed("put", attach)

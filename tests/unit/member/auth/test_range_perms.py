@@ -1,4 +1,4 @@
-"""Check key range sets and merged permissions against a brute-force model."""
+"""Compare `KeyRangeSet` and the merging of permissions with a brute-force model."""
 
 from __future__ import annotations
 
@@ -64,7 +64,8 @@ def test_permissions_allow_only_granted_ranges() -> None:
     perms.grant(make_permission(READWRITE, b"p", b"q"))
     perms.grant(make_permission(READ, b"q", b"r"))
     perms.grant(make_permission(WRITE, b"x", b"\0"))
-    perms.grant(make_permission(READWRITE, b"", b"\0"))  # from an old etcd; grants nothing
+    # Old etcd releases could store a permission with an empty key. It grants nothing.
+    perms.grant(make_permission(READWRITE, b"", b"\0"))
     perms.grant(make_permission(7, b"a", b"\0"))  # invalid permission type
     allowed = [
         (b"k", b"", False),

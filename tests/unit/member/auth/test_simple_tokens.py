@@ -34,7 +34,8 @@ def test_token_is_renewed_on_use_and_expires_when_idle() -> None:
         provider.remove_expired(now)
         assert provider.find_principal(token, 1, now) is not None
     assert provider.find_principal(token, 1, 4 * TTL_SECONDS + 1) is None
-    # The expired token was removed.
+    # The previous lookup removed the expired token, so it is not found even with an earlier
+    # timestamp.
     assert provider.find_principal(token, 1, 4 * TTL_SECONDS) is None
     provider, token = make_provider_with_token()
     other = provider.assign("bob", "b", Index(50), 100.0)
@@ -69,6 +70,6 @@ def test_number_of_tokens_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     second = provider.assign("ann", "b", Index(50), 0.0)
     assert provider.find_principal(first, 1, 1.0) is not None
     third = provider.assign("ann", "c", Index(51), 1.0)
-    assert provider.find_principal(second, 1, 1.0) is None  # least recently used
+    assert provider.find_principal(second, 1, 1.0) is None  # the least recently used token is gone
     assert provider.find_principal(first, 1, 1.0) is not None
     assert provider.find_principal(third, 1, 1.0) is not None

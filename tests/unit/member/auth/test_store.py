@@ -1,4 +1,5 @@
-"""Tests that the auth store matches etcd in validation order, record format, and auth revision."""
+"""Tests that the auth store validates requests in the same order as etcd, and produces the same
+records and auth revisions."""
 
 from __future__ import annotations
 

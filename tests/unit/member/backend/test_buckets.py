@@ -1,4 +1,5 @@
-"""Tests that buckets store keys of any length in order, despite LMDB's key size limit."""
+"""Tests that buckets accept keys of any length and keep them sorted, despite LMDB's limit on key
+size."""
 
 from __future__ import annotations
 

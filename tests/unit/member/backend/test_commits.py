@@ -112,7 +112,7 @@ def test_commit_waits_for_all_earlier_writes(
 
 
 def test_uncommitted_bytes_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Writes count as uncommitted until their commit reaches the disk."""
+    """A write is counted as uncommitted until the commit that contains it has reached the disk."""
 
     async def scenario(backend: Backend) -> None:
         gate = CommitGate(monkeypatch)
@@ -234,7 +234,7 @@ def test_abandoned_job_failure_is_not_reported_to_event_loop(tmp_path: Path) -> 
 
 
 class FullDiskFault:
-    """Makes commits fail as a full disk would."""
+    """Makes commits fail as if the disk were full."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def failing_write(database: Database, batches: CommitBatches) -> DatabaseSizes:

@@ -1,4 +1,4 @@
-"""Tests that reads report corrupt pages instead of raising LMDB errors."""
+"""Tests that reading a corrupt page is reported as corruption, rather than as a raw LMDB error."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvorum.member.backend.read_view import ReadView
 
 @pytest.fixture
 def source(tmp_path: Path) -> Iterator[Mock]:
-    """A database in which the only page of a table is zeroed."""
+    """A database with a single-page table, where that page has been overwritten with zeros."""
     with lmdb.open(str(tmp_path), max_dbs=1) as env:
         db = env.open_db(b"table")
         with env.begin(write=True) as txn:

@@ -23,7 +23,7 @@ VALUE = bytes(3000)
 
 
 async def fragment_database(backend: Backend, count: int = 300) -> dict[bytes, bytes]:
-    """Write `count` keys and delete nine in ten, so that most of the file is free space."""
+    """Write `count` keys and delete 90% of them, so that most of the file is free space."""
     for i in range(count):
         backend.put("meta", b"%d" % i, VALUE)
     await backend.commit()

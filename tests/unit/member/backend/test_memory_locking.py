@@ -1,4 +1,4 @@
-"""Tests for memory locking (mlock), checked against the kernel's accounting."""
+"""Tests for memory locking (mlock). They check how much memory the kernel reports as locked."""
 
 from __future__ import annotations
 

@@ -72,8 +72,8 @@ def test_file_in_use_by_other_process_is_rejected(tmp_path: Path) -> None:
 def test_file_replaced_before_locking_is_reopened(
     db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Simulate a race: after the file is opened but before it is locked, the process that held the
-    lock replaces it with a defragmented copy."""
+    """Simulate a race: this process opens the file, but before it can take the lock, the previous
+    lock holder replaces the file with a defragmented copy."""
     replacement = db_path.with_name("other")
     replacement.write_bytes(db_path.read_bytes())
     inode = replacement.stat().st_ino
@@ -112,7 +112,8 @@ def test_unsupported_format_version_is_rejected(db_path: Path) -> None:
 def test_rejected_file_is_closed_under_environment_lock(
     db_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The LMDB binding must not open one environment while it closes another."""
+    """With the LMDB binding, it is not safe to open one environment while another is being
+    closed."""
     lock_held = []
 
     class CorruptEnvironment:
@@ -150,7 +151,8 @@ except (DatabaseOpenError, lmdb.Error) as error:
 
 
 def test_file_with_truncated_free_list_is_rejected(tmp_path: Path) -> None:
-    """All records are still readable, but the next commit would run into the corruption."""
+    """The file is rejected even though all of its records are readable, because the next commit
+    would need the truncated free list."""
     path = tmp_path / "kvorum.mdb"
     backend = Backend(path)
     revisions = [encode_rev_key(number) for number in range(2000)]

@@ -1,5 +1,5 @@
-"""Tests that `ExternalRevisionSorter` can be read repeatedly in order, from memory or from a spill
-file."""
+"""Tests that `ExternalRevisionSorter` yields its revisions in order every time it is read, whether
+they are held in memory or have been spilled to a file."""
 
 from __future__ import annotations
 

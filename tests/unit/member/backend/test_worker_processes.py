@@ -62,8 +62,9 @@ def test_output_reaches_eof_when_worker_exits() -> None:
 
 
 def test_timeout_excludes_time_spent_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The timeout is measured in polls instead of elapsed time, because elapsed time would include
-    periods in which both the parent and the worker were suspended."""
+    """The timeout is based on how many times the worker has been polled. Elapsed time would be
+    misleading, because it includes periods in which both the parent and the worker were suspended.
+    """
     polls: list[Any] = []
 
     def fake_progress(pid: int) -> object:

@@ -217,7 +217,7 @@ def checkpoint_lessor(bucket: FakeLeaseBucket) -> Lessor:
 
 def test_long_leases_are_checkpointed_every_interval(checkpoint_lessor: Lessor) -> None:
     apply_lease_grant(checkpoint_lessor, A, 1000, 0.0)
-    # This TTL does not exceed the checkpoint interval.
+    # This lease needs no checkpoint, because its TTL fits within one checkpoint interval.
     apply_lease_grant(checkpoint_lessor, B, 300, 0.0)
     assert checkpoint_lessor.take_due_checkpoints(299.0) == []
     assert checkpoint_lessor.take_due_checkpoints(300.5) == [(A, 700)]

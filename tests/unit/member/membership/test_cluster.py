@@ -72,8 +72,8 @@ def test_add_rejects_duplicate_or_removed_member(
 
 
 def test_last_voter_cannot_be_removed(cluster: RaftCluster) -> None:
-    """A cluster without voters cannot commit anything, and every restart would replay the
-    removal."""
+    """A cluster without voters could never commit anything. Restarting would not help, because the
+    removal would be replayed from the log."""
     for member in (make_member(1), make_member(2), make_member(3, is_learner=True)):
         cluster.add(member)
     cluster.check_remove(MemberID(2))
@@ -99,7 +99,8 @@ def test_malformed_member_record_is_rejected(data: bytes) -> None:
 
 
 def test_restore_replaces_previous_state(cluster: RaftCluster, buckets: InMemoryBackend) -> None:
-    """A member restores its membership like this after it receives the leader's database."""
+    """This is what happens when a member receives the leader's database and reloads the membership
+    from it."""
     cluster.add(make_member(1))
     cluster.add(make_member(2))
     cluster.remove(MemberID(2))

@@ -14,7 +14,8 @@ def test_bootstrap_ids_match_etcd() -> None:
 
 
 def test_ids_match_etcd_for_non_utf8_token() -> None:
-    """The token is the bytes 74 ff fe, surrogate-escaped as in `sys.argv`."""
+    """The cluster token consists of the bytes 0x74, 0xff and 0xfe. It is written with surrogate
+    escapes, as it would appear in `sys.argv`."""
     actual = compute_member_id(["http://127.0.0.1:42380"], "t\udcff\udcfe")
     assert actual == 8715654964901497783
     assert compute_cluster_id([actual]) == 18039976360653496310

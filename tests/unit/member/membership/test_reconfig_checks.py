@@ -9,9 +9,10 @@ from kvorum.member.membership import ClusterMember, reconfig_checks
 
 
 def make_members(kinds: str) -> list[ClusterMember]:
-    """Build one member per letter.
+    """Build one member for each letter in `kinds`.
 
-    S is a started voter, n an unstarted voter, L a started learner, and l an unstarted learner.
+    The letters are "S" (started voter), "n" (unstarted voter), "L" (started learner), and "l"
+    (unstarted learner).
     """
     return [
         ClusterMember(MemberID(number), (), "m" if kind in "SL" else "", is_learner=kind in "Ll")

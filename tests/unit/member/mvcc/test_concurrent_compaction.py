@@ -1,4 +1,4 @@
-"""Run compactions, hashes, and writes concurrently, in batches of only a few keys."""
+"""Compact, hash, and write to the store concurrently, with batch sizes of only a few keys."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class ExpectedHashModel:
 
 
 class ConcurrentWorkload:
-    """A store with concurrent tasks that write, compact, and request hashes."""
+    """Runs concurrent tasks that write to a store, compact it, and request its hash."""
 
     def __init__(self, path: Path, rng: random.Random) -> None:
         self.rng = rng

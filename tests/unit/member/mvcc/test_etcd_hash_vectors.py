@@ -117,7 +117,7 @@ async def test_hash_kv_at_compact_revision_returns_compaction_hash(tmp_path: Pat
 
 @async_test
 async def test_compaction_hash_matches_etcd_when_all_keys_were_deleted(tmp_path: Path) -> None:
-    """The set of revisions that the compaction keeps is not empty, because it includes the
+    """Although every key has been deleted, the compaction still keeps some revisions, namely the
     tombstones. The expected hash comes from etcd 3.7.1."""
     store = await open_store(tmp_path)
     store.put(b"m", b"b", NO_LEASE)

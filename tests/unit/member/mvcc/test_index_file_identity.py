@@ -97,7 +97,8 @@ def test_index_of_diverged_database_is_rejected(tmp_path: Path, restarted: str) 
 
 
 def copy_crash_state(data_dir: Path, name: str) -> Path:
-    """Copy the data directory to capture the state that a crash would leave now."""
+    """Copy the data directory to capture what would be on disk if the member crashed at this
+    point."""
     return Path(shutil.copytree(data_dir, data_dir.with_name(name)))
 
 

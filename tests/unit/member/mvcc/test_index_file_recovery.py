@@ -78,8 +78,8 @@ def dump_index(store: Store) -> list[object]:
 
 
 def check_recovery(data_dir: Path) -> None:
-    """Check that startup gives the same index as a rebuild, and that later writes survive a
-    restart."""
+    """Check that the index after startup matches one that is rebuilt from scratch, and that later
+    writes survive a restart."""
     rebuild_dir = data_dir / "bare"
     rebuild_dir.mkdir()
     shutil.copy(data_dir / "kvorum.mdb", rebuild_dir)
@@ -197,8 +197,8 @@ def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
 
 
 def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
-    """Rows of equal length are a special case, because their checksums are verified a block of rows
-    at a time."""
+    """Rows of equal length are a special case, because their checksums are verified in blocks
+    rather than row by row."""
     rows = [
         (b"%05d" % number, b"value %05d" % number)
         for number in range(3 * derived_index_file.CHECKSUM_BLOCK_ROWS)
@@ -314,8 +314,8 @@ def test_interrupted_rebuild_resumes(data_dir: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> None:
-    """The index refers to a record that the database lacks. The index could well be correct, so the
-    error blames the database."""
+    """The index refers to a record that is missing from the database. There is no reason to
+    distrust the index, so the error reports that the database is corrupt."""
     store = open_store(data_dir)
     flush_index(store)
     store.backend.delete_revisions([store.index.range(*FULL_RANGE)[0]])
@@ -327,7 +327,8 @@ def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> No
 @pytest.mark.interpreted_only
 @parametrize_seeds(12)
 def test_index_recovers_from_crash_at_any_point(tmp_path: Path, seed: int) -> None:
-    """Crash during and between writes to the database and the index file."""
+    """Crash the process at a random point while it is updating the database and the index file,
+    either during a write or between two writes."""
     rng = random.Random(seed)
     pid = os.fork()
     if pid == 0:

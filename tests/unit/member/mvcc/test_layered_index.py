@@ -1,4 +1,5 @@
-"""Check the key index against a list of all writes, across flushes, restarts, and compactions.
+"""Compare the key index with a model that simply lists all writes. The test includes flushes,
+restarts, and compactions.
 
 The index's internal size limits are set very low, so that even a few keys exercise every boundary
 case.
@@ -136,7 +137,8 @@ class IndexModelChecker:
             store.backend.commit_now()
             run_compaction_sync(job)
             store.backend.commit_now()
-            if store.index.disk and self.rng.random() < 0.7:  # otherwise simulate a crash
+            # Sometimes skip pruning the index, as if the member had crashed first.
+            if store.index.disk and self.rng.random() < 0.7:
                 prune_index_sync(store, rev)
 
     def check_queries(self) -> None:

@@ -1,4 +1,4 @@
-"""Tests that bulk-built sorted sets behave like sets built by single insertions."""
+"""Tests that a sorted set behaves the same whether it is built in bulk or one item at a time."""
 
 from __future__ import annotations
 

@@ -199,7 +199,8 @@ class TestHashes:
 
     @async_test
     async def test_only_latest_compaction_hashes_are_saved(self, tmp_path: Path) -> None:
-        """Other members request the most recent hashes for comparison."""
+        """The most recent hashes are saved because other members request them to compare with their
+        own."""
         store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
         compacted = range(2, 2 + MAX_HASHES + 3)
         for rev in compacted:

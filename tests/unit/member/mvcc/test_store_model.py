@@ -125,8 +125,8 @@ class ReferenceStoreModel:
         return retained
 
     def compact(self, at_rev: int) -> tuple[int, int, int]:
-        """Compact, and return the (hash, previous compact revision, revision) that the store should
-        save."""
+        """Compact the model at `at_rev`. Return the (hash, previous compact revision, revision)
+        tuple that the store is expected to save."""
         available = set()
         for key in list(self.index):
             generation, position = self.find_compaction_point(key, at_rev)
@@ -176,8 +176,8 @@ class StoreModelChecker:
     # Operations
 
     def apply_random_txn(self) -> None:
-        """Run a transaction that makes up to three changes, each to different keys. Before each
-        change, check that reads see the earlier changes."""
+        """Run a transaction with up to three changes, no two of which affect the same key. Before
+        each change, check that the earlier changes are visible to reads."""
         naive, rng = self.naive, self.rng
         txn = self.store.begin_write()
         changed: set[bytes] = set()
@@ -247,7 +247,7 @@ class StoreModelChecker:
                 )
 
     async def interrupt_compaction(self, job: Compaction, limit: int) -> None:
-        """Run a random part of a compaction, to simulate a crash."""
+        """Start a compaction and abandon it after a random number of steps, to simulate a crash."""
         steps = self.rng.randint(0, 4)
         await job.find_superseded()
         await self.store.backend.commit()
@@ -261,7 +261,7 @@ class StoreModelChecker:
         done = {job.rev for job, _ in self.pending_compactions if job.done}
         self.store.backend.close()
         self.open_store()
-        self.store.hashes = hashes  # not persisted, so carry them across the restart
+        self.store.hashes = hashes  # hashes are not persisted, so copy them to the reopened store
         last = self.pending_compactions[-1][0].rev if self.pending_compactions else 0
         self.pending_compactions = [(job, (0, 0, 0)) for job in self.store.compactions]
         assert [job.rev for job, _ in self.pending_compactions] == [last] * (
@@ -305,7 +305,8 @@ class StoreModelChecker:
             at_rev = rev or naive.rev
             keep = naive.compute_keep_set(at_rev)
             if not keep and self.pending_compactions:
-                continue  # as in etcd, this hash depends on compaction progress
+                # Skip this hash. As in etcd, it depends on how far the compaction has progressed.
+                continue
             value, current = await self.store.hash_kv(rev)
             expected = naive.compute_hash(naive.compact_rev, at_rev, keep)
             assert value == (expected, naive.compact_rev, at_rev)

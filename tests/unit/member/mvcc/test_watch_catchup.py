@@ -1,6 +1,7 @@
-"""Tests for how unsynced watchers catch up in bounded steps.
+"""Tests for how unsynced watchers catch up, doing a limited amount of work in each step.
 
-Covers history replay, backpressure, broken connections, compaction, and snapshot restores.
+The tests cover history replay, backpressure, broken connections, compaction, and restoring from a
+snapshot.
 """
 
 from __future__ import annotations
@@ -365,8 +366,8 @@ def simulate_snapshot_install() -> tuple[WatchHarness, FakeWatchStore, FakeWatch
     put_many(harness, 3)
     client = harness.new_client()
     client.watch(b"a")  # synced
-    client.watch(b"a", start_revision=8)  # a future revision until the restore
-    client.watch(b"a", start_revision=12)  # still a future revision after the restore
+    client.watch(b"a", start_revision=8)  # this revision exists only after the restore
+    client.watch(b"a", start_revision=12)  # this revision is newer than the snapshot
     client.watch(b"a", start_revision=2)  # unsynced
     store = cast(FakeWatchStore, harness.store)
     for i in range(5):
@@ -401,7 +402,8 @@ def test_compacted_snapshot_cancels_watchers_that_missed_events() -> None:
 
 
 def test_older_snapshot_does_not_repeat_revisions() -> None:
-    """The revision goes back only in disaster recovery. Even then, no revision is sent twice."""
+    """The store's revision can decrease only during disaster recovery. Even then, a watcher never
+    receives the same revision twice."""
     harness = WatchHarness(FakeWatchStore())
     put_many(harness, 3)
     client = harness.new_client()

@@ -50,7 +50,7 @@ def test_lookup_matches_linear_search(seed: int) -> None:
 def test_lookup_among_disjoint_ranges_needs_few_comparisons() -> None:
     count = 4096
     spans = [(b"%05d/" % i, b"%05d0" % i) for i in range(count)]
-    intervals = build_interval_map(*spans)  # worst case for an unbalanced tree
+    intervals = build_interval_map(*spans)  # sorted input is the worst case for an unbalanced tree
 
     comparisons = 0
 

@@ -1,8 +1,9 @@
 """Check watches against a model of the full history, with random backpressure and compactions.
 
-Each watch must receive exactly the matching events from its start revision on: in order, once, and
-with each revision in a single response (or a single sequence of fragments). After a disconnect, a
-watch must resume after its last revision without a gap.
+Each watch must receive every matching event since its start revision, in order and exactly once,
+and must receive nothing else. The events of one revision must arrive in a single response, which
+may be fragmented. After a disconnect, a watch must resume where it left off without missing any
+events.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ class ModelWatch:
     last_rev: int = 0
     progress_rev: int = 0
     open_fragment: bool = False
-    active: bool = False  # creation was acknowledged, and no compaction has canceled it
+    # Whether the server has confirmed the watch and has not since canceled it because of a
+    # compaction.
+    active: bool = False
 
     def matches_event(self, event: ModelEvent) -> bool:
         rev, key, value = event

@@ -209,7 +209,7 @@ def test_progress_requests_on_full_sink_are_coalesced(harness: WatchHarness) -> 
     assert client.read() == []
 
 
-# Closing streams, and limits
+# Closing streams and enforcing limits
 
 
 def test_many_watchers_are_removed_in_steps(harness: WatchHarness) -> None:
@@ -233,11 +233,11 @@ def test_many_watchers_are_removed_in_steps(harness: WatchHarness) -> None:
 
 def test_close_removes_watchers_and_ignores_later_requests(harness: WatchHarness) -> None:
     client = harness.new_client(capacity=3)
-    client.watch(b"a")  # will be blocked
-    client.watch(b"b", start_revision=50)  # future revision
-    client.watch(b"c")  # synced
+    client.watch(b"a")  # this watcher will be blocked by the full sink
+    client.watch(b"b", start_revision=50)  # this watcher starts at a future revision
+    client.watch(b"c")  # this watcher is synced
     harness.put(b"a")
-    client.watch(b"d", start_revision=1)  # unsynced
+    client.watch(b"d", start_revision=1)  # this watcher is unsynced
     assert harness.hub.slow_watcher_total == 2
     client.stream.close()
     client.stream.close()

@@ -28,7 +28,7 @@ from tests.harness.compaction_runner import run_compaction_sync
 CLUSTER_ID, MEMBER_ID, RAFT_TERM = 0xC0FFEE, 0xFEED, 7
 
 WriteOp = tuple[bytes, bytes | None]
-"""A key and its new value; None deletes it."""
+"""A (key, value) pair to write. A value of None deletes the key."""
 
 
 def encode_response_header(rev: int) -> bytes:
@@ -39,7 +39,8 @@ def encode_response_header(rev: int) -> bytes:
 
 
 class WatchHarnessStoreProtocol(Protocol):
-    """The store interface that the harness needs: a history source, writes, and compaction."""
+    """The interface for stores that the harness can use. A store must expose its history, and must
+    support writes and compaction."""
 
     source: WatchStore
 
@@ -79,7 +80,8 @@ class FakeWatchStore:
         return changes
 
     def compact(self, rev: int) -> None:
-        """Keep all changes after `rev`, and each key's latest record at or before it."""
+        """Compact the history at `rev`. This keeps all later changes, plus the latest record of
+        each key as of `rev`."""
         self.compact_rev = Revision(rev)
         newest = {c[1]: c for c in self.log if main_revision(c[0]) <= rev}
         self.log = [
@@ -109,7 +111,8 @@ class FakeWatchStore:
 
 
 class RealStoreAdapter:
-    """Adapts the real MVCC store to the harness. Its backend commits only on request."""
+    """Adapts the real MVCC store to the harness. The store's backend commits only when explicitly
+    told to."""
 
     def __init__(self, directory: Path) -> None:
         self.backend = Backend(directory / "watch.mdb")

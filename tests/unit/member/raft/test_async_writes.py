@@ -1,4 +1,5 @@
-"""Tests asynchronous storage: when work is handed out, and what happens when it completes."""
+"""Tests when Raft requests asynchronous storage work, and how it reacts when that work
+completes."""
 
 from __future__ import annotations
 
@@ -105,8 +106,8 @@ def test_candidate_counts_own_vote_once_durable():
 
 
 def test_leader_ignores_own_ack_from_older_term():
-    """Entries from term 1 are overwritten by entries from later terms before their write
-    completes."""
+    """While the entries from term 1 are still being written to disk, entries from later terms
+    replace them in the log."""
     member = make_async_leader(1, 2, 3)
     member.propose(b"a", b"b").run_until_idle()
     member.receive(
@@ -118,7 +119,7 @@ def test_leader_ignores_own_ack_from_older_term():
     ).run_until_idle()
     member.receive(MsgType.APP_RESP, 2, 3, index=Index(4)).run_until_idle()
     assert (member.lead, member.log_terms()) == (1, [1, 2, 3])
-    member.complete_write()  # acknowledges index 4, in term 1
+    member.complete_write()  # this write acknowledges the old entry 4 from term 1
     assert member.committed == 2
     while member.pending_writes:
         member.complete_write()
@@ -160,7 +161,8 @@ def test_leader_sends_appends_before_own_write_completes():
     leader.propose(b"a").run_until_idle()
     assert [m.type for m in leader.take_sent()] == [MsgType.APP]
     leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last_index).run_until_idle()
-    # With two voters, the quorum includes the leader's own write.
+    # With only two voters, the entry cannot be committed until the leader's own write has
+    # completed.
     assert leader.committed == 2
     leader.complete_write()
     assert leader.committed == 3

@@ -69,8 +69,8 @@ def test_joint_change_is_equivalent_to_simple_changes(setup, changes):
     assert joint.config.outgoing == direct.config.voters
     joint.set_config(*cc.leave_joint(joint))
     for change in changes:
-        # A joint change can remove the last voter and then add another. As a sequence of simple
-        # changes, this is rejected.
+        # A joint change can remove the last voter and add another in one step. Simple changes
+        # cannot do this, because the removal on its own would leave no voters.
         try:
             direct.set_config(*cc.apply_simple_change(direct, LAST_INDEX, [change]))
         except ConfChangeError:

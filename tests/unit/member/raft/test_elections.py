@@ -100,7 +100,8 @@ def test_follower_with_active_leader_ignores_vote_requests(msg_type):
 @pytest.mark.parametrize("msg_type", [MsgType.VOTE, MsgType.PRE_VOTE])
 def test_leader_lease_does_not_block_vote_for_former_leader(msg_type):
     follower = make_node(1, (1, 2, 3), check_quorum=True)
-    follower.receive(MsgType.HEARTBEAT, 2, 1).take_sent()  # for example, sent before a partition
+    # This heartbeat could have been sent just before a network partition.
+    follower.receive(MsgType.HEARTBEAT, 2, 1).take_sent()
     follower.receive(msg_type, 2, 2, **BASE_LOG_POSITION)
     assert [m.reject for m in follower.take_sent()] == [False]
 

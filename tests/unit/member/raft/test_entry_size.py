@@ -29,7 +29,8 @@ def compute_protobuf_size(entry: Entry) -> int:
 
 @st.composite
 def entry_batches(draw: st.DrawFn) -> list[Entry]:
-    """Generate consecutive entries with nondecreasing terms, often of uniform size and type."""
+    """Generate consecutive entries whose terms never decrease. In many batches, all entries have
+    the same size and type."""
     first_index = draw(st.sampled_from([1, 120, 16380, 1 << 40]) | st.integers(1, 1 << 62))
     term = draw(st.sampled_from([1, 126, 16382]))
     uniform = draw(st.booleans())

@@ -199,8 +199,8 @@ def test_committed_entry_keeps_local_context():
 
 
 def make_leader_with_lagging_follower(**config) -> RaftNodeDriver:
-    """Return a leader that has just learned that member 2 needs entries that are no longer in the
-    log."""
+    """Return a leader whose log has been compacted. The leader has just learned that member 2 needs
+    some of the discarded entries."""
     leader = make_node(1, (1, 2, 3), 1, 1, 1, term=1, **config).win_election().receive_acks(3)
     leader.storage.create_snapshot(Index(5), data=b"state")
     leader.storage.compact(Index(5))

@@ -97,7 +97,7 @@ def test_ack_beyond_leader_log_is_rejected() -> None:
     [
         make_message(MsgType.HEARTBEAT, commit=Index(2)),
         make_message(MsgType.HEARTBEAT, CURRENT_TERM + MAX_TERM_JUMP),
-        # Stale term: the commit index is ignored.
+        # The term is stale, so the out-of-range commit index is ignored.
         make_message(MsgType.HEARTBEAT, 1, commit=Index(99)),
         make_message(MsgType.APP, log_term=Term(2), index=Index(70), commit=Index(90)),
         # A proposal that was forwarded back to its original sender.

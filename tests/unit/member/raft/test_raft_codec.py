@@ -70,7 +70,9 @@ messages = st.builds(
 )
 
 
-# --- conversion to protobuf messages; ``with_zeros`` also sets fields whose value is zero
+# --- conversion to protobuf messages
+#
+# If ``with_zeros`` is set, these functions also set the fields whose value is zero.
 
 
 def to_pb_entry(entry: Entry, with_zeros: bool) -> Any:
@@ -151,7 +153,10 @@ def to_pb_conf_change_v2(cc: ConfChangeV2, with_zeros: bool) -> Any:
     return pb
 
 
-# --- zero-valued fields: the encoder writes them, as etcd 3.5 does; the decoder does not need them
+# --- zero-valued fields
+#
+# Like etcd 3.5, the encoder writes fields even if they are zero. The decoder also accepts messages
+# that omit them.
 
 
 @given(entries)

@@ -1,4 +1,5 @@
-"""Checks that the Raft core imports no clocks, I/O, threads, event loops or higher layers."""
+"""Checks that the Raft core does not import Kvorum's higher layers, or any module that provides
+clocks, I/O, threads or event loops."""
 
 from __future__ import annotations
 

@@ -134,8 +134,8 @@ class TestMemoryStorage:
 
 class TestUnstableEntries:
     def make_unstable_log(self, *terms: int, snapshot: int = 0) -> RaftLog:
-        """Return a log with unstable entries from index 5 onward. The write of these entries is in
-        progress."""
+        """Return a log whose entries from index 5 onward are unstable and are currently being
+        written to disk."""
         log = make_raft_log(1, 1, 1) if snapshot else make_raft_log(1, 1, 1, 1)
         if snapshot:
             log.restore(make_snapshot(snapshot))
@@ -156,7 +156,7 @@ class TestUnstableEntries:
             (5, 1, 6, [1, 2]),  # entries up to this index become stable
             (6, 1, 7, [2]),
             (7, 2, 8, []),
-            (6, 2, 5, [1, 1, 2]),  # overwritten in a later term
+            (6, 2, 5, [1, 1, 2]),  # entry 6 has a different term
             (8, 2, 5, [1, 1, 2]),  # no entry with this index and term
             (4, 1, 5, [1, 1, 2]),  # at the snapshot index
             (3, 1, 5, [1, 1, 2]),  # before the snapshot
@@ -173,10 +173,10 @@ class TestUnstableEntries:
     @pytest.mark.parametrize(
         ("after", "terms", "offset", "expected_terms", "unwritten"),
         [
-            (7, (2,), 5, [1, 1, 1, 2], [8]),  # at the end
+            (7, (2,), 5, [1, 1, 1, 2], [8]),  # appends at the end
             (4, (2, 2), 5, [2, 2], [5, 6]),  # replaces all unstable entries
             (3, (2, 2), 4, [2, 2], [4, 5]),  # also replaces stable entries
-            (5, (2,), 5, [1, 2], [6]),  # in the middle
+            (5, (2,), 5, [1, 2], [6]),  # replaces only the entries after index 5
         ],
     )
     def test_append_truncates_conflicting_entries(
@@ -226,8 +226,8 @@ class TestRaftLog:
             (7, 4, (4, 6)),
             (7, 3, (2, 5)),
             (4, 1, (1, 4)),
-            (9, 5, (0, 9)),  # beyond the log: a possible match
-            (5, 0, (0, 2)),  # compacted: a possible match
+            (9, 5, (0, 9)),  # an index past the end of the log counts as a possible match
+            (5, 0, (0, 2)),  # a compacted index counts as a possible match
         ],
     )
     def test_find_conflict_by_term_returns_last_possible_match(self, index, term, expected):

@@ -240,7 +240,8 @@ def test_5_3_follower_replaces_only_conflicting_entries(prev, sent, log, expecte
     assert [e.term for e in follower.storage.entries(Index(2), Index(2 + len(log)), 1 << 20)] == log
 
 
-# Figure 7: the leader of term 8, and six followers that lack entries, have too many, or both.
+# The logs from Figure 7 of the paper: one for the leader of term 8, and one for each of six
+# followers. The followers have missing entries, extra entries, or both.
 LEADER_LOG = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
 FIGURE_7_LOGS = {
     "a": (1, 1, 1, 4, 4, 5, 5, 6, 6),

@@ -176,7 +176,7 @@ class ApplierHarness:
         }
 
     def dump_memory_state(self) -> tuple[object, ...]:
-        """Return the in-memory state in a form that can be compared."""
+        """Return the in-memory state as a tuple, so that tests can compare it between members."""
         state, lessor = self.state, self.state.lessor
         leases = [
             (lease, flatten_chunks(lessor.iter_key_batches(lease, 2)))
@@ -214,7 +214,8 @@ def strip_local_proposals(entries: Iterable[Entry]) -> list[Entry]:
 
 
 def generate_random_log(seed: int, length: int) -> list[Entry]:
-    """Generate a random single-member log that mixes all request types in `REQUEST_KINDS`."""
+    """Generate a random log for a single-member cluster, with a mix of all the request types in
+    `REQUEST_KINDS`."""
     rng = random.Random(seed)
     harness = ApplierHarness.__new__(ApplierHarness)
     harness.proposer = Proposer(
@@ -288,7 +289,7 @@ def generate_maintenance_request(rng: random.Random, compact_revision: Revision)
 def encode_v2_request(
     path: str, value: str, method: str = "PUT", request_id: int = 0x1234
 ) -> bytes:
-    """Encode a v2 request as etcd does: all seventeen fields, most of them empty."""
+    """Encode a v2 request. Like etcd, write all 17 fields, even though most of them are empty."""
     out = encode_tag(1, 0) + encode_varint(request_id)
     for number, text in ((2, method), (3, path), (4, value)):
         out += encode_delimited(number, text.encode())

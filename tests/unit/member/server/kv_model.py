@@ -1,6 +1,6 @@
-"""A reference model of the key-value store, simple enough to verify by reading.
+"""A reference model of the key-value store that is simple enough to verify by inspection.
 
-The model keeps a dict of the live keys at every revision, and applies etcd's rules one at a time.
+For each revision, the model keeps a dict of the live keys. It applies etcd's rules one at a time.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ def evaluate_range(
         request.max_create_revision,
     ]
     if request.limit > 0 and not ordered and not any(filters):
-        kvs = kvs[: request.limit + 1]  # with no sort order, the limit applies first
+        # If no sort order is given, etcd applies the limit before sorting.
+        kvs = kvs[: request.limit + 1]
     kvs = sort_kvs([kv for kv in kvs if matches_revision_filters(kv, request)], request)
     more = 0 < request.limit < len(kvs)
     if more:
@@ -166,14 +167,16 @@ def generate_range_request(rng: random.Random) -> pb.RangeRequest:
 
 
 class TxnRejectedError(Exception):
-    """The whole transaction is rejected. The first argument is the error class."""
+    """Raised when the whole transaction is rejected. The first argument is the class of the etcd
+    error."""
 
 
 HasLease = Callable[[int], bool]
 
 
 def run_txn(model: KVModel, request: pb.TxnRequest, has_lease: HasLease) -> pb.TxnResponse:
-    """Execute a transaction on the model, or raise `TxnRejectedError` and change nothing."""
+    """Execute a transaction on the model. If the transaction is rejected, raise `TxnRejectedError`
+    and leave the model unchanged."""
     plan = plan_txn(model, request)
     validate_plan(model, plan, has_lease)
     return _ModelTxnExecutor(model).run(plan)
@@ -181,7 +184,8 @@ def run_txn(model: KVModel, request: pb.TxnRequest, has_lease: HasLease) -> pb.T
 
 @dataclass
 class ModelTxnPlan:
-    """The operations of the chosen branch. Nested transactions have their own plans."""
+    """The operations in the branch that a transaction takes. Each nested transaction has its own
+    plan."""
 
     succeeded: bool
     steps: list[pb.RequestOp | ModelTxnPlan]

@@ -1,4 +1,4 @@
-"""A helper that reads captured log output, for the corruption tests."""
+"""A helper that the corruption tests use to read captured log output."""
 
 from __future__ import annotations
 

@@ -135,7 +135,8 @@ class FakeRaft:
 
 
 class MembershipHarness:
-    """The membership components, wired as in the server. ``timeout`` is the request timeout."""
+    """Wires up the membership components in the same way as the server does. ``timeout`` is the
+    request timeout."""
 
     def __init__(
         self,
@@ -191,7 +192,7 @@ class MembershipHarness:
         return self.connected_since.get(member)
 
     def mark_connected(self, *members: MemberID, seconds: float = 60.0) -> None:
-        """Mark the members as having been connected for ``seconds``."""
+        """Pretend that the given members connected ``seconds`` seconds ago."""
         self.connected_since.update(dict.fromkeys(members, self.loop.time() - seconds))
 
     # A linearizable read is confirmed immediately if `confirms_reads` is set. Otherwise it is never

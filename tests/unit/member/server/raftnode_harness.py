@@ -106,7 +106,8 @@ class FakeDiskExecutor:
         self.pending_jobs.append((work, done))
 
     def write_without_callback(self) -> Callable[[Any], None]:
-        """Perform the next write, and return a function that delivers its completion callback."""
+        """Perform the next write without reporting its completion. Return a function that reports
+        it."""
         work, done = self.pending_jobs.popleft()
         result = work()
         return lambda _: done(result)
@@ -127,7 +128,7 @@ class FakeApplier:
         self.conf_state = ConfState()
         self.skipped: list[Index] = []
         self.is_slow = False
-        """Whether a single entry uses up the time budget of a batch."""
+        """If set, applying a single entry uses up the time budget for the whole batch."""
         self._harness = harness
 
     def validate_entry(self, entry: Entry) -> None:
@@ -291,8 +292,8 @@ class RaftNodeHarness:
         )
 
     def get_written_keys(self, batch: int) -> list[str]:
-        """Return the keys in one of the batches written to the WAL. ``batch`` is its position in
-        write order."""
+        """Return the keys in a batch that was written to the WAL. Batches are numbered from 0, in
+        the order in which they were written."""
         _, entries = self.log.written[batch]
         return [entry.local.request.key.decode() for entry in entries]  # type: ignore[attr-defined]
 

@@ -77,7 +77,7 @@ def test_next_sync_can_start_from_callback(runner: Any, tmp_path: Path) -> None:
 def test_wait_blocks_until_callback_has_run(runner: Any, tmp_path: Path) -> None:
     async def scenario(syncer: AioFileSyncer, fd: int) -> None:
         results: list[OSError | None] = []
-        syncer.wait()  # no sync is pending
+        syncer.wait()  # returns immediately, because no sync is pending
         syncer.start(fd, results.append)
         syncer.wait()
         assert results == [None]
@@ -177,7 +177,7 @@ class ExhaustedAioModule:
 class LoopWithoutAddReader(asyncio.SelectorEventLoop):
     def add_reader(self, fd: Any, *_: object) -> None:
         if not isinstance(fd, int):
-            return super().add_reader(fd, *_)  # the loop's own socket
+            return super().add_reader(fd, *_)  # let the loop register its internal socket
         raise NotImplementedError("files are not watched")
 
 

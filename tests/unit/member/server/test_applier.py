@@ -91,7 +91,7 @@ def test_rejected_request_changes_nothing(
     caller = harness.propose_and_apply(request_)
     assert caller.responses == [(error.code, error.message)]
     assert harness.state.store.rev == 1
-    assert harness.applier.index == 3  # but the entry was applied
+    assert harness.applier.index == 3  # the request failed, but its entry still counts as applied
     assert harness.propose_and_apply(pb.PutRequest(key=b"k")).message
 
 
@@ -166,7 +166,8 @@ def test_rejected_requests_are_counted_separately(harness: ApplierHarness) -> No
         pb.PutRequest(key=b"a", lease=5),
         pb.PutRequest(key=b"a"),
         pb.CompactionRequest(revision=2),
-        pb.CompactionRequest(revision=1),  # already compacted; etcd counts this as success
+        # This revision is already compacted, but etcd still counts the request as successful.
+        pb.CompactionRequest(revision=1),
         pb.CompactionRequest(revision=9),
     )
     for request in requests:
@@ -221,7 +222,7 @@ def test_forwarded_request_is_not_decoded_twice(
 
     monkeypatch.setattr(proposer_module, "decode_request_fast", record_decode)
     harness.apply(strip_local_proposals([remote_entry, *entries]))
-    assert decoded == [remote_entry.data]  # only the entry with a different request ID
+    assert decoded == [remote_entry.data]  # Only the entry from the other member had to be decoded.
     assert parse_response(caller, pb.PutResponse).header == make_header(3)
     assert not harness.proposer.forwarded
     assert not harness.proposer.pending
@@ -271,7 +272,8 @@ WRITE_REQUESTS: list[Any] = [
     PUT_REQUEST,
     pb.PutRequest(key=b"k", prev_kv=True),
     pb.TxnRequest(success=[pb.RequestOp(request_put=PUT_REQUEST)]),
-    pb.TxnRequest(failure=[pb.RequestOp(request_put=PUT_REQUEST)]),  # rejected even if not executed
+    # This transaction is rejected even though its put is in the branch that is not taken.
+    pb.TxnRequest(failure=[pb.RequestOp(request_put=PUT_REQUEST)]),
     GRANT_REQUEST,
 ]
 SPACE_FREEING_REQUESTS: list[Any] = [
@@ -306,7 +308,8 @@ def test_nospace_alarm_rejects_writes(populated_harness: ApplierHarness, request
     assert populated_harness.propose_and_apply(request_).error_message == errors.NoSpace.message
     assert populated_harness.state.store.rev == 3
     assert not populated_harness.state.lessor.has_lease(LeaseID(9))
-    assert populated_harness.nospace_alarm_count == 0  # the alarm is already active
+    # The alarm is already active, so it is not raised again.
+    assert populated_harness.nospace_alarm_count == 0
     deactivate = pb.AlarmRequest.DEACTIVATE
     populated_harness.propose_and_apply(
         pb.AlarmRequest(action=deactivate, memberID=1, alarm=pb.NOSPACE)
@@ -450,7 +453,8 @@ def test_crash_between_commits_loses_nothing(
         before.apply(strip_local_proposals(log[:committed]))
         before.state.backend.commit_now()
         after = before.crash_and_restart(directory / f"c{committed}")
-        before.apply(strip_local_proposals(log[committed:applied]))  # lost in the crash
+        # The effects of these entries are lost in the crash.
+        before.apply(strip_local_proposals(log[committed:applied]))
         assert after.applier.index == committed
         after.apply(strip_local_proposals(log[committed:]))
         assert after.dump_memory_state() == reference.dump_memory_state()
@@ -485,8 +489,8 @@ def test_attributes_of_removed_or_unknown_member_are_ignored(harness: ApplierHar
 def test_auth_enabled_flag_is_reloaded_from_leader_snapshot(
     harness: ApplierHarness, auth_enabled: bool
 ) -> None:
-    """With a stale flag, this member would apply requests that the other members reject, or vice
-    versa."""
+    """If this member kept its old auth-enabled flag, it would apply requests that the other members
+    reject, or vice versa."""
     harness.state.backend.put("auth", b"authEnabled", bytes([not auth_enabled]))
     harness.auth.restore()
     harness.applier.refresh_auth_state()

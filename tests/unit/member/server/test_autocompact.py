@@ -58,7 +58,8 @@ class FakeAutoCompactionServer:
             caller.reply(b"")
 
     def advance_time(self, compactor: AutoCompactor, seconds: float) -> list[tuple[float, int]]:
-        """Advance the clock and return the resulting compactions as (elapsed seconds, revision)."""
+        """Advance the clock, and return an (elapsed seconds, revision) pair for each compaction
+        that this triggers."""
         self.compactions.clear()
         for _ in range(round(seconds / compactor.interval)):
             self.time += compactor.interval
@@ -75,9 +76,9 @@ def make_compactor(server: FakeAutoCompactionServer, mode: str, retention: float
     )
 
 
-# Periodic mode. As in etcd, the revision that one check records is not used until the next check.
-# Every compaction after the first therefore keeps history for the retention period plus one check
-# interval.
+# Periodic mode. As in etcd, each check records the current revision, but that revision is not used
+# until the next check. Every compaction after the first therefore keeps history for the retention
+# period plus one check interval.
 
 
 def test_compaction_waits_for_first_period() -> None:

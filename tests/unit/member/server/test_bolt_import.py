@@ -1,4 +1,5 @@
-"""Tests for importing etcd's bbolt database, which must be all or nothing."""
+"""Tests for importing etcd's bbolt database. An import must either succeed completely or have no
+effect."""
 
 from __future__ import annotations
 

@@ -252,7 +252,8 @@ async def test_leader_ends_downgrade_when_all_members_reach_target() -> None:
     harness.set_peer_version(SECOND_ID, "3.7.4")
     task = asyncio.ensure_future(harness.downgrades.finish_if_complete())
     (proposal,) = await harness.wait_for_proposals()
-    await harness.downgrades.finish_if_complete()  # the first check is still running
+    # This call does nothing, because the previous check is still running.
+    await harness.downgrades.finish_if_complete()
     assert harness.proposer.take_batch() == []
     proposal.caller.reply(b"")
     await task

@@ -44,7 +44,7 @@ class CompactionHarness:
         self.failed.set()
 
     def write_revisions(self, count: int) -> None:
-        """Put one key ``count`` times, creating revisions 2 to ``count + 1``."""
+        """Write to the same key ``count`` times. This creates revisions 2 through ``count + 1``."""
         for number in range(count):
             self.store.put(b"key", b"%d" % number, LeaseID(0))
 

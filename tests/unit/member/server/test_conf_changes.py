@@ -136,7 +136,8 @@ REJECTED_CHANGES = [
 def test_rejected_change_is_applied_as_noop(
     change: ConfChange, error: type[errors.EtcdError]
 ) -> None:
-    """Raft still receives the change, with node ID 0, so that all members stay consistent."""
+    """A rejected change is still passed to Raft, so that all members stay consistent. Its node ID
+    is set to 0, which makes it a no-op."""
     harness = ConfChangeHarness()
     harness.apply(VOTER_MEMBER)
     harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)

@@ -19,7 +19,8 @@ from tests.unit.member.server.log_capture import read_log_messages
 
 LEADER_ID, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
 HashResponse = tuple[int, int, int] | Exception | None
-"""A peer's (hash, compaction revision, current revision), an error, or None for no response."""
+"""A peer's response to a hash request: a (hash, compaction revision, current revision) tuple, an
+error, or None if the peer does not respond."""
 
 
 def make_kv_hash(value: int, compact_rev: int = -1, rev: int = 10) -> KeyValueHash:
@@ -151,8 +152,8 @@ def test_periodic_check_flags_inconsistent_follower(
     log_message: str,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """During the check, the leader moves from revision 10 (compacted at 5) to 12 (compacted at
-    6)."""
+    """During the check, the leader's revision advances from 10 to 12, and its compaction revision
+    advances from 5 to 6."""
     cluster = FakeCorruptionCheckDependencies(
         local_hashes=[(make_kv_hash(1, 5), 10), (make_kv_hash(9, 6, 12), 12)],
         responses={10: responses},
@@ -282,7 +283,7 @@ def test_compact_hash_check_logs_its_result(capfd: pytest.CaptureFixture[str]) -
 def run_check_loops(
     cluster: FakeCorruptionCheckDependencies, *, ticks: int, **intervals: float
 ) -> None:
-    """Run the check loops for ``ticks`` intervals without really sleeping."""
+    """Run the check loops for ``ticks`` intervals without actually sleeping."""
 
     async def main() -> None:
         tasks: list[asyncio.Task[None]] = []

@@ -94,8 +94,8 @@ async def test_stream_contains_only_writes_made_before_opening(tmp_path: Path) -
 async def test_image_stream_is_valid_lmdb_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This covers both chunk sizes. Larger chunks are used if the database is big enough to be
-    exported by a subprocess."""
+    """The chunk size depends on the export mode, so the test covers both modes. A database that is
+    big enough to be exported by a subprocess is sent in larger chunks."""
     monkeypatch.setattr(db_chunk_sources, "IMAGE_CHUNK_BYTES", 100_000)
     monkeypatch.setattr(db_chunk_sources, "MAX_SPARSE_RATIO", 1000)
     async with open_populated_backend(tmp_path) as backend:
@@ -148,7 +148,8 @@ async def wait_for_no_readers(backend: Backend) -> None:
 @async_test
 @pytest.mark.usefixtures("export_mode", "short_read_deadline")
 async def test_slow_reader_is_served_from_temporary_file(tmp_path: Path) -> None:
-    """The read view is released even if the reader stalls, and the temporary file is anonymous."""
+    """The read view is released even if the reader stalls. The temporary file has no name in the
+    file system."""
     async with (
         open_populated_backend(tmp_path) as backend,
         open_database_stream(backend, min_view_timeout=0.1) as database,
@@ -213,7 +214,8 @@ async def test_view_lost_during_size_calculation_is_replaced(
 
 
 class ExportSubprocessRecorder:
-    """Records the export subprocesses. If ``script`` is set, it runs in place of the exporter."""
+    """Records each subprocess that is started for an export. If ``script`` is given, the subprocess
+    runs that script instead of the exporter."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, script: str = "") -> None:
         self.processes: list[WorkerProcess] = []
@@ -234,7 +236,7 @@ class ExportSubprocessRecorder:
 async def test_killed_subprocess_causes_error_not_eof(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The read view of the killed subprocess is released too."""
+    """Killing the subprocess also releases its read view."""
     recorder = ExportSubprocessRecorder(monkeypatch)
     async with open_populated_backend(tmp_path) as backend:
         async with open_database_stream(backend) as database:

@@ -1,4 +1,4 @@
-"""Tests that validation admits only entries that can be applied, whatever a peer proposes."""
+"""Tests that every entry that passes validation can be applied, no matter what a peer proposes."""
 
 from __future__ import annotations
 
@@ -75,7 +75,8 @@ def generate_random_message(rng: random.Random, message_type: Any, depth: int = 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_validated_entries_can_be_applied(harness: ApplierHarness, seed: int) -> None:
-    """The input covers all request types, including internal ones, and some corrupt entries."""
+    """The test uses every request type (including the internal ones), as well as some corrupt
+    entries."""
     rng = random.Random(seed)
     fields = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
     rejected = 0

@@ -127,7 +127,7 @@ def test_forwarded_proposals_are_batched_with_local_ones() -> None:
     harness.inbox.step_messages()
     before = len(harness.get_log_entries())
     harness.inbox.flush_proposals(writing=True)
-    assert not harness.node.has_output()  # proposals wait for the write in progress
+    assert not harness.node.has_output()  # proposals are held until the current write ends
     harness.inbox.flush_proposals(writing=False)
     harness.process_raft_output()
     assert [entry.data for entry in harness.get_log_entries()[before:]][1:] == [b"x", b"y", b"z"]
@@ -164,7 +164,8 @@ def test_conf_changes_are_proposed_serially() -> None:
     harness.inbox.step_messages()
     for proposed in (1, 2, 3, 3):
         harness.inbox.flush_proposals(writing=False)
-        harness.inbox.flush_proposals(writing=False)  # the previous change is not applied yet
+        # A second flush proposes nothing, because the previous change has not been applied yet.
+        harness.inbox.flush_proposals(writing=False)
         harness.process_raft_output()
         assert harness.count_conf_changes() == proposed
 
@@ -236,8 +237,9 @@ def test_forwarded_proposals_wait_limited_time_for_next_leader() -> None:
 
 
 def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
-    """The proposals would not expire if they were already in the log, so they must not expire in
-    the inbox either. Their clients may still be waiting long after an election timeout."""
+    """Forwarded proposals must not expire while they wait in the inbox, just as they would not
+    expire once they were in the log. Their clients may keep waiting for much longer than an
+    election timeout."""
     harness = InboxHarness(LOCAL_ID).become_leader()
     before = len(harness.get_log_entries())
     harness.inbox.receive(make_proposal(b"x"))
@@ -254,8 +256,8 @@ def test_leader_with_stalled_disk_keeps_forwarded_proposals() -> None:
 @pytest.mark.parametrize(
     "message",
     [
-        Message(MsgType.HUP, LOCAL_ID, PEER_ID),  # a local-only message type
-        # Unknown sender.
+        Message(MsgType.HUP, LOCAL_ID, PEER_ID),  # peers are not allowed to send this type
+        # The sender is not a member of the cluster.
         Message(MsgType.APP_RESP, LOCAL_ID, MemberID(99), Term(2), index=Index(1)),
     ],
 )

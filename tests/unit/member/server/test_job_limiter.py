@@ -10,8 +10,8 @@ from tests.unit.member.server.membership_harness import run_in_new_loop
 
 
 class JobLimiterHarness:
-    """A job limiter whose jobs run until the test finishes them. ``started`` lists them in
-    order."""
+    """A job limiter whose jobs keep running until the test tells them to finish. ``started`` lists
+    the jobs in the order in which they started."""
 
     def __init__(self, max_running: int, max_waiting: int = 100) -> None:
         self.limiter = FairConcurrencyLimiter(max_running, max_waiting)

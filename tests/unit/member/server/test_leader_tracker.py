@@ -29,8 +29,8 @@ async def test_leader_with_recent_tick_skips_quorum_check() -> None:
 
 @run_in_new_loop
 async def test_pause_forces_quorum_check() -> None:
-    """A pause of the process is detected even if a tick is the first thing that runs when the
-    process resumes."""
+    """The member notices that its process was paused, even if the first thing to run after the
+    pause is a tick."""
     harness = MembershipHarness()
     harness.leadership._last_tick -= 0.4
     harness.leadership.on_tick()
@@ -59,7 +59,7 @@ async def test_pause_during_quorum_check_forces_another_check() -> None:
 
 @run_in_new_loop
 async def test_leader_transfer_forces_quorum_check_every_time() -> None:
-    """The transferee may already be the leader without this member knowing."""
+    """The target of the transfer may have become the leader before this member hears about it."""
     harness = MembershipHarness()
     harness.raft.is_transferring_leadership = True
     for _ in range(2):
@@ -75,7 +75,7 @@ async def test_wait_for_leader_returns_once_leader_is_in_member_list() -> None:
     harness.set_leader(MemberID(0))
     task = asyncio.ensure_future(harness.leadership.wait_for_leader(harness.loop.time() + 10))
     await asyncio.sleep(0)
-    harness.set_leader(MemberID(9))  # not in the member list yet
+    harness.set_leader(MemberID(9))  # this leader is not in the member list yet
     await asyncio.sleep(0)
     assert not task.done()
     harness.set_leader(SECOND_ID)

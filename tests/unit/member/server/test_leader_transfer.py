@@ -1,4 +1,4 @@
-"""Tests for when, and to which member, a leader automatically transfers leadership."""
+"""Tests for automatic leadership transfer: when it happens, and which member is chosen."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ TRANSFER_TIMEOUT_SECONDS = 2.0
 
 
 class LeaderTransferHarness:
-    """A leader with a stalled disk, connected to its peers. ``now`` is the event loop's time."""
+    """A leader that is connected to its peers, but whose disk has stalled. ``now`` is the event
+    loop's current time."""
 
     def __init__(self, *peers: MemberID) -> None:
         self.now = 100.0
@@ -51,7 +52,8 @@ class LeaderTransferHarness:
         coroutine.close()
 
     def advance_time(self, seconds: float) -> list[MemberID]:
-        """Advance the clock and return the targets of the transfers started during that time."""
+        """Advance the clock, and return the members that the leader tried to hand over to during
+        that time."""
         for _ in range(int(seconds * 2)):
             self.now += 0.5
             self.leader_transfer.transfer_if_stalled()

@@ -118,7 +118,7 @@ async def test_requests_fail_if_no_leader_responds_in_time() -> None:
 
 @run_in_new_loop
 async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
-    """The old leader would never respond, but the new leader can."""
+    """The old leader will never respond, so the request is sent to the new leader instead."""
     harness = make_follower()
     harness.cluster.add(make_member(THIRD_ID))
     never = asyncio.get_running_loop().create_future()
@@ -189,7 +189,8 @@ async def test_renewal_of_unknown_lease_waits_for_committed_entries() -> None:
 
 @run_in_new_loop
 async def test_unconfirmed_leader_does_not_renew() -> None:
-    """A new leader may have been elected and may have revoked the lease."""
+    """Renewing would be unsafe, because another member may have become the leader and revoked the
+    lease."""
     harness = LeaseForwardHarness()
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)

@@ -40,7 +40,8 @@ class ReadQueueHarness:
         self.reads.read(lambda request, caller: self.log.append(request), name, caller)
 
     def confirm_and_serve(self) -> list[str]:
-        """Confirm the latest request and return the reads served in one loop iteration."""
+        """Confirm the latest ReadIndex request, and return the reads that are then served in one
+        event loop iteration."""
         self.log.clear()
         self.reads.maybe_send_read_index()
         self.reads.on_read_index_response(self.requests[-1], Index(0))
@@ -97,7 +98,7 @@ def test_later_confirmation_also_releases_earlier_reads(harness: ReadQueueHarnes
     harness.reads.on_read_index_response(harness.requests[1], Index(3))
     harness.reads.serve_ready_reads(Index(9))
     assert harness.log == ["a", "b"]
-    # This batch was already served.
+    # A late response has no effect, because its batch has already been served.
     harness.reads.on_read_index_response(harness.requests[0], Index(3))
     harness.reads.serve_ready_reads(Index(9))
     assert harness.log == ["a", "b"]
@@ -194,8 +195,8 @@ def test_clients_share_time_budget_fairly() -> None:
         "b1",
         "a3",
     ]
-    # One wake-up for each of the two batches, and one for each of the seven loop iterations that
-    # ended with reads still waiting.
+    # The queue requested one wake-up for each of the two batches, and one for each of the seven
+    # loop iterations that ended with reads still waiting.
     assert harness.wake_count == 2 + 7
 
 

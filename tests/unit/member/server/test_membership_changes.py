@@ -63,8 +63,8 @@ async def test_rejection_at_apply_time_is_raised() -> None:
 async def get_rejection(
     harness: MembershipHarness, operation: Awaitable[Any]
 ) -> type[EtcdError] | None:
-    """Run a membership operation. Return the class of the error that it fails with, or None if it
-    proposes a change."""
+    """Run a membership operation. If it fails, return the error class. If it proposes a change,
+    return None."""
     task = asyncio.ensure_future(operation)
     proposed = asyncio.ensure_future(harness.wait_for_conf_change())
     await asyncio.wait([task, proposed], return_when=asyncio.FIRST_COMPLETED)

@@ -75,8 +75,8 @@ def test_isolated_forged_messages_change_nothing() -> None:
 
 def test_repeated_heartbeats_reveal_log_loss() -> None:
     """Each heartbeat has a commit index beyond the end of the member's log, which shows that the
-    member has lost entries. The appends between the heartbeats carry no such evidence, but must not
-    keep the loss from being detected."""
+    member has lost entries. The loss must be detected even though normal-looking appends arrive
+    between the heartbeats."""
     harness = make_follower()
     with pytest.raises(LogLossError, match="acknowledgement of entry 9"):
         deliver_repeatedly(harness, make_heartbeat(commit=9), make_append(b"x", index=30))

@@ -1,4 +1,4 @@
-"""Tests for rejecting writes over the quota and raising the NOSPACE alarm."""
+"""Tests that a write that exceeds the quota is rejected and raises the NOSPACE alarm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that peer hash requests, responses and errors match etcd's."""
+"""Tests that members exchange hashes using the same requests, responses and errors as etcd."""
 
 from __future__ import annotations
 

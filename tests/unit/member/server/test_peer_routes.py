@@ -1,4 +1,4 @@
-"""Tests for the peer HTTP endpoints, against responses recorded from etcd."""
+"""Tests that compare the responses of the peer HTTP endpoints with responses recorded from etcd."""
 
 from __future__ import annotations
 

@@ -80,7 +80,8 @@ def test_size_limit_applies_to_encoded_entry() -> None:
 
 @pytest.mark.parametrize("kind", ["auth_user_add", "auth_role_add"])
 def test_user_and_role_names_are_limited_to_bbolt_key_size(kind: str) -> None:
-    """A longer name would crash every etcd member, and crash it again on each restart."""
+    """A longer name would crash every etcd member, both when the request is first applied and on
+    every restart."""
     harness = ProposerHarness(max_request_bytes=100_000)
     field = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name[kind]
     request_type = getattr(pb, field.message_type.name)
@@ -129,7 +130,8 @@ def test_close_fails_pending_and_future_proposals(harness: ProposerHarness) -> N
 
 
 OVERFLOWING_VARINT_FIELD = b"\x78" + b"\xff" * 9 + b"\x7f"
-"""Field 15, a varint whose tenth byte overflows. Kvorum can parse it, but it crashes etcd."""
+"""An unknown field (number 15) whose varint value overflows 64 bits. Kvorum can parse this field,
+but etcd crashes on it."""
 
 
 @pytest.mark.parametrize("kind", REQUEST_TAGS)

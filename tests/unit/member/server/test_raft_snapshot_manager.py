@@ -32,7 +32,8 @@ CONF_STATE = ConfState((LOCAL_ID,))
 
 
 class SnapshotManagerHarness:
-    """A snapshot manager with a log in term 2. The harness also stands in for `RaftNode`."""
+    """A snapshot manager whose log entries all have term 2. The harness also stands in for
+    `RaftNode`."""
 
     def __init__(self, directory: Path, *, count: int = 10, keep: int = 4, last: int = 0) -> None:
         self.directory = directory
@@ -133,7 +134,8 @@ def test_snapshot_is_taken_only_after_snapshot_count_entries(tmp_path: Path) -> 
 
 
 def test_backend_commit_is_requested_when_snapshot_is_due(tmp_path: Path) -> None:
-    """This keeps snapshots at the same indexes as in etcd, regardless of the commit interval."""
+    """Requesting a commit ensures that snapshots are taken at the same indexes as in etcd,
+    regardless of the commit interval."""
 
     async def scenario(harness: SnapshotManagerHarness) -> None:
         harness.append_entries(30)

@@ -31,7 +31,8 @@ from kvorum.member.wal.errors import WALWriteError
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 from tests.unit.member.server.raftnode_harness import LOCAL_ID, RaftNodeHarness
 
-pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake WAL
+# Compiled classes check argument types at run time, and would reject the fake WAL.
+pytestmark = pytest.mark.interpreted_only
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ def test_new_member_applies_first_entry_and_becomes_leader() -> None:
     harness.raft.start()
     assert harness.applier.index == 1
     assert harness.applier.conf_state == ConfState((LOCAL_ID,))
-    assert not harness.raft.is_leader  # its own vote has to be on disk first
+    assert not harness.raft.is_leader  # the member must persist its own vote first
     (state, entries) = complete_next_write(harness)
     assert (state, entries) == (HardState(Term(2), LOCAL_ID, Index(1)), [])
     harness.run_until_idle()
@@ -68,11 +69,11 @@ def complete_next_write(harness: RaftNodeHarness) -> tuple[HardState | None, lis
 
 
 def test_vote_is_persisted_before_response_is_sent() -> None:
-    """The vote is persisted even if the term is unchanged.
+    """A vote is persisted even if the term has not changed.
 
-    Here member 6 starts a new term, but is denied the vote because its log is too short. A vote
-    granted later in that term needs a write of its own. Without that write, this member could vote
-    again in the same term after a crash.
+    Member 6 starts a new term, but this member refuses to vote for it because member 6's log is too
+    short. When this member later grants a vote in the same term, it must write to disk again.
+    Otherwise, it could forget that vote in a crash and vote twice in one term.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6), MemberID(7)))
@@ -92,7 +93,8 @@ def test_vote_is_persisted_before_response_is_sent() -> None:
 
 
 def test_candidate_persists_own_vote_before_requesting_votes() -> None:
-    """Otherwise the member could be elected twice in the same term after a crash."""
+    """If the vote were not persisted first, the member could crash and be elected a second time in
+    the same term."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -114,7 +116,8 @@ def test_proposal_is_persisted_and_applied_before_response(harness: RaftNodeHarn
     assert (caller.responses, harness.events) == ([], [])
     deliver_completion = harness.disk.write_without_callback()
     assert harness.get_written_keys(0) == ["a"]
-    assert (caller.responses, harness.events) == ([], [])  # written, but no callback yet
+    # The entry is on disk, but the node has not been notified yet.
+    assert (caller.responses, harness.events) == ([], [])
     deliver_completion(None)
     assert harness.events == ["apply a"]
     assert caller.message == b"a"
@@ -171,7 +174,8 @@ def test_follower_acks_only_after_earlier_writes_complete() -> None:
 
 
 def test_follower_merges_queued_appends_into_single_write_and_ack() -> None:
-    """Otherwise a follower with a slow disk would fall further and further behind."""
+    """If each append needed its own write, a follower with a slow disk would fall further and
+    further behind."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.start()
@@ -208,9 +212,11 @@ def test_entries_overwritten_while_queued_are_not_acknowledged() -> None:
 
 
 def test_snapshot_below_applied_index_is_not_installed() -> None:
-    """While etcd replays its log at startup, it can send a database that is ahead of its snapshot.
+    """While etcd replays its log at startup, it can send a database that is newer than the
+    accompanying snapshot.
 
-    Here a snapshot at index 3 came with a database at index 6. A snapshot at index 5 follows.
+    In this test, the member has already received a snapshot at index 3, along with a database at
+    index 6. It then receives another snapshot at index 5.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
@@ -226,8 +232,8 @@ def test_snapshot_below_applied_index_is_not_installed() -> None:
 
 
 def test_snapshot_discards_unapplied_entries() -> None:
-    """Otherwise an older, unapplied membership change would be applied to the member list from the
-    snapshot."""
+    """If the entries were kept, an old membership change could be applied on top of the snapshot's
+    newer member list."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     harness.raft.apply_paused = True
@@ -276,7 +282,7 @@ def get_acked_indexes(harness: RaftNodeHarness) -> list[int]:
 
 
 def test_commit_index_is_persisted_on_request(harness: RaftNodeHarness) -> None:
-    """Both snapshots and shutdown need the commit index to be on disk."""
+    """The commit index must be on disk before the member takes a snapshot or shuts down."""
     harness.propose_put("a")
     harness.run_until_idle()
     harness.raft.flush_hard_state()
@@ -284,7 +290,7 @@ def test_commit_index_is_persisted_on_request(harness: RaftNodeHarness) -> None:
     state, entries = harness.log.written[-1]
     assert (state, entries) == (HardState(Term(2), LOCAL_ID, harness.storage.last_index()), [])
     harness.raft.flush_hard_state()
-    assert not harness.disk.pending_jobs  # there is nothing new
+    assert not harness.disk.pending_jobs  # the hard state has not changed, so nothing is written
     harness.propose_put("b")
     harness.run_until_idle()
     assert harness.events == ["apply a", "apply b"]
@@ -378,7 +384,8 @@ def test_read_does_not_wait_for_in_flight_write(harness: RaftNodeHarness) -> Non
 
 
 def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
-    """Otherwise health checks would pass even though the member cannot accept writes."""
+    """If reads were still served, health checks would pass even though the member cannot accept
+    writes."""
     caller = harness.propose_put("a")
     harness.loop.run_once()
     timeout_ticks = raftnode.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick
@@ -402,7 +409,7 @@ def test_read_after_startup_waits_for_first_entry_of_term() -> None:
     harness.raft.start()
     harness.request_read("x")
     harness.loop.run_until_idle()
-    harness.disk.complete_write()  # the vote
+    harness.disk.complete_write()  # persist the member's own vote
     harness.loop.run_until_idle()
     assert harness.raft.is_leader
     assert [event for event in harness.events if event.startswith("read")] == []
@@ -460,7 +467,7 @@ def test_proposal_dropped_by_raft_is_retried(
 
 
 def test_leader_transfer_flag_stays_set_for_rest_of_term(harness: RaftNodeHarness) -> None:
-    """Even after a transfer seems to have failed, the transferee may have become the leader."""
+    """Even if a transfer appears to have failed, its target may have become the leader."""
     assert not harness.raft.is_transferring_leadership
     harness.raft.transfer_leader(MemberID(6))
     for _ in range(100):

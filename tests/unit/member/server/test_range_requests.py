@@ -1,4 +1,5 @@
-"""Tests that compare range requests with a model that stores every revision as a dict."""
+"""Tests that check the results of range requests against a model, which keeps a dict of keys for
+every revision."""
 
 from __future__ import annotations
 
@@ -35,7 +36,8 @@ LEASE_IDS = (LeaseID(0), LeaseID(7), LeaseID(-3))
 
 @dataclass
 class StoreWithModel:
-    """A store with a few hundred random changes, and its model. A transaction may still be open."""
+    """A store and a model that have both received the same few hundred random changes. The store
+    may still have an open transaction."""
 
     store: Store
     snapshot_at: Callable[[int], StoreSnapshot]
@@ -133,7 +135,7 @@ def run_read_steps(steps: ReadSteps) -> list[bytes]:
 @pytest.mark.parametrize(
     ("fields", "expected_reads"),
     [
-        ({"sort_order": 2, "limit": 1}, 2),  # one extra record, to set ``more``
+        ({"sort_order": 2, "limit": 1}, 2),  # one extra record is read to determine ``more``
         ({"sort_order": 2, "sort_target": pb.RangeRequest.MOD, "limit": 1}, 1),
         ({"min_mod_revision": 100}, 2),
         ({"max_mod_revision": 3, "sort_order": 2}, 2),

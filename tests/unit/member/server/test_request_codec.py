@@ -50,7 +50,7 @@ def test_request_ids_increment_under_member_prefix(member: int, ms: int, calls: 
 
 def test_cached_id_encoding_stays_in_sync_with_counter() -> None:
     ids = RequestIdGenerator(MemberID(0x8001), 0)
-    for _ in range(20_000):  # enough to carry into the upper bits
+    for _ in range(20_000):  # enough increments to cause a carry into the ID's upper bits
         request_id, encoded = ids.next_with_varint()
         assert encoded == encode_varint(request_id)
         assert ids.next() == request_id + 1
@@ -72,7 +72,8 @@ def test_every_request_kind_round_trips(kind: str) -> None:
 
 
 def test_cluster_version_encoding_matches_etcd() -> None:
-    """The fields are from an etcd 3.7 log. etcd writes the header first; Kvorum writes it last."""
+    """The expected bytes come from an etcd 3.7 log, except for the field order: etcd writes the
+    header first, whereas Kvorum writes it last."""
     request = membershippb.ClusterVersionSetRequest(ver="3.7.0")
     data = encode_request("cluster_version_set", request.SerializeToString(), encode_varint(1))
     assert data.hex() == "a251070a05332e372e30" + "a206020801"
@@ -102,7 +103,7 @@ def test_simple_put_is_canonically_encoded(key: bytes, size: int, suffix: bytes)
 
 
 def to_protobuf(request: Any) -> Any:
-    """Return the protobuf object for a `SimplePutRequest`, and any other request unchanged."""
+    """Convert a `SimplePutRequest` to a protobuf message. Return any other request unchanged."""
     if not isinstance(request, SimplePutRequest):
         return request
     message = pb.PutRequest(key=request.key, value=request.value)
@@ -111,8 +112,8 @@ def to_protobuf(request: Any) -> Any:
 
 
 def test_non_canonical_bytes_are_not_parsed_as_simple_put() -> None:
-    """Try combinations of correct and incorrect field tags with length prefixes that are short,
-    padded, or off by one."""
+    """Combine correct and incorrect field tags with various length prefixes, including ones that
+    are padded or off by one."""
     lengths = [b"\0", b"\1", b"\2", b"\x80\0", b"\x81\0", b"\x80\1", b"\x81\1", b"\x80\x81\0"]
     contents = [b"", b"\1", b"\x12\1", b"v" * 128, b"v" * 129]
     fields = [b"".join(parts) for parts in product([b"\n", b"\x12", b"\x1a"], lengths, contents)]

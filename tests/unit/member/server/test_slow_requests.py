@@ -1,4 +1,4 @@
-"""Tests for logging writes that take longer than ``--warning-unary-request-duration``."""
+"""Tests that a write is logged if it takes longer than ``--warning-unary-request-duration``."""
 
 from __future__ import annotations
 
@@ -66,7 +66,8 @@ def test_slow_write_is_logged_after_response(monkeypatch: pytest.MonkeyPatch) ->
         harness.advance_time(0.125)
     assert harness.warnings == []
     harness.respond_to_proposals()
-    assert (harness.warnings, call.responses) == ([], [b"done"])  # respond first, log later
+    # The response is sent first, and the warning is logged later.
+    assert (harness.warnings, call.responses) == ([], [b"done"])
     harness.advance_time(0.125)
     assert harness.warnings == [(call, 0.5)]
 

@@ -21,7 +21,8 @@ SNAPSHOT_INDEX = Index(7)
 def test_failed_directory_sync_is_retried_when_database_is_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the WAL would depend on a file that could vanish in a power loss."""
+    """If the sync were not retried, the WAL would depend on a database file that a power loss could
+    erase."""
     monkeypatch.setattr(install, "_check_received_database", lambda *_: None)
     target = tmp_path / "7.snap.db"
     synced: list[Path] = []

@@ -13,7 +13,8 @@ LOCAL_ID, PEER_B, PEER_C = MemberID(1), MemberID(2), MemberID(3)
 
 
 class TimeoutClassifierHarness(NullTransport):
-    """One of three members. ``connected_since`` gives the time at which each peer connected."""
+    """Simulates one member of a three-member cluster. ``connected_since`` gives the time at which
+    each peer connected."""
 
     def __init__(self, leader: MemberID, **connected_since: float) -> None:
         self.connected_since = {PEER_B: connected_since.get("b"), PEER_C: connected_since.get("c")}
@@ -56,7 +57,8 @@ def test_leader_blames_lost_connection_to_quorum() -> None:
 
 
 def test_timeout_just_before_election_is_blamed_on_leader_failure() -> None:
-    """This applies to requests that arrived up to two election timeouts before the election."""
+    """A timeout is blamed on the leader's failure if the request arrived at most two election
+    timeouts before the election."""
     classifier = TimeoutClassifierHarness(LOCAL_ID, b=1.0).classifier
     classifier.on_elected(10.0)
     assert classifier.classify(7.9) is errors.Timeout

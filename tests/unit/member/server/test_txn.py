@@ -437,7 +437,8 @@ def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreF
 def test_number_of_immediate_range_lookups_is_bounded(
     state: StoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The bound holds regardless of how many ranges a transaction has or what they contain."""
+    """The number of lookups stays bounded, no matter how many range operations a transaction has or
+    how many keys they cover."""
     for number in range(KEYS_PER_STEP):
         state.store.put(b"k%04d" % number, b"", LeaseID(0))
     lookups: list[bytes] = []
@@ -458,7 +459,8 @@ def test_number_of_immediate_range_lookups_is_bounded(
 
 
 def build_model_from_store(store: Store, keys: Iterable[bytes]) -> KVModel:
-    """Build a model with the current versions of the given keys and no history."""
+    """Build a model that contains only the current versions of the given keys, without their
+    history."""
     records = [record for key in keys if (record := store.get(key)) is not None]
     pairs = map(mvccpb.KeyValue.FromString, records)
     return KVModel({store.rev: {kv.key: kv for kv in pairs}})

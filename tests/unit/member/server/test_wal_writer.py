@@ -127,7 +127,9 @@ def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) ->
     harness.write_entry()
     assert not harness.thread.pending_jobs
     harness.kernel.complete_sync()
-    assert harness.kernel.busy  # only the second batch; the job comes next
+    # The second batch is now being synced on its own. The job has to wait until that sync
+    # completes.
+    assert harness.kernel.busy
     harness.kernel.complete_sync()
     assert (harness.kernel.busy, len(harness.thread.pending_jobs)) == (False, 1)
     harness.write_entry()
@@ -138,7 +140,7 @@ def test_submitted_jobs_are_serialized_with_writes(harness: WALWriterHarness) ->
     assert harness.close_and_read_indexes() == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.usefixtures("harness")  # patches the clock
+@pytest.mark.usefixtures("harness")  # this fixture is needed only because it patches the clock
 def test_segment_cut_uses_thread(tmp_path: Path) -> None:
     harness = WALWriterHarness(tmp_path / "small", segment_size=4096)
     for _ in range(5):
@@ -163,8 +165,8 @@ def test_large_batch_uses_thread(harness: WALWriterHarness) -> None:
 def test_write_after_slow_write_uses_thread(
     harness: WALWriterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A write can block when the page cache is full of dirty pages. After one slow write, the next
-    is therefore moved off the event loop."""
+    """A write can block when the page cache is full of dirty pages. If one write is slow, the next
+    write therefore runs on the disk thread instead of the event loop."""
     slow = True
     pwrite = os.pwrite
 
@@ -195,7 +197,7 @@ def test_all_writes_use_thread_under_cpu_contention(harness: WALWriterHarness) -
     harness.thread.run_next_job()
     assert (harness.kernel.sync_count, len(harness.thread.pending_jobs)) == (1, 1)
     harness.writer.set_cpu_saturated(False)
-    harness.write_entry()  # queued behind the earlier writes
+    harness.write_entry()  # this write has to wait for the earlier ones
     harness.thread.run_next_job()
     assert (harness.kernel.sync_count, len(harness.results)) == (2, 4)
     harness.kernel.complete_sync()
@@ -260,7 +262,7 @@ def test_write_error_fails_wal_permanently(
 def test_aio_is_retried_after_eagain(harness: WALWriterHarness) -> None:
     harness.kernel.start_error = BlockingIOError(errno.EAGAIN, "no room")
     harness.write_entry()
-    harness.write_entry()  # queued behind the thread's job
+    harness.write_entry()  # this write has to wait for the disk thread's current job
     harness.thread.run_next_job()
     harness.thread.run_next_job()
     assert [type(result) for result in harness.results] == [WriteSyncDurations] * 2

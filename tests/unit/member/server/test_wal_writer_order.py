@@ -26,7 +26,8 @@ PERMANENT_AIO_ERROR = OSError(errno.EINVAL, "not this file")
 
 
 class RandomWalWriteScenario:
-    """A random sequence of writes, other jobs and completions. Some callbacks submit more work."""
+    """Submits writes and other jobs, and completes them, in a random sequence. Some of the
+    completion callbacks submit more work."""
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.random = Random(seed)

@@ -22,7 +22,8 @@ from kvorum.member.wal.log import WAL, open_log
 def fake_fast_write_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patch the clock so that each write appears to take a microsecond, even on a busy machine.
 
-    After a slow write, the writer would hand the next one to the disk thread.
+    Without this patch, a write that happened to be slow would make the writer hand the next one to
+    the disk thread.
     """
     ticks = count()
     monkeypatch.setattr(time, "perf_counter", lambda: next(ticks) * 1e-6)
@@ -66,8 +67,8 @@ class FakeDiskThread:
 
 
 class FakeAioSyncer:
-    """A fake for kernel AIO that accepts one sync at a time. The test decides when each sync
-    completes."""
+    """A fake implementation of kernel AIO. It accepts one sync at a time, and the test decides when
+    each sync completes."""
 
     def __init__(self) -> None:
         self.fd = -1

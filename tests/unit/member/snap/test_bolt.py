@@ -55,8 +55,8 @@ def test_buckets_round_trip(
 
 @pytest.fixture(scope="module")
 def large_content() -> BucketContents:
-    """Buckets with long keys and with values larger than a page. With a small page size, they need
-    three levels of branch pages."""
+    """Buckets that contain long keys and multi-page values. If the page size is small, storing them
+    takes three levels of branch pages."""
     rng = random.Random(1)
     revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(40) for i in range(20_000)}
     oversized = {bytes([i]) * 900: rng.randbytes(20_000) for i in range(1, 40)}

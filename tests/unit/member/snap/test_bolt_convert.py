@@ -1,4 +1,5 @@
-"""Tests for converting a bolt file to a backend database, which must be all or nothing."""
+"""Tests for converting a bolt file to a backend database. A conversion must either succeed
+completely or have no effect."""
 
 from __future__ import annotations
 

@@ -31,8 +31,8 @@ content_strategy = st.dictionaries(
 
 
 def make_large_content() -> BucketContents:
-    """Return buckets with three branch levels, multi-page values and keys over LMDB's size
-    limit."""
+    """Return buckets that need three levels of branch pages. Some values span several pages, and
+    some keys exceed LMDB's size limit."""
     rng = random.Random(5)
     revisions = {i.to_bytes(8, "big") + b"_" + bytes(8): rng.randbytes(60) for i in range(9000)}
     for key in list(revisions)[2000:2100]:
@@ -124,7 +124,8 @@ print(size, peak() - before)
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.parametrize("value_size", [300, 1 << 20])
 def test_memory_does_not_grow_with_the_database(tmp_path: Path, value_size: int) -> None:
-    """Memory-mapped pages are included, because they count toward the resident set size."""
+    """The measured memory usage includes memory-mapped pages, because they count toward the
+    resident set size."""
     path = tmp_path / "kvorum.mdb"
     value = bytes(value_size)
     revisions = range((150 << 20) // value_size)

@@ -126,7 +126,8 @@ def test_received_databases_are_found_and_released(snapshot_files: SnapshotFiles
 
 
 def test_orphaned_database_lock_file_is_removed(snapshot_files: SnapshotFiles) -> None:
-    """LMDB creates the lock file on open, so a crash during installation can leave it behind."""
+    """LMDB creates a lock file when it opens a database. The file can be left behind if the member
+    crashes while installing a snapshot."""
     for name in ("0000000000000010.snap.db-lock", "0000000000000020.snap.db-lock"):
         (snapshot_files.directory / name).touch()
     snapshot_files.delete_dbs_before(0x20)
@@ -175,7 +176,8 @@ def test_snapshot_is_synced_before_rename(
 def test_temporary_files_left_by_crash_are_removed(
     snapshot_files: SnapshotFiles, tmp_path: Path
 ) -> None:
-    """The leftovers are a received database and the directory where its index was being built."""
+    """The crash has left behind a partially received database, and a directory with a partially
+    built index."""
     (tmp_path / "tmp-received").write_bytes(b"half")
     (tmp_path / "tmp-dir").mkdir()
     (tmp_path / "tmp-dir" / "index.mdb").write_bytes(b"half")

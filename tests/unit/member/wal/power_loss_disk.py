@@ -28,11 +28,11 @@ class UnsyncedWrite(NamedTuple):
 
 
 class PowerLossDisk:
-    """Intercepts the system calls with which the current thread modifies the disk, and tracks which
-    changes a power loss could undo.
+    """Intercepts the current thread's system calls that modify the disk, and tracks which changes a
+    power loss could undo.
 
-    Any sector written since a file's last sync can be lost. A rename can be lost too, unless its
-    directory has been synced since.
+    Any sector that was written after a file's last sync can be lost. A rename can also be lost,
+    unless the directory was synced afterward.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, steps: int) -> None:
@@ -86,9 +86,9 @@ class PowerLossDisk:
                 self._unsynced[i] = write._replace(path=Path(target))
 
     def copy_surviving_files(self, root: Path, copy: Path, seed: int | None) -> None:
-        """Copy ``root`` to ``copy`` as it would be after the power loss.
+        """Copy the directory ``root`` to ``copy``, keeping only what survives the power loss.
 
-        A random subset of the unsynced changes is lost. If ``seed`` is None, they all survive.
+        A random subset of the unsynced changes is lost. If ``seed`` is None, nothing is lost.
         """
         shutil.copytree(root, copy)
         if seed is None:

@@ -39,7 +39,8 @@ class ParsedRecord(NamedTuple):
 
 
 def parse_protobuf_fields(data: bytes) -> list[tuple[int, int | bytes]]:
-    """Return the (number, value) pairs of a protobuf message with only varint and bytes fields."""
+    """Parse a protobuf message into (field number, value) pairs. Only varint and bytes fields are
+    supported."""
     fields: list[tuple[int, int | bytes]] = []
     offset = 0
     while offset < len(data):

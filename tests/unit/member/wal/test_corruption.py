@@ -21,7 +21,7 @@ RANDOM_CASE_COUNT = 40
 
 @pytest.fixture(scope="module")
 def intact_wal(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A log of three segments, the last one half full."""
+    """An uncorrupted WAL with three segments. The last segment is half full."""
     directory = tmp_path_factory.mktemp("intact") / "wal"
     log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     rng = random.Random(0)
@@ -33,7 +33,7 @@ def intact_wal(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class CorruptibleWALCopy:
-    """A copy of the WAL whose last segment a test can corrupt."""
+    """A copy of the WAL, with helpers for corrupting its last segment."""
 
     def __init__(self, intact_wal: Path, directory: Path) -> None:
         shutil.copytree(intact_wal, directory)
@@ -41,7 +41,7 @@ class CorruptibleWALCopy:
         self.last_segment = max(directory.glob("*.wal"))
         self.content = bytearray(self.last_segment.read_bytes())
         self.record_ends = _find_frame_ends(self.content)
-        """Offsets at which a record ends."""
+        """The end offset of each record."""
         self.used_bytes = self.record_ends[-1]
 
     def save_last_segment(self) -> None:
@@ -131,7 +131,7 @@ def test_bit_flip_in_length_never_silently_drops_entries(
         entries = copy.open_and_read_entries()
     except CorruptLogError:
         assert copy.last_segment.read_bytes() == before
-    else:  # some bits of the length field are unused
+    else:  # the flip can be harmless, because some bits of the length field are unused
         assert entries == read_log(intact_wal).entries
 
 

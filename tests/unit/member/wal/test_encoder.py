@@ -88,7 +88,8 @@ def test_encoded_wal_is_readable_by_reference_parser(
 
 @pytest.mark.interpreted_only
 def test_checksums_use_minimal_varint_encoding(tmp_path: Path) -> None:
-    """Most checksums take five bytes, so many entries are needed to cover the shorter encodings."""
+    """Most checksums are encoded in five bytes, so the test needs many entries to come across the
+    shorter encodings."""
     encoder = Encoder(b"meta")
     path = tmp_path / f"{0:016x}-{0:016x}.wal"
     path.write_bytes(

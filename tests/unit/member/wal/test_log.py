@@ -1,4 +1,5 @@
-"""Tests for the on-disk WAL: appends, segment cuts, reads and error handling."""
+"""Tests for appending to the on-disk WAL, starting new segments, reading the log, and handling
+errors."""
 
 from __future__ import annotations
 
@@ -233,7 +234,7 @@ def test_latest_snapshot_searches_backward_from_last_segment(log: WAL) -> None:
     names = list_segment_names(log.directory)
     first_needed = max(name for name in names if int(name[17:33], 16) <= 80)
     for name in names:
-        if name < first_needed:  # neither read nor needed
+        if name < first_needed:  # earlier segments are never read, so junk in them is harmless
             (log.directory / name).write_bytes(b"junk")
     assert find_latest_snapshot(log.directory) == SnapshotRecord(80, 1, ConfState((1,)))
     assert len(reopen_and_read(log, SnapshotRecord(80, 1)).entries) == 20
@@ -280,7 +281,8 @@ def test_missing_segment_fails_open_only_if_needed(log: WAL) -> None:
     with pytest.raises(MissingSegmentError, match=f"missing between {names[1]} and {names[3]}"):
         WAL.open(log.directory)
     snapshot = SnapshotRecord(200, 1)
-    reopened, _ = open_log(log.directory, snapshot)  # needs only the segments after the gap
+    # This succeeds, because only the segments after the gap are needed.
+    reopened, _ = open_log(log.directory, snapshot)
     reopened.close()
 
 
@@ -332,7 +334,7 @@ def test_create_overwrites_leftovers_of_interrupted_create(directory: Path) -> N
     assert [path.stat().st_size for path in directory.iterdir()] == [SMALL_SEGMENT_BYTES]
 
 
-# Invalid contents that are not caused by torn writes.
+# Corruption that is not caused by a torn write.
 
 
 def write_segment(directory: Path, content: bytes, sequence: int = 0, index: int = 0) -> None:
@@ -458,8 +460,8 @@ def test_short_write_is_a_failure(log: WAL, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 class LimitedSpaceDisk:
-    """A disk with room for a limited number of segments (``free_segments``). Once they are
-    allocated, it stays full until `add_space` is called."""
+    """A disk with room for only ``free_segments`` segments. Once that many have been allocated, the
+    disk stays full until `add_space` is called."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, free_segments: int) -> None:
         self._real_fallocate = os.posix_fallocate

@@ -26,7 +26,8 @@ DATA_LOSS_SEEDS = (None, 1, 2)
 
 
 def run_write_workload(log: WAL, synced_index: list[int]) -> None:
-    """Write pre-encoded batches, commit-only updates and a snapshot, across several segments."""
+    """Write enough data to span several segments. The writes include batches of entries, updates of
+    the commit index alone, and a snapshot record."""
     index = 0
     for iteration in range(8):
         batches = []
@@ -123,8 +124,8 @@ def test_wal_survives_power_loss_during_creation(
 def test_stale_records_from_interrupted_cut_do_not_reappear(
     tmp_path: Path, leftover: str, segments: int
 ) -> None:
-    """An interrupted segment cut has left stale records in the temporary file for the next segment.
-    The new writes are too short to overwrite all of them."""
+    """A switch to a new segment was interrupted, and left stale records in that segment's temporary
+    file. The new writes are too short to overwrite all of those records."""
     directory = tmp_path / "wal"
     log = WAL.create(directory, b"meta", segment_size=SEGMENT_BYTES)
     batches = [log.encode(None, [Entry(1, i, EntryType.NORMAL, b"x" * 200)]) for i in range(1, 99)]

@@ -1,4 +1,4 @@
-"""Tests for WAL frames and records, against the file format and against bytes written by etcd."""
+"""Tests that WAL frames and records follow the file format and match the bytes that etcd writes."""
 
 from __future__ import annotations
 

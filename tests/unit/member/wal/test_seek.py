@@ -20,8 +20,11 @@ CONF_STATE = ConfState((1,), (), (), (), False)
 
 
 class GeneratedWAL(NamedTuple):
-    """A valid WAL, and the expected result of reading it from each snapshot. A snapshot is omitted
-    if there is a gap in the log after it."""
+    """A valid WAL and its expected contents.
+
+    ``results`` pairs each snapshot with the result of reading the WAL from that point. It omits
+    snapshots that are followed by a gap in the log.
+    """
 
     directory: Path
     results: list[tuple[SnapshotRecord, ReadResult]]
@@ -40,7 +43,8 @@ def generate_random_wal(
     term, last, commit = 1, 0, 0
     for _ in range(40):
         for _ in range(rng.randrange(100)):
-            if rng.random() < 0.05:  # a new leader, which may lack uncommitted entries
+            # A new leader takes over, and may overwrite uncommitted entries.
+            if rng.random() < 0.05:
                 term += 1
                 last = rng.randrange(commit, last + 1)
             new_entries = [
@@ -55,7 +59,7 @@ def generate_random_wal(
             entries += new_entries
             last = entries[-1].index
             commit = rng.randrange(commit, last + 1)
-        if rng.random() < 0.1:  # a snapshot from the leader, ahead of the log
+        if rng.random() < 0.1:  # the leader sends a snapshot that is ahead of the local log
             term, last = term + 1, last + rng.randrange(1, 500)
             commit = last
             snapshots = [SnapshotRecord(last, term, CONF_STATE)]

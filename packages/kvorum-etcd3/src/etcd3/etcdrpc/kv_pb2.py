@@ -1,4 +1,4 @@
-"""etcd's messages for keys and their changes."""
+"""etcd's protobuf messages for key-value pairs and watch events."""
 
 from kvorum.pb.mvccpb import Event, KeyValue
 

@@ -74,7 +74,8 @@ UNNORMALIZED_PATHS: Final = (
         "//<a>",
     ),
 )
-"""Paths that are redirected after normalization, and similar paths that are not."""
+"""Paths that the server redirects to their normalized form, plus similar-looking paths that it does
+not redirect."""
 
 _UNSAFE_METHODS: Final = re.compile(
     "Cluster|Maintenance|Auth/Auth|Lock/Lock|Campaign|LeaseGrant|LeaseLeases"
@@ -105,7 +106,7 @@ def generate_path_requests() -> Iterator[GatewayRequest]:
 
 
 def generate_field_requests() -> Iterator[GatewayRequest]:
-    """Yield requests that set each field of each safe method to various values."""
+    """Yield requests that try various values for every field, skipping `_UNSAFE_METHODS`."""
     for rpc in _ETCD_RPCS:
         if (
             rpc.gateway_paths
@@ -266,7 +267,9 @@ def normalize_response(reply: http.client.HTTPResponse, text: str) -> Normalized
     headers = {name.lower(): value for name, value in reply.getheaders()}
     headers.pop("date", None)
     if "content-length" in headers:
-        headers["content-length"] = "some"  # IDs vary in length
+        # The length differs between servers, because their IDs can have different numbers of
+        # digits.
+        headers["content-length"] = "some"
     return NormalizedResponse(
         reply.status, headers, [normalize_line(line) for line in text.splitlines() if line]
     )

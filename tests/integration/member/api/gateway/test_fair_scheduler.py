@@ -1,4 +1,5 @@
-"""Test fair scheduling between clients, with a fake clock on which each step takes one second."""
+"""Test fair scheduling between clients. The tests use a fake clock that advances by one second per
+step."""
 
 from __future__ import annotations
 

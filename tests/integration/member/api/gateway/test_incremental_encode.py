@@ -1,5 +1,5 @@
-"""Incremental JSON encoding produces the same text as one-shot encoding, with little work per
-step."""
+"""Tests that incremental JSON encoding produces the same text as encoding in a single pass, and
+that each step does only a small amount of work."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ LARGE_MESSAGES = {
 def test_incremental_encoding_matches_one_shot_encoding(
     message_type: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Lower the size threshold so that every field also takes the incremental path."""
+    """The output stays the same when the step size is lowered so far that every field is encoded
+    incrementally."""
     encoded = build_sample_message(message_type).SerializeToString()
     expected = message_to_json(message_type.FromString(encoded))
     assert "".join(iter_json_chunks(message_type, encoded)) == expected

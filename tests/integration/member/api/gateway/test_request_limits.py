@@ -1,4 +1,5 @@
-"""``--max-request-bytes`` limits requests on every endpoint, with the same errors as etcd."""
+"""Tests that every endpoint enforces ``--max-request-bytes`` and returns the same errors as
+etcd."""
 
 from __future__ import annotations
 

@@ -44,7 +44,8 @@ async def read_headers(reader: asyncio.StreamReader) -> str:
 
 
 async def read_json_chunk(reader: asyncio.StreamReader) -> Any:
-    """Read the next JSON line of an HTTP stream. Some clients rely on each line being one chunk."""
+    """Read the next JSON line from an HTTP stream. Each line must arrive as a single HTTP chunk,
+    because some clients depend on that."""
     size = int(await reader.readline(), 16)
     return json.loads((await reader.readexactly(size + 2))[:size])
 

@@ -91,7 +91,7 @@ def test_close_is_acknowledged_and_later_frames_are_ignored() -> None:
         (build_client_frame(PING, b"x", final=False), 1002),
         (b"\xc1\x80\0\0\0\0", 1002),
         (b"\x81\xff" + (MAX_MESSAGE_BYTES + 1).to_bytes(8, "big") + b"mask", 1009),
-        (b"\x81\xfe\x00\x01maskx", 1002),  # the length is not in its shortest form
+        (b"\x81\xfe\x00\x01maskx", 1002),  # the length is encoded in more bytes than needed
     ],
 )
 def test_protocol_violation_closes_with_error_code(data: bytes, code: int) -> None:

@@ -1,4 +1,4 @@
-"""Test drivers for a single Raft node with its storage, and for a network of such nodes."""
+"""Test drivers that run a single Raft node (including its storage) or a network of nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from kvorum.member.raft.types import (
 )
 
 BASE_INDEX = Index(1)
-"""Index of each member's initial snapshot, which has term 1 and holds the configuration."""
+"""The index of the snapshot that every member starts from. That snapshot has term 1 and contains
+the cluster configuration."""
 
 
 def to_member_ids(*numbers: int) -> tuple[MemberID, ...]:
@@ -36,7 +37,8 @@ def to_member_ids(*numbers: int) -> tuple[MemberID, ...]:
 
 
 def make_entries(*terms: int, after: int = BASE_INDEX) -> list[Entry]:
-    """Return consecutive entries with these terms, starting at index ``after + 1``."""
+    """Return one entry for each of ``terms``, with consecutive indexes starting at ``after +
+    1``."""
     return [
         Entry(Term(term), Index(index), data=b"%d.%d" % (term, index))
         for index, term in enumerate(terms, after + 1)
@@ -52,7 +54,7 @@ def make_storage(conf_state: ConfState, *terms: int, base: int = BASE_INDEX) -> 
 
 
 def persist_write(storage: MemoryStorage, write: PendingStorageWrite) -> None:
-    """Update the storage as a server does once ``write`` is durable."""
+    """Apply ``write`` to the storage, as a server would after syncing it to disk."""
     if write.snapshot is not None:
         storage.apply_snapshot(write.snapshot)
     storage.append(write.entries)
@@ -132,7 +134,7 @@ class RaftNodeDriver:
         return self
 
     def win_election(self) -> RaftNodeDriver:
-        """Campaign and receive a vote from every voter."""
+        """Start an election, and simulate every voter granting its vote."""
         self.node.campaign()
         self.run_until_idle()
         voters = self.raft.tracker.config.all_voters()
@@ -148,7 +150,8 @@ class RaftNodeDriver:
         return self
 
     def receive_acks(self, *members: int, index: int | None = None) -> RaftNodeDriver:
-        """Receive an acknowledgment of ``index`` (default: the last index) from each member."""
+        """Simulate each of ``members`` acknowledging ``index``, which defaults to the last log
+        index."""
         last = self.last_index if index is None else Index(index)
         for member in members:
             self.receive(MsgType.APP_RESP, member, self.term, index=last)

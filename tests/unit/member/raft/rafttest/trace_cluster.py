@@ -1,7 +1,9 @@
-"""An in-process cluster for replaying traces: members, their pending storage work and the network.
+"""An in-process cluster for replaying traces. It models the members, their pending storage work,
+and the network.
 
-A Ready in a trace corresponds to one round of `take_messages`, `take_read_states`, `take_unstable`
-and `take_committed`. All output is derived from the results of these calls.
+Where a trace processes one of etcd's ``Ready`` structs, this cluster calls `take_messages`,
+`take_read_states`, `take_unstable` and `take_committed`. All trace output is derived from the
+results of these calls.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class InFlightMessage(NamedTuple):
 
 
 class StorageJob(NamedTuple):
-    """Work for a member's append or apply thread, and the responses to send when it is done."""
+    """A job for a member's append thread or apply thread. It includes the responses to send when
+    the job is done."""
 
     text: str
     run: Callable[[], None]
@@ -51,8 +54,8 @@ class StorageJob(NamedTuple):
 
 
 class LatestSnapshotStorage(MemoryStorage):
-    """A storage whose snapshot is always of the latest applied state, regardless of how far the log
-    has been compacted."""
+    """A Raft storage implementation whose snapshot always reflects the latest applied state,
+    regardless of how far the log has been compacted."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +68,8 @@ class LatestSnapshotStorage(MemoryStorage):
 class TraceMember:
     """A member whose state machine concatenates the data of all applied entries.
 
-    With ``async_storage``, it writes and applies entries only on explicit trace commands.
+    If ``async_storage`` is set, the member writes and applies entries only when a trace command
+    tells it to.
     """
 
     def __init__(
@@ -75,7 +79,8 @@ class TraceMember:
         self.storage = storage
         self.node = RawNode(config)
         self.async_storage = async_storage
-        self.soft_state = (self.node.raft.lead, self.node.raft.state)  # as last printed
+        # This is the leader and role that were last printed in the trace output.
+        self.soft_state = (self.node.raft.lead, self.node.raft.state)
         self.append_jobs: deque[StorageJob] = deque()
         self.apply_jobs: deque[StorageJob] = deque()
 
@@ -104,7 +109,8 @@ class TraceMember:
 
 
 class TraceCluster:
-    """Members 1 to n, and the messages in flight between them."""
+    """A cluster of members with the IDs 1 to n. It also holds the messages that are in flight
+    between them."""
 
     def __init__(self, output: TraceLogger) -> None:
         self.output = output
@@ -231,7 +237,8 @@ class TraceCluster:
     def get_pending_messages(
         self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
     ) -> list[InFlightMessage]:
-        """Return the messages in flight to a member. With ``drop``, exclude local messages."""
+        """Return the in-flight messages that are addressed to member ``to``. If ``drop`` is set,
+        leave out local messages, because they cannot be dropped."""
         return [
             delivery
             for delivery in self.in_flight
@@ -243,7 +250,8 @@ class TraceCluster:
     def deliver_messages(
         self, to: int, msg_type: MsgType | None = None, *, drop: bool = False
     ) -> int:
-        """Deliver or drop the messages in flight to a member, and return their count."""
+        """Deliver or drop the in-flight messages that are addressed to member ``to``, and return
+        how many there were."""
         deliveries = self.get_pending_messages(to, msg_type, drop=drop)
         taken = {id(delivery) for delivery in deliveries}
         self.in_flight = [delivery for delivery in self.in_flight if id(delivery) not in taken]

@@ -56,7 +56,11 @@ INT_OPTIONS = {
 
 
 def parse_conf_changes(text: str) -> tuple[ConfChangeSingle, ...]:
-    """Parse ``v1 l2 r3 u4`` (add voter, add learner, remove, update). Raises ValueError."""
+    """Parse a list of changes such as ``v1 l2 r3 u4``.
+
+    Each change is a letter followed by a member ID: "v" adds a voter, "l" adds a learner, "r"
+    removes a member, and "u" updates a member. Raises ValueError if a change is malformed.
+    """
     types = {letter: kind for kind, letter in trace_format.CONF_CHANGE_LETTERS.items()}
     changes = []
     for token in text.split():
@@ -104,7 +108,8 @@ class TraceInterpreter:
         }
 
     def run_command(self, case: TraceCase) -> str:
-        """Run a command and return its output, or ``ok``. Errors are shown at every log level."""
+        """Run a command and return its output, or ``ok`` if it printed nothing. Errors are included
+        regardless of the log level."""
         try:
             command = self._commands.get(case.command)
             if command is None:

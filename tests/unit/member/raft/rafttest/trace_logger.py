@@ -1,4 +1,5 @@
-"""Collects trace output: lines from the harness, and Raft log messages filtered by level."""
+"""Collects the output of a trace. This consists of the lines that the harness prints and any Raft
+log messages at or above the current log level."""
 
 from __future__ import annotations
 

@@ -30,7 +30,8 @@ from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome
 from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from tests.harness.fake_backend import InMemoryBackend
 
-pytestmark = pytest.mark.interpreted_only  # compiled classes reject the fake network
+# Compiled classes check argument types at run time, and would reject the fake network.
+pytestmark = pytest.mark.interpreted_only
 
 MEMBER_IDS = [MemberID(number) for number in (1, 2, 3)]
 
@@ -142,7 +143,7 @@ async def test_base_is_not_adopted_from_diverged_members() -> None:
         ([1, 3, 3], 2, True),
         # This log is long enough, but ends with entries that were never committed.
         ([1, 2, 2, 2], 3, True),
-        # The leader of a later term may have replaced the entry.
+        # This is not log loss, because a later leader may have overwritten the acknowledged entry.
         ([1, 4], 4, False),
     ],
 )
@@ -209,8 +210,8 @@ async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
 
 
 def test_abstaining_member_keeps_its_term() -> None:
-    """If the member adopted the newer term, a later response from a peer could no longer reveal
-    that the member's state had been rolled back."""
+    """If the member adopted the newer term, it could no longer tell from its peers' responses that
+    its own state had been rolled back."""
     detector = FakeMember(FakePeerClient(), 1, [1], term=1).log_loss
     detector.abstain_until_peers_respond()
     request = Message(
@@ -237,8 +238,8 @@ def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
 async def test_member_is_not_outvoted_by_members_with_different_log(
     entry: bytes, outcome: str
 ) -> None:
-    """The logs differ at most in the data of one entry. Their terms and their last entries are
-    identical."""
+    """All three logs have the same terms and the same last entry. The only possible difference is
+    the data in one earlier entry."""
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1, 2, 2, 2], term=2, data=int(id == 1)) for id in MEMBER_IDS]
     for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
@@ -253,7 +254,7 @@ async def test_fork_is_reported_until_member_is_removed() -> None:
     nodes = [FakeMember(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in MEMBER_IDS]
     assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
     # Make the logs end with the same entry. The other members, which have not run a comparison yet,
-    # must still report the fork.
+    # must still report that the logs have diverged.
     nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
     for node in nodes:
         assert (await node.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED

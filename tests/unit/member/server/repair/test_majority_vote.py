@@ -36,7 +36,8 @@ def test_outcome_follows_majority_of_voters(
 ) -> None:
     """Each letter stands for one member's data.
 
-    An uppercase letter is data copied from another member, and ``?`` is an unresponsive member.
+    An uppercase letter means that the data was copied from another member, and ``?`` means that the
+    member does not respond.
     """
     data = {MemberID(id): letter.lower() for id, letter in enumerate(voters + learners)}
     copies = [MemberID(id) for id, letter in enumerate(voters) if letter.isupper()]
