@@ -165,7 +165,6 @@ def _format_status_fields(name: str, status: pb.StatusResponse, is_hex: bool) ->
             ("Leader", status.leader),
             ("IsLearner", str(status.isLearner).lower()),
             ("RaftIndex", status.raftIndex),
-            ("RaftTerm", status.raftTerm),
             ("RaftAppliedIndex", status.raftAppliedIndex),
             ("Errors", f"[{' '.join(map(quote, status.errors))}]"),
             ("Endpoint", quote(name)),
