@@ -115,6 +115,10 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         "server/test_quota.py::test_txn_cost_is_that_of_costlier_branch_recursively",
         "peer/test_malicious_peers.py::test_incomplete_huge_message_times_out",
     ),
+    "3.7.2 to 3.7.5: an explicitly empty range end": (
+        f"{_ATTACK_TESTS}::test_explicit_empty_range_end_selects_only_one_key",
+        "server/test_request_codec.py::test_empty_range_end_is_not_logged",
+    ),
     "3.5.28 to 3.5.33: tokens in the log; a member update promotes a learner": (
         f"{THIS_FILE}::test_jwts_are_never_logged",
         "api/test_membership_rpcs.py::test_learner_is_added_updated_and_removed",

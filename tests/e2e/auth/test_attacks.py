@@ -126,6 +126,22 @@ async def test_cve_2026_44283_prev_kv_and_lease_require_permission(tmp_path: Pat
 
 
 @async_test
+async def test_explicit_empty_range_end_selects_only_one_key(tmp_path: Path) -> None:
+    """Such a request is authorized as a single key, so it must not run as an open-ended range."""
+    empty_range_end = b"\x12\0"  # encoders omit empty fields
+    async with run_member_with_auth(tmp_path) as env:
+        for key in (b"k", b"p/a", b"secret"):
+            await env.root.call(PUT, key=key)
+        reader, writer = await env.login("one"), await env.login("prefix")
+        read = pb.RangeRequest(key=b"k").SerializeToString() + empty_range_end
+        response = pb.RangeResponse.FromString(await reader.unary(RANGE.path, read))
+        assert [kv.key for kv in response.kvs] == [b"k"]
+        delete = pb.DeleteRangeRequest(key=b"p/a").SerializeToString() + empty_range_end
+        reply = await writer.unary(DELETE_RANGE.path, delete)
+        assert pb.DeleteRangeResponse.FromString(reply).deleted == 1
+
+
+@async_test
 async def test_ghsa_xg4h_open_ended_watch_requires_range_permission(tmp_path: Path) -> None:
     async with run_member_with_auth(tmp_path) as env:
         reader, range_user = await env.login("one"), await env.login("open")

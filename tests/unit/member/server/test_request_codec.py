@@ -302,3 +302,10 @@ def _try_decode(decode: Callable[[bytes], object], data: bytes) -> object:
         return decode(data)
     except (ValueError, DecodeError) as error:
         return type(error)
+
+
+def test_empty_range_end_is_not_logged() -> None:
+    """Older etcd members would read it as an open end, and delete more keys than the others."""
+    canonical = pb.DeleteRangeRequest(key=b"k").SerializeToString()
+    request = pb.DeleteRangeRequest.FromString(canonical + b"\x12\0")
+    assert encode_without_unknown_fields(request) == canonical
