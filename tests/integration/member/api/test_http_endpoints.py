@@ -24,6 +24,7 @@ from kvorum.member.api.http.service import HttpService, parse_host_header
 from kvorum.member.mvcc.store import OperationCounters
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
+from kvorum.version import ETCD_VERSION
 
 pytestmark = pytest.mark.interpreted_only  # compiled code rejects the fake server
 
@@ -136,7 +137,7 @@ class TestVersionEndpoint:
     def test_reports_server_cluster_and_storage_versions(self) -> None:
         response = http_get("/version")
         assert json.loads(decode_body(response)) == {
-            "etcdserver": "3.7.1",
+            "etcdserver": ETCD_VERSION,
             "etcdcluster": "3.7.0",
             "storage": "3.7.0",
         }

@@ -12,6 +12,7 @@ from kvorum.common import errors, failpoint
 from kvorum.common.errors import Code
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import healthpb
+from kvorum.version import ETCD_VERSION
 from tests.harness.embedded_member import (
     MemberClient,
     async_test,
@@ -58,7 +59,7 @@ async def test_status_reports_member_state(tmp_path: Path) -> None:
         response = await client.call(STATUS)
         server = member.server
         assert response.header.member_id == response.leader == server.id
-        assert (response.version, response.storageVersion) == ("3.7.1", "3.7.0")
+        assert (response.version, response.storageVersion) == (ETCD_VERSION, "3.7.0")
         assert response.raftTerm == response.header.raft_term == 2
         assert (
             response.raftAppliedIndex == response.raftIndex == server.consensus.applier.index == 5

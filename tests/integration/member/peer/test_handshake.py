@@ -22,6 +22,7 @@ from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.peer.rafthttp import MAX_REMOTES
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import Message, MsgType
+from kvorum.version import ETCD_VERSION
 from tests.harness.async_runner import async_test, poll_until, run_async
 from tests.integration.member.peer.fake_servers import run_scripted_server
 from tests.integration.member.peer.transport_harness import (
@@ -288,7 +289,7 @@ def test_peer_port_responses_match_etcd(
             allowed = "GET" if "stream" in path else "POST"
             assert response_headers["Allow"] == allowed
         elif path.startswith("/raft/stream/"):
-            assert response_headers["X-Server-Version"] == "3.7.1"
+            assert response_headers["X-Server-Version"] == ETCD_VERSION
         if status != 405 and text != "404 page not found":
             assert response_headers["X-Etcd-Cluster-ID"] == "c1c1"
         assert len(node.host.received) == (status == 204)

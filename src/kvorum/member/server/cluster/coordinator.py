@@ -128,7 +128,7 @@ class ClusterComponentCoordinator:
             )
             self.snapshots.force_snapshot(self.applier.index)
         elif old and new and Version(3, 4) <= old < Version(3, 6) <= new:
-            # etcd 3.7 cannot read the entries for the v2 store, so it could not take over again.
+            # etcd 3.7.1 cannot read the entries for the v2 store, so it could not take over again.
             self.snapshots.force_snapshot(self.applier.index)
             # Some releases of etcd 3.5 do not keep the members' attributes in their database.
             self.publisher.republish()
@@ -138,8 +138,8 @@ class ClusterComponentCoordinator:
         self.migrate_storage_version()
 
     def _snapshot_if_log_has_v2_requests(self) -> None:
-        """Force a snapshot if the log may still have v2 requests, which etcd 3.7 cannot read, and
-        no member writes them any more."""
+        """Force a snapshot if the log may still have v2 requests, which etcd 3.7.1 cannot read,
+        and no member writes them any more."""
         if self._version is None or self._version < Version(3, 6):
             return
         entries = self.snapshots.get_entries_since_snapshot()
