@@ -299,6 +299,8 @@ def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCl
             # etcd 3.5.1 to 3.5.19 do not store the promotion of a learner in their member list.
             sync_learners_with_raft(cluster, read_conf_state(files.backend))
     except UnsupportedClusterVersionError as error:
+        if files.was_converted:
+            _discard_converted_database(files.backend)
         raise BadDataDirectoryError(f"{path}: {error}") from error
     except ValueError as error:
         # The record is not included, because it does not belong in a log.
@@ -326,6 +328,16 @@ def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCl
 def _check_log_matches_database(
     config: ServerConfig, files: _OpenedStorageFiles, applied: Index
 ) -> None:
+def _discard_converted_database(backend: Backend) -> None:
+    """Delete the copy that this start has made of etcd's database. etcd has to run again to
+    downgrade the cluster, and the next start would prefer the outdated copy to etcd's file."""
+    from kvorum.member.snap.bolt_convert import remove_partial_database
+
+    backend.close()
+    remove_partial_database(backend.path)
+
+
+def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, applied: Index) -> None:
     """Raise BadDataDirectoryError unless the last applied entry is between the snapshot and the end
     of the log.
 
