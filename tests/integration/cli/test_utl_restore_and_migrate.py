@@ -109,8 +109,6 @@ def test_data_dir_migrates_from_etcd35_through_kvorum_to_etcd37(
     etcd37_binary: Path,
     kvorumutl: KvorumutlRunner,
 ) -> None:
-    """etcd 3.7 must start after the migration, even though etcd 3.5 created the data directory and
-    wrote log entries that 3.7 cannot read."""
     """The log of etcd 3.5 has entries that etcd 3.7 skips, or in 3.7.1, cannot read."""
     member = members(etcd35.etcd, flags=FAST_ELECTION_FLAGS).start()
     member.stop()

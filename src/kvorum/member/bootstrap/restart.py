@@ -325,9 +325,6 @@ def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCl
     return cluster
 
 
-def _check_log_matches_database(
-    config: ServerConfig, files: _OpenedStorageFiles, applied: Index
-) -> None:
 def _discard_converted_database(backend: Backend) -> None:
     """Delete the copy that this start has made of etcd's database. etcd has to run again to
     downgrade the cluster, and the next start would prefer the outdated copy to etcd's file."""
@@ -337,7 +334,9 @@ def _discard_converted_database(backend: Backend) -> None:
     remove_partial_database(backend.path)
 
 
-def _check_log_matches_database(config: ServerConfig, files: _OpenDataDir, applied: Index) -> None:
+def _check_log_matches_database(
+    config: ServerConfig, files: _OpenedStorageFiles, applied: Index
+) -> None:
     """Raise BadDataDirectoryError unless the last applied entry is between the snapshot and the end
     of the log.
 
