@@ -19,6 +19,7 @@ from bench import client_comparison, report
 from bench.client_comparison import ClientLibraryWorkload
 from bench.cluster import CLUSTER_FLAGS
 from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
+from bench.cprofile_workload import profile_workload
 from bench.large_store import compare_large_stores
 from bench.loadgen.socket_loop import LoadError
 from bench.noisy_neighbor import (
@@ -27,7 +28,6 @@ from bench.noisy_neighbor import (
     list_neighbor_workloads,
     reusable_member_factory,
 )
-from bench.profiling import profile_workload
 from bench.runner import ServerFactory, WorkloadResult, WorkloadRunner, create_single_member
 from bench.server_process import COMMON_FLAGS, ServerExecutable
 from bench.slow_disk import build_slowfs, create_slow_disk_cluster, list_slow_disk_workloads

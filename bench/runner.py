@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from bench.auth_member import AuthEnabledMember
+from bench.auth_enabled_member import AuthEnabledMember
 from bench.loadgen.grpc_client import RpcError
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS, RoundMetrics

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.__main__ import create_data_root, find_kvorum_program, print_progress
-from bench.loadgen.async_client import AsyncGrpcClient
+from bench.loadgen.async_grpc_client import AsyncGrpcClient
 from bench.loadgen.grpc_client import RpcError
 from bench.loadgen.socket_loop import LoadError
 from bench.server_process import MemberProcess

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from bench.loadgen import grpc_client as api
-from bench.loadgen.async_client import AsyncGrpcClient, BidiStream
+from bench.loadgen.async_grpc_client import AsyncGrpcClient, BidiStream
 from bench.loadgen.grpc_client import RpcError, prefix_range_end
 from bench.loadgen.http2_connection import StreamFailure
 from bench.soak_checks import SoakPassThresholds, SoakStats

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Final, Protocol
 
 from bench import gateway_load
-from bench.auth_member import LOGIN_REQUEST
+from bench.auth_enabled_member import LOGIN_REQUEST
 from bench.loadgen import grpc_client as api
 from bench.loadgen import request_templates
 from bench.loadgen.grpc_client import GrpcClient, prefix_range_end

@@ -15,7 +15,7 @@ from typing import Final
 from fuzz.fixtures.base import FixtureConfig, FixtureManager
 from fuzz.runner import UNLIMITED, Finding, FuzzRunner
 from fuzz.targets import TARGETS
-from kvorum.testing.process_control import ForkServerClient
+from kvorum.testing.fork_server_client import ForkServerClient
 from tests.harness.etcd37_build import ensure_etcd37
 
 MAX_SEED: Final = 1_000_000

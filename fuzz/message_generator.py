@@ -10,7 +10,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from fuzz.boundary_values import LIST_LENGTHS, NAMES, NUMBERS
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz.replayable_random_source import ReplayableRandomSource
 from kvorum.common.key_ranges import get_prefix_range_end
 
 FieldValue: TypeAlias = Union[int, bytes, "FieldTree"]

@@ -13,7 +13,7 @@ from fuzz.fixtures.base import FixtureConfig, FixtureManager, FuzzFixture
 from fuzz.mutations import MUTATIONS, InjectableBug
 from fuzz.runner import Finding, FuzzRunner
 from fuzz.targets import TARGETS
-from kvorum.testing.process_control import ForkServerClient
+from kvorum.testing.fork_server_client import ForkServerClient
 
 DETECTION_TIMEOUT_SECONDS: Final = 60.0
 """Time limit for detecting each mutation."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.base import FixtureManager, FuzzFixture
 from fuzz.fuzz_case import (
     CANARY_DELAYED,
@@ -18,6 +17,7 @@ from fuzz.fuzz_case import (
     FuzzCase,
     Violation,
 )
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.shrink import SHRINK_TIMEOUT_SECONDS, ChoiceSequence, shrink_choices
 from fuzz.targets.base import FuzzTarget
 from tests.interop.differential.shrink import shrink_failing_sequence as shrink_steps

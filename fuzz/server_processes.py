@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from fuzz import canary_client
 from kvorum.member.server.event_dispatcher import FAILURE_MESSAGE
 from kvorum.pb import etcdserverpb as pb
-from kvorum.testing.process_control import ForkedMemberProcess, ForkServerClient
+from kvorum.testing.fork_server_client import ForkedMemberProcess, ForkServerClient
 from tests.harness.free_ports import free_port
 from tests.harness.grpc_client import GrpcClient
 from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberProcess

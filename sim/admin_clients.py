@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.pb import etcdserverpb as pb
-from sim import history_codec
+from sim import history_proto_conversion
 from sim.grpc_calls import CallResult
 from sim.kv_clients import RpcClient
 
@@ -50,7 +50,7 @@ class LeaderTransferClient:
         target = self._rpc.random.choice(others)
         cluster.trace(f"transferring leadership from {leader} to {target}")
         message = pb.MoveLeaderRequest(targetID=target.id or 0).SerializeToString()
-        method = leader.methods[history_codec.MOVE_LEADER]
+        method = leader.methods[history_proto_conversion.MOVE_LEADER]
         cluster.client_network.call_unary(
             leader.process, method, message, self._on_response, timeout=REQUEST_TIMEOUT_SECONDS
         )
@@ -108,7 +108,10 @@ class MembershipChangeClient:
                 )
 
         if not self._rpc.call_unary(
-            history_codec.MEMBER_ADD, request.SerializeToString(), on_done, REQUEST_TIMEOUT_SECONDS
+            history_proto_conversion.MEMBER_ADD,
+            request.SerializeToString(),
+            on_done,
+            REQUEST_TIMEOUT_SECONDS,
         ):
             self.start()
 
@@ -143,7 +146,7 @@ class MembershipChangeClient:
                 self._learner = None
 
         if not self._rpc.call_unary(
-            history_codec.MEMBER_PROMOTE, request, on_done, REQUEST_TIMEOUT_SECONDS
+            history_proto_conversion.MEMBER_PROMOTE, request, on_done, REQUEST_TIMEOUT_SECONDS
         ):
             self.start()
 
@@ -174,7 +177,7 @@ class MembershipChangeClient:
             self._rpc.scheduler.call_later(delay, self._cluster.decommission, member)
 
         if not self._rpc.call_unary(
-            history_codec.MEMBER_REMOVE, request, on_done, REQUEST_TIMEOUT_SECONDS
+            history_proto_conversion.MEMBER_REMOVE, request, on_done, REQUEST_TIMEOUT_SECONDS
         ):
             self._leaving.discard(member)
             self.start()

@@ -10,9 +10,9 @@ from kvorum.cli.utl.restore_snapshot import write_initial_wal
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.readonly_database import open_readonly_view
+from kvorum.member.backend.cross_process_reader import open_readonly_view
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
-from kvorum.member.membership import ClusterMember, conf_changes
+from kvorum.member.membership import ClusterMember, conf_change_codec
 from kvorum.member.snap.bolt_convert import export_view_to_bolt
 from kvorum.pb import authpb
 
@@ -132,7 +132,7 @@ def _force_new_cluster(cluster: SimCluster) -> None:
 
 def _add_and_start_member(cluster: SimCluster, *, is_learner: bool) -> None:
     member = cluster.create_member()
-    change = conf_changes.make_add_change(
+    change = conf_change_codec.make_add_change(
         ClusterMember(MemberID(member.number), (member.url,), is_learner=is_learner)
     )
     while member.url not in cluster.member_peer_urls():

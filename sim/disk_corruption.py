@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
 from kvorum.member.backend.row_checksums import checksum_matches
-from kvorum.member.membership import ClusterMember, conf_changes
+from kvorum.member.membership import ClusterMember, conf_change_codec
 from kvorum.member.server.repair.peer_client import TIMEOUT_SECONDS
 from sim.disk import SimDirectoryInode, SimFileInode
 from sim.fake_lmdb import FakeLmdbTable
@@ -320,12 +320,12 @@ class CorruptionInjector:
         if not listed:
             member_id, is_learner = MemberID(1000 + len(membership.removed)), self.roles[victim.url]
             cluster.propose_conf_change(
-                conf_changes.make_add_change(
+                conf_change_codec.make_add_change(
                     ClusterMember(member_id, (victim.url,), is_learner=is_learner)
                 )
             )
         elif listed[0].name:
-            cluster.propose_conf_change(conf_changes.make_remove_change(listed[0].id))
+            cluster.propose_conf_change(conf_change_codec.make_remove_change(listed[0].id))
         else:
             victim.repair_error = ""
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import lmdb
 
 from sim.disk import SimFileInode
-from sim.fake_lmdb_image import decode_image
+from sim.fake_lmdb_file_copy import decode_image
 from sim.fake_stdlib import FakeStdlibModules
 
 PAGE_BYTES: Final = 4096

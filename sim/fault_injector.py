@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.common.types import MemberID
 from kvorum.member.raft.codec import encode_message
 from kvorum.member.raft.types import Message, MsgType
-from sim.firewall import DialFault
+from sim.dial_faults import DialFault
 from sim.forged_messages import forge_etcd_read_proposal, forge_invalid_message
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from kvorum.testing.watch_guarantees import (
     Watch,
     check_watches,
 )
-from sim import history_codec
+from sim import history_proto_conversion
 
 if TYPE_CHECKING:
     from kvorum.testing.history import Operation
@@ -89,7 +89,7 @@ def reconstruct_events(records: dict[bytes, bytes]) -> dict[int, tuple[Event, ..
         revision = int.from_bytes(key[:8], "big")
         if revision != current:
             current, previous_kvs = revision, {}
-        kv = history_codec.convert_key_value(mvccpb.KeyValue.FromString(records[key]))
+        kv = history_proto_conversion.convert_key_value(mvccpb.KeyValue.FromString(records[key]))
         # If a key changes twice in one revision, both events report the same previous value: the
         # one from before that revision.
         prev = previous_kvs.setdefault(kv.key, kvs.get(kv.key))

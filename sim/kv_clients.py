@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
-from sim import history_codec
+from sim import history_proto_conversion
 from sim.grpc_calls import CallResult, SimClientCall
-from sim.workload import (
+from sim.request_generator import (
     NO_EFFECT_ERRORS,
     RequestGenerator,
 )
@@ -104,7 +104,7 @@ class RpcClient:
         """Send a key-value request, and pass the recorded operation to ``on_done``. Pass None
         instead if no member was serving, or if the request failed and had no effect."""
         started_at = self.scheduler.now
-        path, message = history_codec.encode_request(request)
+        path, message = history_proto_conversion.encode_request(request)
 
         def on_end(outcome: CallResult) -> None:
             on_done(self._record_operation(request, started_at, outcome))
@@ -122,7 +122,7 @@ class RpcClient:
                 return None
             operation = Operation(self.name, request, started_at, self.scheduler.now)
         else:
-            result = history_codec.decode_response(request, outcome.message)
+            result = history_proto_conversion.decode_response(request, outcome.message)
             operation = Operation(self.name, request, started_at, self.scheduler.now, result)
         self.history.add(operation)
         return operation
@@ -194,7 +194,9 @@ class CompactionClient:
         if revision > max(1, self.compacted):
             request = pb.CompactionRequest(revision=revision).SerializeToString()
             self._rpc.call_unary(
-                history_codec.COMPACT, request, lambda outcome: self._on_response(revision, outcome)
+                history_proto_conversion.COMPACT,
+                request,
+                lambda outcome: self._on_response(revision, outcome),
             )
 
     def _on_response(self, revision: int, outcome: CallResult) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Operation, Put, Revoke
-from sim import history_codec
+from sim import history_proto_conversion
 from sim.grpc_calls import CallResult, SimClientCall
 from sim.kv_clients import RpcClient
 
@@ -63,7 +63,7 @@ class LeaseClient:
             self._renewals_left = self._random.randint(0, 6)
             self._attach_keys(lease, KEYS_PER_LEASE)
 
-        if not self._rpc.call_unary(history_codec.GRANT, request, on_done):
+        if not self._rpc.call_unary(history_proto_conversion.GRANT, request, on_done):
             self._abandon_lease(lease, sent_at)
 
     def _abandon_lease(self, lease: LeaseHistory, sent_at: float) -> None:
@@ -113,7 +113,7 @@ class LeaseClient:
         def on_end(outcome: CallResult) -> None:
             self._schedule_renewal(lease)
 
-        call = self._rpc.open_stream(history_codec.KEEP_ALIVE, on_response, on_end)
+        call = self._rpc.open_stream(history_proto_conversion.KEEP_ALIVE, on_response, on_end)
         if call is None:
             self._schedule_renewal(lease)
             return

@@ -15,8 +15,8 @@ from kvorum.common import errors
 from kvorum.common.types import Index, LeaseID
 from kvorum.http2.server.http_messages import text_response
 from kvorum.member.backend import Backend, CorruptRecordError, reader
+from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
 from kvorum.member.backend.reader import BackendReader
-from kvorum.member.backend.readonly_database import ReadOnlyDatabase
 from kvorum.member.bootstrap import restart
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.lease.lessor import Lessor

@@ -36,7 +36,7 @@ from kvorum.member.server.maintenance import index_flush
 from kvorum.member.server.repair import replace_db, scrubber, startup_check
 from kvorum.member.wal import encoder, log
 from kvorum.member.wal.log import WAL
-from sim import fake_lmdb_image as sim_image
+from sim import fake_lmdb_file_copy as sim_image
 from sim import peer_http as sim_http
 from sim.fake_lmdb import FakeLmdbModule
 from sim.fake_stdlib import FakeStdlibModules

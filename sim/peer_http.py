@@ -24,7 +24,7 @@ from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.server.repair.replace_db import DatabaseUnavailableError
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
-from sim.firewall import SLOW_DNS_SECONDS, DialFault
+from sim.dial_faults import SLOW_DNS_SECONDS, DialFault
 
 if TYPE_CHECKING:
     from sim.peer_network import PeerNetwork

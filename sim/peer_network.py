@@ -26,7 +26,7 @@ from kvorum.member.peer.transport_interface import (
 from kvorum.member.raft.codec import decode_message, encode_message
 from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.snap.errors import SnapError
-from sim.firewall import Firewall
+from sim.dial_faults import Firewall
 from sim.scheduler import EventScheduler
 
 if TYPE_CHECKING:

@@ -20,14 +20,15 @@ from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corr
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
-from sim import final_checks, history_codec
+from sim import final_checks, history_proto_conversion
 from sim.admin_clients import LeaderTransferClient, MembershipChangeClient
 from sim.cluster import SimCluster
 from sim.cluster_setup import set_up_cluster
+from sim.cpu_time_limit import CpuLimitExceeded, limit_cpu_time
+from sim.dial_faults import DialFault
 from sim.disk import PowerLossInterrupt
 from sim.disk_corruption import CorruptionInjector, get_learner_flags
 from sim.fault_injector import FaultInjector
-from sim.firewall import DialFault
 from sim.grpc_calls import CallResult
 from sim.kv_clients import (
     REQUEST_TIMEOUT_SECONDS,
@@ -44,7 +45,6 @@ from sim.process import SimProcess
 from sim.scenario import Scenario, generate_scenario
 from sim.scheduler import EventScheduler, enter_process_context, exit_process_context
 from sim.watch_clients import WatchClient
-from sim.watchdog import CpuLimitExceeded, limit_cpu_time
 
 RECOVERY_TIMEOUT_SECONDS: Final = 30.0
 """After the faults stop, the members have this long to start serving again and converge."""
@@ -353,7 +353,10 @@ class Simulation:
             elif member.process is None or not member.is_serving:
                 self.scheduler.call_later(RETRY_INTERVAL_SECONDS, send_probe, member)
             else:
-                method, data = member.methods[history_codec.ALARM], message.SerializeToString()
+                method, data = (
+                    member.methods[history_proto_conversion.ALARM],
+                    message.SerializeToString(),
+                )
                 clients.call_unary(
                     member.process,
                     method,

@@ -7,10 +7,10 @@ from typing import Final
 
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
-from sim import history_codec
+from sim import history_proto_conversion
 from sim.grpc_calls import CODE_UNAVAILABLE, CallResult, SimClientCall
 from sim.kv_clients import RETRY_INTERVAL_SECONDS, RpcClient
-from sim.workload import (
+from sim.request_generator import (
     PROGRESS_REQUEST,
     encode_watch_create_request,
     make_resumed_watch,
@@ -49,7 +49,7 @@ class WatchClient:
         self.watches.append(watch)
         request = encode_watch_create_request(watch, self._rpc.random)
         self._call = self._rpc.open_stream(
-            history_codec.WATCH,
+            history_proto_conversion.WATCH,
             lambda message: self._on_response(watch, message),
             lambda outcome: self._on_stream_end(watch, outcome),
             self._read_time,

@@ -20,14 +20,14 @@ from kvorum.http2.server import ServerCall, memory_budget
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
 from kvorum.member.api.rpc import unary
-from kvorum.member.mvcc.index.file_identity import DatabaseIndexPairing
+from kvorum.member.mvcc.index.database_index_pairing import DatabaseIndexPairing
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.repair import serve_db, startup_check
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.proxy import grpc_service as proxy
-from kvorum.proxy import message_rewriter
+from kvorum.proxy import incremental_rewriter
 from kvorum.sidecar.backup import compression_encryption, signing
 from kvorum.sidecar.insight import field_visibility
 
@@ -209,7 +209,7 @@ def _remove_field_count_limit() -> None:
 def _remove_proxy_rewrite_limits() -> None:
     """Make the proxy block its event loop while it adds the namespace to a very large request."""
     patch_everywhere(unary, "check_field_count", lambda *_: 0)
-    patch_attribute(message_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
+    patch_attribute(incremental_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
     patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Protocol
 
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.base import FixtureConfig, FuzzFixture
 from fuzz.fuzz_case import FuzzCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 
 
 class FuzzTarget(Protocol):

@@ -10,14 +10,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.data_dir import (
+from fuzz.fixtures.stopped_member_files import (
     FULL_BACKUP_GLOB,
     DataDirFixture,
     ProcessResult,
     describe_abnormal_exit,
 )
 from fuzz.fuzz_case import FuzzCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.member_shutdown import generate_shutdown_case
 from kvorum.sidecar.backup.object_names import (
     SIGNATURE_LENGTH,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
 

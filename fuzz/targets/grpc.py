@@ -8,12 +8,12 @@ from typing import Any, Final, cast
 
 from google.protobuf.message import DecodeError
 
-from fuzz import message_generator, protobuf_encoder
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.auth_server_pair import AuthKvorumEtcdFixture
-from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
+from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.known_differences import Outcome, grpc_outcomes_match
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.rpc_selection import pick_rpc
 from kvorum.member.api.method_table import METHODS, StreamingKind
@@ -80,15 +80,15 @@ class GrpcTarget:
 
     def __init__(
         self,
-        anomaly_percent: int = protobuf_encoder.ANOMALY_PERCENT,
-        malformed: Sequence[bytes] = protobuf_encoder.MALFORMED_FIELDS,
+        anomaly_percent: int = fuzzing_protobuf_encoder.ANOMALY_PERCENT,
+        malformed: Sequence[bytes] = fuzzing_protobuf_encoder.MALFORMED_FIELDS,
     ) -> None:
         self._anomaly_percent = anomaly_percent
         self._malformed = malformed
 
     def generate_case(self, choices: ReplayableRandomSource) -> GrpcCase:
         rpc = pick_rpc(choices)
-        message = protobuf_encoder.encode_message(
+        message = fuzzing_protobuf_encoder.encode_message(
             choices,
             message_generator.generate_message(choices, rpc.request),
             self._anomaly_percent,

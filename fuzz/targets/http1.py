@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
+from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.fuzz_case import FuzzCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.cross_origin import generate_cross_origin_case
 from fuzz.targets.http1_case import ClientCloseMode, Http1Case
 from kvorum.member.api.method_table import METHODS

@@ -30,10 +30,10 @@ from bench.loadgen.http2_frames import (
     encode_stateless_headers,
     encode_window_update,
 )
-from fuzz import message_generator, protobuf_encoder
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.auth_server_pair import AuthKvorumEtcdFixture
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.duplex_socket_io import send_and_receive
 from fuzz.targets.rpc_selection import pick_rpc
@@ -140,7 +140,7 @@ def _generate_call(choices: ReplayableRandomSource) -> FrameBuilder:
     """Generate a complete or partial request."""
     rpc = pick_rpc(choices)
     message = add_grpc_prefix(
-        protobuf_encoder.encode_message(
+        fuzzing_protobuf_encoder.encode_message(
             choices, message_generator.generate_message(choices, rpc.request)
         )[:16_000]
     )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from fuzz import json_encoder, message_generator
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
+from fuzz import fuzzing_json_encoder, message_generator
+from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.http1_case import IDLE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Http1Case
 from fuzz.targets.rpc_selection import pick_rpc
 from kvorum.member.api.method_table import MethodSpec, StreamingKind
@@ -23,7 +23,7 @@ def generate_gateway_request(
 ) -> Http1Case:
     """Generate a POST request for `rpc`. If authentication is enabled, the request is sent with the
     auth token for `user`."""
-    body = json_encoder.encode_body(
+    body = fuzzing_json_encoder.encode_body(
         choices, message_generator.generate_message(choices, rpc.request)
     )
     headers = f"POST {choices.pick(rpc.gateway_paths)} HTTP/1.1\r\nHost: a\r\n"

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.data_dir import DataDirFixture
 from fuzz.fixtures.data_dir_cache import PUTS_PER_TXN, build_put_txns
+from fuzz.fixtures.stopped_member_files import DataDirFixture
+from fuzz.replayable_random_source import ReplayableRandomSource
 from tests.harness.grpc_client import GrpcClient
 
 TXN: Final = "/etcdserverpb.KV/Txn"

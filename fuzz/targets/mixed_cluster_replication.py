@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz import protobuf_encoder
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz import fuzzing_protobuf_encoder
 from fuzz.fixtures.mixed_cluster import MixedClusterFixture
 from fuzz.fuzz_case import FuzzCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.grpc import GrpcTarget
 from fuzz.targets.json_gateway import JsonGatewayTarget
 
 ANOMALY_PERCENT: Final = 40
 """The percentage of messages that contain an unusual or malformed field."""
 
-MALFORMED_FIELDS: Final = (protobuf_encoder.OVERSIZED_VARINT, *protobuf_encoder.MALFORMED_FIELDS)
+MALFORMED_FIELDS: Final = (
+    fuzzing_protobuf_encoder.OVERSIZED_VARINT,
+    *fuzzing_protobuf_encoder.MALFORMED_FIELDS,
+)
 
 
 class MixedClusterReplicationTarget:

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
+from fuzz import fuzzing_protobuf_encoder, message_generator
+from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
 from kvorum.pb import leasepb, raftpb
@@ -30,10 +30,10 @@ MESSAGE_TYPES: Final[tuple[type[Message], ...]] = (
     leasepb.LeaseInternalRequest,
     raftpb.Entry,
 )
-TO_FIELD_TAG: Final = protobuf_encoder.encode_varint(
+TO_FIELD_TAG: Final = fuzzing_protobuf_encoder.encode_varint(
     raftpb.Message.DESCRIPTOR.fields_by_name["to"].number << 3
 )
-TERM_FIELD_TAG: Final = protobuf_encoder.encode_varint(
+TERM_FIELD_TAG: Final = fuzzing_protobuf_encoder.encode_varint(
     raftpb.Message.DESCRIPTOR.fields_by_name["term"].number << 3
 )
 CLUSTER_PLACEHOLDER: Final = "<cluster>"
@@ -72,9 +72,9 @@ class PeerRequestCase:
         if self.addressed:
             body += (
                 TO_FIELD_TAG
-                + protobuf_encoder.encode_varint(member_id)
+                + fuzzing_protobuf_encoder.encode_varint(member_id)
                 + TERM_FIELD_TAG
-                + protobuf_encoder.encode_varint(term + self.term_offset)
+                + fuzzing_protobuf_encoder.encode_varint(term + self.term_offset)
             )
         headers = self.headers.replace(CLUSTER_PLACEHOLDER, f"{cluster_id:x}").replace(
             MEMBER_PLACEHOLDER, f"{member_id:x}"
@@ -105,7 +105,7 @@ class PeerPortTarget:
         path = "/raft"
         if not choices.percent_chance(75):
             message_type, path = choices.pick(MESSAGE_TYPES), choices.pick(PATHS)
-        body = protobuf_encoder.encode_message(
+        body = fuzzing_protobuf_encoder.encode_message(
             choices, message_generator.generate_message(choices, message_type)
         )
         lines = [f"{'GET' if choices.percent_chance(20) else 'POST'} {path} HTTP/1.1", "Host: a"]

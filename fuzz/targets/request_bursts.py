@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fuzz import message_generator, protobuf_encoder
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.boundary_values import BURST_SIZES, NUMBER_PLACEHOLDER
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.populated_member import PopulatedMemberFixture
 from fuzz.fuzz_case import FuzzCase, MultiStepCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.grpc import GrpcCase
 from fuzz.targets.json_gateway import generate_gateway_request
@@ -70,7 +70,7 @@ class RequestBurstTarget:
         user, rpc = choices.pick(("root", "root", "roleless", *USERS)), pick_expensive_rpc(choices)
         if rpc.gateway_paths and choices.percent_chance(30):
             return generate_gateway_request(choices, rpc, user)
-        message = protobuf_encoder.encode_message(
+        message = fuzzing_protobuf_encoder.encode_message(
             choices, message_generator.generate_message(choices, rpc.request)
         )
         call = GrpcCase(rpc.path, message, user)

@@ -29,11 +29,11 @@ from bench.loadgen.http2_frames import (
     encode_stateless_headers,
     encode_window_update,
 )
-from fuzz import message_generator, protobuf_encoder
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.boundary_values import LARGE_PREFIX, MANY_PREFIX
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.fixtures.flooded_member import MemberFloodFixture, ProxyFloodFixture
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.rpc_selection import pick_expensive_rpc
 from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.member.api.method_table import METHODS, StreamingKind
@@ -338,7 +338,7 @@ def _generate_any_request(
     rpc = pick_expensive_rpc(choices)
     if rpc.service.endswith((".Auth", ".Cluster")):  # these could lock out the well-behaved user
         rpc = METHODS["/etcdserverpb.KV/Range"]
-    return rpc.path.rpartition(".")[2], protobuf_encoder.encode_message(
+    return rpc.path.rpartition(".")[2], fuzzing_protobuf_encoder.encode_message(
         choices, message_generator.generate_message(choices, rpc.request)
     )
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.fixtures.secret_leak_cluster import (
     GUEST_USER,
     SEARCH_LOCATIONS,
@@ -13,6 +12,7 @@ from fuzz.fixtures.secret_leak_cluster import (
     SecretLeakSearchCase,
 )
 from fuzz.fuzz_case import FuzzCase
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.grpc import GrpcCase
 from fuzz.targets.http1_case import Http1Case
 from fuzz.targets.json_gateway import generate_gateway_request
@@ -42,7 +42,7 @@ class SecretLeakTarget:
             return generate_gateway_request(choices, rpc, user)
         return GrpcCase(
             rpc.path,
-            protobuf_encoder.encode_message(
+            fuzzing_protobuf_encoder.encode_message(
                 choices, message_generator.generate_message(choices, rpc.request)
             ),
             user,

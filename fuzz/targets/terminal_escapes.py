@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz import message_generator, protobuf_encoder
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz import fuzzing_protobuf_encoder, message_generator
 from fuzz.fixtures.base import FixtureConfig
-from fuzz.fixtures.data_dir import ProcessResult, describe_abnormal_exit
+from fuzz.fixtures.stopped_member_files import ProcessResult, describe_abnormal_exit
 from fuzz.fuzz_case import FuzzCase, Violation
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import KvorumServer
 from fuzz.targets.grpc import GrpcCase
 from kvorum.member.api.method_table import METHODS
@@ -105,7 +105,7 @@ class TerminalEscapeTarget:
         writes = []
         for _ in range(1 + choices.int_below(5)):
             rpc = choices.pick(WRITE_RPCS)
-            message = protobuf_encoder.encode_message(
+            message = fuzzing_protobuf_encoder.encode_message(
                 choices, message_generator.generate_message(choices, rpc.request)
             )
             writes.append(GrpcCase(rpc.path, message))

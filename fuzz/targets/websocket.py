@@ -6,11 +6,11 @@ import socket
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fuzz import json_encoder, message_generator
+from fuzz import fuzzing_json_encoder, message_generator
 from fuzz.bytes_literal import format_bytes_literal
-from fuzz.choice_source import ReplayableRandomSource
-from fuzz.fixtures.server_pair import KvorumEtcdPairFixture
+from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.known_differences import websocket_responses_match
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.duplex_socket_io import IDLE_TIMEOUT_SECONDS, send_and_receive
 from kvorum.member.api.method_table import METHODS, StreamingKind
@@ -134,7 +134,7 @@ class WebSocketTarget:
         rpc = choices.pick(STREAMING_RPCS)
         message = encode_message(
             choices,
-            json_encoder.encode_body(
+            fuzzing_json_encoder.encode_body(
                 choices, message_generator.generate_message(choices, rpc.request)
             ),
         )

@@ -19,7 +19,8 @@ CLIENT_FILES: Final = {
     "client": "*",
     "integrations": "*",
     "recipes": "*",
-    # Modules that the client imports. tests/conventions/test_distributions.py checks this list.
+    # Modules that the client imports. tests/conventions/test_client_only_install.py checks this
+    # list.
     "common": "__init__ errors fsync key_ranges member_env_file types",
     "common/gocompat": "__init__ text_format",
     "bolt": "*",
@@ -32,7 +33,7 @@ CLIENT_FILES: Final = {
     "pb": "__init__ authpb descriptors etcdserverpb mvccpb",
     # The client includes just enough of these packages to report that the server is not installed.
     "embed": "__init__",
-    "testing": "__init__ members process_control pytest_plugin",
+    "testing": "__init__ members fork_server_client pytest_plugin",
 }
 """The client's files. Maps each directory to patterns that match file names without their
 extension."""

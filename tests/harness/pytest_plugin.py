@@ -19,7 +19,7 @@ from typing import Final
 
 import pytest
 
-from tests.harness import client_portability, random_seeds
+from tests.harness import hide_nonportable_apis, random_seeds
 
 FIXTURE_MARKERS: Final = {
     "etcd35": "etcd",
@@ -239,8 +239,8 @@ os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
 # child closed the file descriptors that those threads use.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 pytest.register_assert_rewrite("tests.harness.doc_example_runner")
-if client_portability.PORTABLE_MODE:
+if hide_nonportable_apis.PORTABLE_MODE:
     # Import the plugin before hiding the Linux-specific APIs, because its fixtures need them to
     # start servers.
     import_module("kvorum.testing.pytest_plugin")
-    client_portability.hide_nonportable_apis()
+    hide_nonportable_apis.hide_nonportable_apis()

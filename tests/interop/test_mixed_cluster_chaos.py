@@ -15,14 +15,14 @@ import uvloop
 from tests.e2e.chaos.chaos_cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.e2e.chaos.chaos_runner import ChaosRunner, RoundReport
-from tests.e2e.chaos.member_replacement import (
+from tests.e2e.chaos.force_log_compaction import force_raft_log_compaction
+from tests.e2e.chaos.implementation_switch import (
     replace_member,
     restart_with_binary,
     transfer_leadership,
     wait_until_caught_up,
 )
 from tests.e2e.chaos.nemesis import NETWORK_FAULTS, PROCESS_FAULTS, Nemesis
-from tests.e2e.chaos.raft_log_compaction import force_raft_log_compaction
 from tests.harness.etcd37_build import can_build_etcd37, ensure_etcd37
 from tests.harness.network_namespaces import NamespaceNetwork
 from tests.harness.prerequisites import require_prerequisite, skip_unless

@@ -15,10 +15,10 @@ import uvloop
 
 from kvorum.http2.client.calls import StreamCall
 from kvorum.pb import etcdserverpb as pb
-from sim import history_codec
+from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.e2e.chaos.raft_log_compaction import NOOP_DELETE_REQUEST, force_raft_log_compaction
+from tests.e2e.chaos.force_log_compaction import NOOP_DELETE_REQUEST, force_raft_log_compaction
 from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID
 from tests.e2e.chaos.watch_attribution import DUPLICATE_EVENTS_FIXED_IN
 from tests.harness.polling import wait_for
@@ -44,7 +44,7 @@ async def put_values(leader: ChaosMember, *values: bytes) -> None:
     async with leader.open_channel() as channel:
         for value in values:
             request = pb.PutRequest(key=b"k", value=value).SerializeToString()
-            await channel.unary(history_codec.PUT, request, timeout=5.0)
+            await channel.unary(history_proto_conversion.PUT, request, timeout=5.0)
 
 
 async def receive_values_until(stream: StreamCall, last: bytes) -> list[bytes]:
@@ -70,7 +70,7 @@ async def force_snapshot_install(
     follower.pause()
     async with leader.open_channel() as channel:
         for _ in range(MESSAGES_TO_FILL_WINDOW):
-            await channel.unary(history_codec.DELETE, NOOP_DELETE_REQUEST, timeout=5.0)
+            await channel.unary(history_proto_conversion.DELETE, NOOP_DELETE_REQUEST, timeout=5.0)
     await force_raft_log_compaction(leader, settings)
     follower.resume()
     await asyncio.to_thread(
@@ -85,7 +85,7 @@ async def watch_across_snapshot(cluster: ChaosCluster) -> list[bytes]:
     follower = next(member for member in cluster.all_members if member is not leader)
     create = pb.WatchCreateRequest(key=b"k")
     async with follower.open_channel() as channel:
-        stream = await channel.open_stream(history_codec.WATCH)
+        stream = await channel.open_stream(history_proto_conversion.WATCH)
         async with stream:
             await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
             assert pb.WatchResponse.FromString(await stream.recv() or b"").created
@@ -130,7 +130,7 @@ async def record_response_order(cluster: ChaosCluster) -> list[str]:
     ).SerializeToString()
     order: list[str] = []
     async with member.open_channel() as channel:
-        stream = await channel.open_stream(history_codec.WATCH)
+        stream = await channel.open_stream(history_proto_conversion.WATCH)
         async with stream, asyncio.timeout(20.0):
             await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
             await stream.send(progress_request)

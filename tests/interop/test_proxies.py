@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvorum.pb import etcdserverpb as pb
-from kvorum.proxy.message_rewriter import iter_nested_messages
+from kvorum.proxy.incremental_rewriter import iter_nested_messages
 from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, GrpcClient, RpcResult
 from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
 from tests.harness.polling import wait_for

@@ -6,6 +6,6 @@ Each node finds the others (`node_addresses`), and sends them its status (`statu
 TLS, with a CA that is derived from the shared secret (`secret_derivation`). `bootstrap_protocol`
 decides whether the nodes create a cluster, and `membership_policy` decides which nodes are its
 members. Neither does I/O. `standby` runs while a node has no member, `auth_bootstrap` creates the
-users, and `membership_controller` runs alongside a member. `app_connections` talks to the
+users, and `membership_controller` runs alongside a member. `attached_app_processes` talks to the
 application processes that share the member.
 """

@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 
-from kvorum.autocluster.app_connections import AttachedAppProcesses
+from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
 from kvorum.autocluster.local_node import AlreadyRunningError, ClusterLostError, LocalNode
 from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, MembershipController

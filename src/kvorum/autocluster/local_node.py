@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from kvorum.autocluster import derived_credentials, node_addresses
-from kvorum.autocluster.app_connections import AttachedAppProcesses
+from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import (
     NodeLifecycleStage,
     NodeStatusMessage,

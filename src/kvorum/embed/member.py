@@ -15,7 +15,7 @@ from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.config import ServerConfig
 from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.logging_setup import configure_logging
-from kvorum.embed import datadir_monitor
+from kvorum.embed import datadir_deletion_detector
 from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.gevent_check import reject_green_threads
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
@@ -23,8 +23,8 @@ from kvorum.http2.server.http_messages import RequestPredicate, too_large_respon
 from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
-from kvorum.member.api.peer_network import PeerNetworkSetup
-from kvorum.member.api.request_limits import build_client_limits
+from kvorum.member.api.peer_transport_setup import PeerNetworkSetup
+from kvorum.member.api.request_size_limits import build_client_limits
 from kvorum.member.api.rpc.call_metrics import install_call_timers, register_call_metrics
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.interceptors import InterceptorChain
@@ -35,7 +35,7 @@ from kvorum.member.backend.errors import DatabaseLockedError
 from kvorum.member.backend.mmap_control import lock_memory
 from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
 from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.repair.datadir_manifest import is_corruption_error
@@ -91,7 +91,7 @@ class Member:
         self._accepts_upgrade: RequestPredicate | None = None
         self._reject_oversized = too_large_response
         self._fork_guard: CloseOnForkGuard | None = None
-        self._data_dir_monitor: datadir_monitor.DataDirLossDetector | None = None
+        self._data_dir_monitor: datadir_deletion_detector.DataDirLossDetector | None = None
         self._released: asyncio.Future[None] | None = None
         self._loop_shutdown_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
@@ -331,16 +331,18 @@ class Member:
             await self._server.corruption.initial_check()
         await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
-        self._data_dir_monitor = datadir_monitor.DataDirLossDetector(
+        self._data_dir_monitor = datadir_deletion_detector.DataDirLossDetector(
             self.config, boot_state.backend
         )
         self._server.tasks.spawn(self._monitor_data_dir(self._data_dir_monitor))
 
-    async def _monitor_data_dir(self, monitor: datadir_monitor.DataDirLossDetector) -> None:
+    async def _monitor_data_dir(
+        self, monitor: datadir_deletion_detector.DataDirLossDetector
+    ) -> None:
         # The check runs in a thread, because it blocks if the disk hangs.
         error = None
         while error is None:
-            await asyncio.sleep(datadir_monitor.CHECK_INTERVAL_SECONDS)
+            await asyncio.sleep(datadir_deletion_detector.CHECK_INTERVAL_SECONDS)
             error = await asyncio.to_thread(monitor.detect_data_loss)
         self.server.events.on_fatal_error(error)
 

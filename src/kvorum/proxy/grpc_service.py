@@ -34,9 +34,13 @@ from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
 from kvorum.proxy.call_coalescing import CallCoalescer
-from kvorum.proxy.message_rewriter import MAX_NESTED_MESSAGES, MessageRewriter, iter_nested_messages
+from kvorum.proxy.expensive_request_isolation import ConnectionLaneSelector, RequestCostClass
+from kvorum.proxy.incremental_rewriter import (
+    MAX_NESTED_MESSAGES,
+    MessageRewriter,
+    iter_nested_messages,
+)
 from kvorum.proxy.range_cache import RangeCache
-from kvorum.proxy.request_isolation import ConnectionLaneSelector, RequestCostClass
 from kvorum.proxy.resolver import ProxyEndpointRegistry
 from kvorum.proxy.response_memory import ResponseMemoryTracker
 from kvorum.proxy.upstream import REQUIRE_LEADER, UpstreamClient

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from kvorum.http2.client.connection import Metadata
 from kvorum.proxy.call_coalescing import RequestSender, create_shared_task
-from kvorum.proxy.message_rewriter import MAX_INLINE_MESSAGES, iter_nested_messages
+from kvorum.proxy.incremental_rewriter import MAX_INLINE_MESSAGES, iter_nested_messages
 
 TTL_SECONDS: Final = 1.0
 """Seconds until an entry expires. The proxy does not see writes that bypass it, expired leases or

@@ -30,7 +30,7 @@ from kvorum.member.mvcc.watch.stream import DUPLICATE_ID_REASON, EMPTY_RANGE_REA
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
 from kvorum.proxy.call_coalescing import CallCoalescer
-from kvorum.proxy.message_rewriter import MessageRewriter, iter_nested_messages
+from kvorum.proxy.incremental_rewriter import MessageRewriter, iter_nested_messages
 from kvorum.proxy.upstream import (
     NO_LEADER,
     NO_LEADER_TIMEOUT_SECONDS,

@@ -8,9 +8,9 @@ from typing import Final
 
 from kvorum.common.types import Revision
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, ReadView
-from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
-from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.sidecar.insight.sidecar_context import ServerProcessClient
 

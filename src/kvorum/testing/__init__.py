@@ -13,7 +13,7 @@ watches received. Both work on histories, which consist of the types in `history
 
 from __future__ import annotations
 
+from kvorum.testing.fork_server_client import MemberError
 from kvorum.testing.members import Cluster, Factory, Member
-from kvorum.testing.process_control import MemberError
 
 __all__ = ["Cluster", "Factory", "Member", "MemberError"]

@@ -57,7 +57,7 @@ def _preload_and_warm_up(directory: str) -> None:
         preload_btrees()
         from kvorum import embed
         from kvorum.cli.server import process_setup
-        from kvorum.testing import member_process  # noqa: F401 - for the forks
+        from kvorum.testing import forked_member_main  # noqa: F401 - for the forks
     process_setup.prepare_process()
     warmup_dir = Path(directory, "trial")
     ephemeral_url = "http://127.0.0.1:0"
@@ -150,7 +150,7 @@ def _run_forked_member(directory: str, settings: dict[str, Any], channel: int) -
         os.dup2(log, 1)
         os.dup2(log, 2)
         os.close(log)
-        from kvorum.testing.member_process import run_member
+        from kvorum.testing.forked_member_main import run_member
 
         os.set_blocking(channel, True)  # gevent creates non-blocking sockets
         run_member(settings, socket.socket(fileno=channel))

@@ -37,7 +37,7 @@ from typing import Final, NamedTuple
 
 from kvorum.testing.history import Event, Get, Operation, Revoke, Txn, is_key_in_range
 from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events, results_match
-from kvorum.testing.pending_operations import UnlinearizedOperationList
+from kvorum.testing.linearizability_search_list import UnlinearizedOperationList
 from kvorum.testing.revision_constraints import (
     RevisionConstraints,
     RevisionWriterFinder,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from kvorum.server_install_check import require_server_installed
-from kvorum.testing.process_control import ForkedMemberProcess, ForkServerClient, MemberError
+from kvorum.testing.fork_server_client import ForkedMemberProcess, ForkServerClient, MemberError
 
 if TYPE_CHECKING:
     from kvorum.config.typed_kwargs import Settings

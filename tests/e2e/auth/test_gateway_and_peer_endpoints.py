@@ -1,4 +1,5 @@
-"""Runs the checks from `test_all_endpoints` against the JSON gateway and the peer port."""
+"""Runs the checks from `test_endpoints_reject_unauthorized` against the JSON gateway and the peer
+port."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from google.protobuf.json_format import MessageToJson
 
 from kvorum.member.api.method_table import METHODS
 from kvorum.member.peer.http_handler import PeerHttpHandler
-from tests.e2e.auth.test_all_endpoints import (
+from tests.e2e.auth.test_endpoints_reject_unauthorized import (
     FORBIDDEN_REQUESTS,
     PUBLIC_METHODS,
     SECRET_KEY,

@@ -12,7 +12,7 @@ from random import Random
 
 from kvorum.testing.history import Get, Operation
 from kvorum.testing.kv_model import KeyspaceState
-from sim import history_codec
+from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster
 from tests.e2e.chaos.history_checks import find_history_violations, remove_tolerated_duplicates
 from tests.e2e.chaos.nemesis import Nemesis
@@ -153,7 +153,9 @@ class ChaosRunner:
                     RANGE, timeout=10.0, key=b"\0", range_end=b"\0", serializable=serializable
                 )
                 assert reply is not None, f"{member.name} did not respond"
-                result = history_codec.decode_response(request, reply.SerializeToString())
+                result = history_proto_conversion.decode_response(
+                    request, reply.SerializeToString()
+                )
                 history.add(Operation(member.name, request, start, loop.time(), result))
 
     async def _compare_member_hashes(self, revision: int) -> list[str]:
@@ -195,7 +197,9 @@ class ChaosRunner:
             for member in self.cluster.serving_members:
                 reply = await member.try_call(RANGE, timeout=5.0, key=b"\0", range_end=b"\0")
                 if reply is not None:
-                    pairs = {kv.key: history_codec.convert_key_value(kv) for kv in reply.kvs}
+                    pairs = {
+                        kv.key: history_proto_conversion.convert_key_value(kv) for kv in reply.kvs
+                    }
                     return KeyspaceState(reply.header.revision, pairs)
         raise AssertionError(f"no member responded: {await self.cluster.describe_members()}")
 

@@ -16,7 +16,7 @@ from kvorum.testing.watch_guarantees import (
     Watch,
     check_watches,
 )
-from sim.workload import (
+from sim.request_generator import (
     drop_trailing_fragments,
 )
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher

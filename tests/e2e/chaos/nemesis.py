@@ -10,7 +10,7 @@ from typing import Final
 
 from tests.e2e.chaos.chaos_cluster import ChaosCluster
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.e2e.chaos.member_replacement import replace_member
+from tests.e2e.chaos.implementation_switch import replace_member
 from tests.harness.grpc_client import DEFRAGMENT, MOVE_LEADER
 from tests.harness.network_namespaces import NamespaceNetwork, make_bidirectional_links
 

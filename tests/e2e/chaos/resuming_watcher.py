@@ -11,8 +11,8 @@ from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
-from sim import history_codec
-from sim.workload import (
+from sim import history_proto_conversion
+from sim.request_generator import (
     PROGRESS_REQUEST,
     encode_watch_create_request,
     make_resumed_watch,
@@ -78,7 +78,7 @@ class ResumingWatcher:
         try:
             channel = self._pool.get_channel()
             self.attributions[watch.name] = self._pool.current_member.start_watch_attribution()
-            stream = await channel.open_stream(history_codec.WATCH)
+            stream = await channel.open_stream(history_proto_conversion.WATCH)
             async with stream:
                 await stream.send(encode_watch_create_request(watch, self._rng))
                 await self._read_responses(stream, watch)

@@ -12,8 +12,8 @@ from kvorum.common.errors import Code
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
-from sim import history_codec
-from sim.workload import (
+from sim import history_proto_conversion
+from sim.request_generator import (
     NO_EFFECT_ERRORS,
     RequestGenerator,
 )
@@ -129,7 +129,7 @@ class WorkloadClient:
             await self._pool.close()
 
     async def _send_request(self, request: Request) -> None:
-        path, message = history_codec.encode_request(request)
+        path, message = history_proto_conversion.encode_request(request)
         loop = asyncio.get_running_loop()
         start = loop.time()
         try:
@@ -143,7 +143,11 @@ class WorkloadClient:
             await asyncio.sleep(RETRY_DELAY_SECONDS)
             return
         operation = Operation(
-            self.name, request, start, loop.time(), history_codec.decode_response(request, response)
+            self.name,
+            request,
+            start,
+            loop.time(),
+            history_proto_conversion.decode_response(request, response),
         )
         self._history.add(operation)
         self._requests.record_mod_revisions(operation)
@@ -187,7 +191,9 @@ class CompactionClient:
         try:
             channel = self._pool.get_channel()
             await channel.unary(
-                history_codec.COMPACT, request.SerializeToString(), timeout=REQUEST_TIMEOUT_SECONDS
+                history_proto_conversion.COMPACT,
+                request.SerializeToString(),
+                timeout=REQUEST_TIMEOUT_SECONDS,
             )
         except RpcError as error:
             self._history.record_failure(error)

@@ -21,7 +21,7 @@ from kvorum.pb import mvccpb
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.grpc_client import ALARM, COMPACT, PUT, RANGE
-from tests.harness.three_member_cluster import ThreeMemberCluster, run_three_member_cluster
+from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
 
 CORRUPT_MESSAGE = errors.Corrupt.message
 

@@ -28,7 +28,7 @@ from tests.e2e.doctor.clusters import EmulatedMachineCluster, EtcdFlagsCluster, 
 from tests.e2e.doctor.diagnosis_checks import ScenarioResult, check_diagnosis
 from tests.e2e.doctor.emulated_machines import get_skip_reason
 from tests.e2e.doctor.fault_scenarios import SCENARIOS, FaultScenario, ScenarioContext
-from tests.e2e.doctor.remediation import SimulatedOperator
+from tests.e2e.doctor.simulated_operator import SimulatedOperator
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.user_project import ROOT
 

@@ -15,7 +15,7 @@ import pytest
 
 import kvorum
 from kvorum import compiled_modules
-from tests.harness.compiled_modules import ROOT, list_compiled_modules
+from tests.harness.compiled_module_list import ROOT, list_compiled_modules
 
 PACKAGE_DIR = Path(kvorum.__file__).parent
 IS_BUILT = any(PACKAGE_DIR.rglob("*.so")) and not compiled_modules.is_build_stale()

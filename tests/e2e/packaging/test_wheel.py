@@ -12,7 +12,7 @@ from sysconfig import get_path
 
 import pytest
 
-from tests.harness.compiled_modules import ROOT, replace_compiled_module_list
+from tests.harness.compiled_module_list import ROOT, replace_compiled_module_list
 from tests.harness.prerequisites import require_prerequisite
 
 MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}

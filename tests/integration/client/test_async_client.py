@@ -13,7 +13,7 @@ import uvloop
 
 from kvorum import AsyncClient, AsyncTransaction, Get, LeaseLost, Put, WaitTimeout
 from tests.harness.async_runner import poll_until
-from tests.harness.client_portability import PORTABLE_MODE
+from tests.harness.hide_nonportable_apis import PORTABLE_MODE
 from tests.harness.member_process import MemberProcess
 
 Scenario = Callable[[AsyncClient], Awaitable[None]]

@@ -18,8 +18,8 @@ import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost, Unavailable
 from kvorum.testing import Factory
-from tests.harness.client_portability import PORTABLE_MODE
 from tests.harness.gevent_support import GEVENT_ACTIVE
+from tests.harness.hide_nonportable_apis import PORTABLE_MODE
 from tests.harness.member_process import MemberProcess
 
 

@@ -14,7 +14,7 @@ from kvorum.client.blocking.connection import Connection
 from kvorum.client.session import RpcAttemptStep
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
-from tests.harness.client_portability import posix_only
+from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.member_process import MemberProcess
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client, InvalidRequest, Key, LeaseLost, Put, WaitTimeout
-from tests.harness.client_portability import CLOCK_TOLERANCE_SECONDS
+from tests.harness.hide_nonportable_apis import CLOCK_TOLERANCE_SECONDS
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries

@@ -1,7 +1,7 @@
 """Tests that the client works without Linux-specific features.
 
 They run the portable suite, which is used to check releases on other operating systems. They also
-check that `tests.harness.client_portability` really hides those features from the client.
+check that `tests.harness.hide_nonportable_apis` really hides those features from the client.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.harness.certificates import CertificateAuthority
-from tests.harness.client_portability import make_python_command
 from tests.harness.free_ports import free_port
+from tests.harness.hide_nonportable_apis import make_python_command
 from tests.harness.member_process import MemberFactory
 from tests.harness.user_project import ROOT
 

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from kvorum import Client, Compacted, StaleMirror, WatchEvent
-from tests.harness.client_portability import posix_only
+from tests.harness.hide_nonportable_apis import posix_only
 
 
 def test_watch_sees_every_change_after_entering_with_block(db: Client) -> None:

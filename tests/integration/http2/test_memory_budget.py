@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.common.errors import MemoryBudgetExhausted
 from kvorum.http2.core import frames
-from kvorum.http2.server import canceled_request_tracker, memory_trimmer
+from kvorum.http2.server import canceled_request_memory, memory_trimmer
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.memory_budget import (
     CONGESTION_CHARGED_BYTES,
@@ -175,7 +175,7 @@ def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
     if is_freed:
         driver.calls.clear()
     else:
-        harness.now = canceled_request_tracker.MAX_TRACKING_SECONDS
+        harness.now = canceled_request_memory.MAX_TRACKING_SECONDS
     budget.run_periodic_checks()
     assert (budget.requests, budget.calls) == (0, 0)
 

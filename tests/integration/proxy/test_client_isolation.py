@@ -13,9 +13,13 @@ from kvorum.common import errors
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import range_cache
+from kvorum.proxy.expensive_request_isolation import MAX_SHARED_CALLS, ConnectionLaneSelector
 from kvorum.proxy.grpc_service import GrpcProxy, ProxyOptions
-from kvorum.proxy.message_rewriter import MAX_NESTED_MESSAGES, MessageRewriter, iter_nested_messages
-from kvorum.proxy.request_isolation import MAX_SHARED_CALLS, ConnectionLaneSelector
+from kvorum.proxy.incremental_rewriter import (
+    MAX_NESTED_MESSAGES,
+    MessageRewriter,
+    iter_nested_messages,
+)
 from tests.harness.async_runner import async_test
 from tests.harness.grpc_client import RANGE
 from tests.harness.member_process import MemberFactory, MemberProcess

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import Client, WaitTimeout
 from kvorum.recipes import Barrier, Queue, ReadWriteLock
-from tests.harness.client_portability import make_python_command
+from tests.harness.hide_nonportable_apis import make_python_command
 from tests.harness.member_process import MemberProcess
 
 HOLDER_SCRIPT = """

@@ -23,7 +23,7 @@ from tests.harness.embedded_member import (
     make_member_config,
     run_embedded_member,
 )
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.integration.sidecar.insight.async_insight_client import call_insight
 
 

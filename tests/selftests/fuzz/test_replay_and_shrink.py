@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.shrink import shrink_choices
 from fuzz.targets import TARGETS
 

@@ -1,7 +1,7 @@
 """Run every fuzz target with a fixed seed. Members must not crash, and their responses must match
 etcd's.
 
-Use ``make fuzz`` for longer runs. Latency is checked in `test_fairness`.
+Use ``make fuzz`` for longer runs. Latency is checked in `test_fairness_under_flood`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 from fuzz.fixtures.base import FixtureConfig, FixtureManager
 from fuzz.runner import Finding, FuzzRunner
 from fuzz.targets import TARGETS
-from kvorum.testing.process_control import ForkServerClient
+from kvorum.testing.fork_server_client import ForkServerClient
 from tests.harness.etcd37_build import ensure_etcd37, is_etcd37_built
 
 pytestmark = pytest.mark.etcd  # responses are compared with etcd's

@@ -251,7 +251,7 @@ def _format_key_count(count: int) -> str:
 def _resolve_revision(connection: Connection, text: str) -> int:
     # Imported here because few commands need it.
     from kvorum.sidecar.backup.errors import BackupError
-    from kvorum.sidecar.backup.point_in_time import parse_revision_or_time
+    from kvorum.sidecar.backup.restore_point import parse_revision_or_time
 
     try:
         target = parse_revision_or_time(text, datetime.now(UTC))

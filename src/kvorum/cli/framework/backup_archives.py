@@ -23,7 +23,7 @@ from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBa
 from kvorum.sidecar.backup.listing import BackupListing, list_backups
 from kvorum.sidecar.backup.merged_view import MergedBackupView
 from kvorum.sidecar.backup.object_names import BackupObject, format_time
-from kvorum.sidecar.backup.point_in_time import parse_revision_or_time, resolve_restore_point
+from kvorum.sidecar.backup.restore_point import parse_revision_or_time, resolve_restore_point
 from kvorum.sidecar.backup.signing import is_public_key
 from kvorum.sidecar.backup.timelines import (
     RestoreChain,

@@ -29,7 +29,7 @@ from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcServer
 from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
-from kvorum.member.api.request_limits import build_client_limits
+from kvorum.member.api.request_size_limits import build_client_limits
 from kvorum.member.api.tls import TlsManager, reload_credentials_on_change
 from kvorum.member.bootstrap.dns_resolver import DnsResolver, SrvRecord, discover_client_urls
 from kvorum.member.peer.http_client import HttpClient

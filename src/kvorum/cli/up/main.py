@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from kvorum.cli.up import backup_setup, change_address, default_settings, exit_message, join
+from kvorum.cli.up import backup_setup, change_address, default_settings, failure_messages, join
 from kvorum.cli.up.background_tasks import finish_setup_with_retries
 from kvorum.cli.up.bootstrap import (
     bootstrap_cluster,
@@ -236,7 +236,7 @@ def _prepare_restart(member_dir: MemberDir, args: argparse.Namespace) -> None:
             or url.host in WILDCARD_TO_LOOPBACK
             or change_address.is_local_address(url.host)
         ):
-            with exit_message.report_listen_failure(config, url):
+            with failure_messages.report_listen_failure(config, url):
                 _require_free_port(url, "This member may already be running.")
     if new != old:
         _require_free_ports(new)
@@ -358,7 +358,7 @@ def _run_member(member_dir: MemberDir, run_member: MemberRunner) -> int:
     def on_exit_report(report: MemberExitReport) -> None:
         reports.append(report)
         _report_failure(
-            f"{exit_message.format_exit_report(report)}\nIts log is {member_dir.log_file}"
+            f"{failure_messages.format_exit_report(report)}\nIts log is {member_dir.log_file}"
         )
 
     try:

@@ -17,11 +17,11 @@ from kvorum.common.fsync import durable_rename
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedError
 from kvorum.member.backend.bulk_load import write_database
+from kvorum.member.backend.cross_process_reader import open_readonly_view
 from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_lmdb_file_size
 from kvorum.member.backend.read_view import DatabaseView
-from kvorum.member.backend.readonly_database import open_readonly_view
 from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.member.snap.bolt_convert import (
     convert_bolt_to_backend,

@@ -28,7 +28,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from kvorum.http2.server.canceled_request_tracker import CanceledRequestMemoryTracker
+from kvorum.http2.server.canceled_request_memory import CanceledRequestMemoryTracker
 
 UNLIMITED_BYTES: Final = 1 << 50
 GUARANTEED_BYTES: Final = 64 << 10

@@ -27,9 +27,12 @@ from kvorum.member.backend.errors import (
     DefragError,
     ViewClosedError,
 )
+from kvorum.member.backend.external_revision_sort import (
+    ExternalRevisionSorter,
+    SortedRevisionReader,
+)
 from kvorum.member.backend.index_subprocess import IndexWriterSubprocess
 from kvorum.member.backend.read_view import ReadView
-from kvorum.member.backend.sorted_revisions import ExternalRevisionSorter, SortedRevisionReader
 
 __all__ = [
     "DB_FILE_NAME",

@@ -2,7 +2,7 @@
 
 The process that owns the database adds what only it can have: uncommitted writes in memory
 (``backend.py``). Another process sees what is committed, through its own memory map of the same
-file (``readonly_database.py``).
+file (``cross_process_reader.py``).
 """
 
 from __future__ import annotations

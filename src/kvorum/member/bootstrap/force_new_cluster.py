@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
+from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryType, HardState
 from kvorum.member.server.errors import BadDataDirectoryError
@@ -121,10 +121,12 @@ def _build_single_member_changes(
     always be one. Then the others are removed."""
     local_changes: list[ConfChange] = []
     if local not in members:  # the entry that adds this member has not arrived yet
-        local_changes.append(conf_changes.make_add_change(ClusterMember(local, peer_urls)))
+        local_changes.append(conf_change_codec.make_add_change(ClusterMember(local, peer_urls)))
     elif members[local]:
-        local_changes.append(conf_changes.make_promote_change(local))
+        local_changes.append(conf_change_codec.make_promote_change(local))
     # One entry per member, because a conf change of this kind can contain only one.
     return local_changes + [
-        conf_changes.make_remove_change(member) for member in sorted(members) if member != local
+        conf_change_codec.make_remove_change(member)
+        for member in sorted(members)
+        if member != local
     ]

@@ -14,12 +14,12 @@ from kvorum.config import ServerConfig
 from kvorum.member.backend import Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import read_value_from_file
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
+from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NONE, Entry, HardState
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
-from kvorum.member.server.boot_state import (
+from kvorum.member.server.bootstrap_result import (
     BootState,
     BootstrapMembership,
     MemberDirectories,
@@ -27,7 +27,7 @@ from kvorum.member.server.boot_state import (
 )
 from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.force_new_cluster import record_force_new_cluster_flag
+from kvorum.member.server.repair.force_new_cluster_guard import record_force_new_cluster_flag
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 from kvorum.pb import etcdserverpb as pb
@@ -124,7 +124,7 @@ def write_initial_entries(wal: WAL, initial_members: Sequence[ClusterMember]) ->
     ids = [member.id for member in initial_members]
     assert ids == sorted(set(ids)), ids  # in any other order, the members' logs would differ
     entries = [
-        Entry(Term(1), Index(index), *encode_conf_change(conf_changes.make_add_change(member)))
+        Entry(Term(1), Index(index), *encode_conf_change(conf_change_codec.make_add_change(member)))
         for index, member in enumerate(initial_members, 1)
     ]
     # Term 1 without a vote, as after etcd's bootstrap. The first election is for term 2.

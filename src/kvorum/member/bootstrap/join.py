@@ -33,7 +33,7 @@ from kvorum.member.membership.cluster_version import (
     parse_version,
 )
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import (
     TOO_MANY_LEARNERS_TEXT,
     BadInitialClusterError,

@@ -18,7 +18,7 @@ from kvorum.member.bootstrap.initial_cluster import (
 from kvorum.member.bootstrap.peer_queries import ClusterUnreachableError, PeerQueryClient
 from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import (
     AlreadyBootstrappedError,
     BadInitialClusterError,

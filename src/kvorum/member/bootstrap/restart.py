@@ -17,7 +17,7 @@ from kvorum.member.backend.raw_file_copy import is_lmdb_file
 from kvorum.member.bootstrap.force_new_cluster import build_forced_cluster_log, drop_stale_entries
 from kvorum.member.bootstrap.init_datadir import write_initial_entries
 from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
-from kvorum.member.membership.conf_changes import find_removed_members
+from kvorum.member.membership.conf_change_codec import find_removed_members
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
@@ -30,7 +30,7 @@ from kvorum.member.raft.types import (
 )
 from kvorum.member.server.apply.confchange import sync_learners_with_raft
 from kvorum.member.server.apply.meta_bucket import read_conf_state, read_consistent_index
-from kvorum.member.server.boot_state import (
+from kvorum.member.server.bootstrap_result import (
     BootState,
     BootstrapMembership,
     MemberDirectories,
@@ -50,7 +50,7 @@ from kvorum.member.server.repair.cluster_lineage import (
     check_origin_matches_log,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.force_new_cluster import (
+from kvorum.member.server.repair.force_new_cluster_guard import (
     record_force_new_cluster_flag,
     should_force_new_cluster,
 )

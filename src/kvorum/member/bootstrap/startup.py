@@ -19,7 +19,7 @@ from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.bootstrap.dns_resolver import DnsResolver
 from kvorum.member.bootstrap.init_datadir import has_applied_entries, init_data_dir
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.boot_state import (
+from kvorum.member.server.bootstrap_result import (
     BootState,
     BootstrapMembership,
     MemberDirectories,
@@ -31,7 +31,7 @@ from kvorum.member.server.errors import (
     LogLossError,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.force_new_cluster import warn_if_force_flag_ignored
+from kvorum.member.server.repair.force_new_cluster_guard import warn_if_force_flag_ignored
 from kvorum.member.server.repair.startup_check import (
     REJOIN_REQUEST_FILE,
     check_log_is_usable,

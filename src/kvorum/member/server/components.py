@@ -41,9 +41,9 @@ from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorde
 from kvorum.member.server.observability.slow_requests import SlowRequestLogger
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
+from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
-from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager

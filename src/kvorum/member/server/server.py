@@ -28,7 +28,7 @@ from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS
 from kvorum.member.server.authn.token_provider import (
     KEY_RELOAD_INTERVAL_SECONDS,
 )
-from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
 from kvorum.member.server.cluster.peer_request_guard import require_peer_host_and_cluster_id
 from kvorum.member.server.cluster.peer_routes import PeerHttpHandlers

@@ -37,7 +37,7 @@ from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.password_hashing import PasswordHasher, hash_password
 from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
-from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
 from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
@@ -90,6 +90,7 @@ from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
 from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
 from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.peer_client import PeerClient
 from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
@@ -98,7 +99,6 @@ from kvorum.member.server.repair.startup_check import (
     remove_unclean_shutdown_marker,
     wrap_corruption_errors,
 )
-from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
 from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
 from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor

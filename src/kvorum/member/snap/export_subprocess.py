@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.member.backend import Bucket, ReadView
-from kvorum.member.backend.readonly_database import open_readonly_view
+from kvorum.member.backend.cross_process_reader import open_readonly_view
 from kvorum.member.snap.bolt_export import BoltExporter
 
 METADATA_BUCKETS: Final = (Bucket.META, Bucket.CLUSTER, Bucket.MEMBERS, Bucket.MEMBERS_REMOVED)

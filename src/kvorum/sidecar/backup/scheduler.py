@@ -36,7 +36,7 @@ from kvorum.sidecar.backup.object_names import (
     generate_timeline_name,
     parse_object_name,
 )
-from kvorum.sidecar.backup.point_in_time import IDLE_BACKUP_INTERVAL_SECONDS
+from kvorum.sidecar.backup.restore_point import IDLE_BACKUP_INTERVAL_SECONDS
 from kvorum.sidecar.backup.retention import RetentionPolicy, find_expired_backups
 from kvorum.sidecar.backup.signing import SigningKey
 from kvorum.sidecar.backup.timelines import (

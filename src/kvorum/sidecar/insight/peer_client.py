@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import MemberID
-from kvorum.member.ipc.peer_requests import INSIGHT_PATH_PREFIX, NO_RESPONSE_TEMPLATE
+from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX, NO_RESPONSE_TEMPLATE
 from kvorum.member.membership import ClusterMember
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 

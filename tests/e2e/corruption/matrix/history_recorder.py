@@ -10,7 +10,7 @@ from typing import Any
 
 from kvorum.testing.history import Get, Operation, Txn
 from kvorum.testing.kv_model import KeyspaceState
-from sim import history_codec
+from sim import history_proto_conversion
 from tests.harness.grpc_client import RANGE, TXN, RpcFailedError
 from tests.harness.porcupine import RecordedHistory, check_with_both_checkers
 
@@ -26,7 +26,7 @@ class HistoryRecorder:
 
     def set_initial_state(self, response: Any) -> None:
         """Set the initial state of the history from a Range response that contains all keys."""
-        pairs = {kv.key: history_codec.convert_key_value(kv) for kv in response.kvs}
+        pairs = {kv.key: history_proto_conversion.convert_key_value(kv) for kv in response.kvs}
         self._initial = KeyspaceState(response.header.revision, pairs)
 
     def stop(self) -> None:
@@ -38,7 +38,7 @@ class HistoryRecorder:
         """Send a request and record the result. ``call`` is the member method that sends the
         request. It must not retry writes."""
         rpc = RANGE if isinstance(request, Get) else TXN
-        message = rpc.request.FromString(history_codec.encode_request(request)[1])
+        message = rpc.request.FromString(history_proto_conversion.encode_request(request)[1])
         start = time.monotonic()
         try:
             response = call(rpc, **{field.name: value for field, value in message.ListFields()})
@@ -47,7 +47,7 @@ class HistoryRecorder:
                 self._operations.append(Operation(name, request, start))
             raise
         end = time.monotonic()
-        result = history_codec.decode_response(request, response.SerializeToString())
+        result = history_proto_conversion.decode_response(request, response.SerializeToString())
         self._operations.append(Operation(name, request, start, end, result))
         return response
 

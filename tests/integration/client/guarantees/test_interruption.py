@@ -24,7 +24,7 @@ from kvorum import AsyncClient, Client
 from kvorum.client.rpc_methods import LEASES
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Factory, Member
-from tests.harness.client_portability import posix_only
+from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.pytest_plugin import reset_gc_freeze
 
 TTL_SECONDS: Final = 2

@@ -18,7 +18,7 @@ from kvorum.client.rpc_methods import LEASES
 from kvorum.client.session import RpcAttemptStep
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory, Member
-from tests.harness.client_portability import make_python_command, posix_only
+from tests.harness.hide_nonportable_apis import make_python_command, posix_only
 
 TIMEOUT_SECONDS = 60
 

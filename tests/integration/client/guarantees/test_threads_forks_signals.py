@@ -14,7 +14,7 @@ import pytest
 
 from kvorum import Client, LeaseLost, Put
 from kvorum.testing import Cluster, Factory, Member
-from tests.harness.client_portability import make_python_command, posix_only
+from tests.harness.hide_nonportable_apis import make_python_command, posix_only
 
 
 @pytest.fixture

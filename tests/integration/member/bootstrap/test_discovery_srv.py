@@ -15,7 +15,7 @@ from kvorum.member.bootstrap.discovery_srv import discover_members_by_srv
 from kvorum.member.bootstrap.dns_resolver import DnsLookupError
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_member_id
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError
 from tests.harness.async_runner import async_test
 from tests.harness.dns_server import run_dns_server

@@ -14,7 +14,7 @@ from kvorum.config import ServerConfig, parse_urls
 from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_cluster_id, compute_member_id
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError, DiscoveryError
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_grpc_client import GrpcChannel

@@ -10,7 +10,7 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.config import ServerConfig
 from kvorum.member.bootstrap.force_new_cluster import ForceNewClusterLog, build_forced_cluster_log
 from kvorum.member.bootstrap.startup import BootState
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
+from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
 from kvorum.member.raft.types import (
     NONE,
@@ -48,7 +48,7 @@ def make_cluster(*members: MemberID, learners: tuple[MemberID, ...] = ()) -> Raf
 
 
 def make_add_change(member: MemberID, *, learner: bool = False) -> ConfChange:
-    return conf_changes.make_add_change(
+    return conf_change_codec.make_add_change(
         ClusterMember(member, (f"http://{member}:1",), is_learner=learner)
     )
 
@@ -95,7 +95,7 @@ def test_entries_beyond_commit_index_are_preserved() -> None:
     log = [
         make_entry(1),
         make_entry(2, make_add_change(PEER_C)),
-        make_entry(3, conf_changes.make_remove_change(PEER_B)),
+        make_entry(3, conf_change_codec.make_remove_change(PEER_B)),
         make_entry(4),
     ]
     result = run_force_new_cluster(log, make_cluster(SURVIVOR_ID, PEER_B), applied=1, commit=1)
@@ -117,7 +117,7 @@ def test_local_learner_is_promoted_before_removals(only_in_log: bool) -> None:
         log, make_cluster(PEER_B, learners=() if only_in_log else (SURVIVOR_ID,))
     )
     first, second = map(_decode_change_entry, result.added)
-    assert conf_changes.is_promotion(first)
+    assert conf_change_codec.is_promotion(first)
     assert (first.node_id, second.type, second.node_id) == (SURVIVOR_ID, REMOVE_NODE, PEER_B)
 
 
@@ -127,7 +127,7 @@ def test_member_adds_itself_if_missing_from_log() -> None:
         make_cluster(),
     )
     first, *others = map(_decode_change_entry, result.added)
-    assert conf_changes.parse_change_member(first) == ClusterMember(SURVIVOR_ID, SURVIVOR_URLS)
+    assert conf_change_codec.parse_change_member(first) == ClusterMember(SURVIVOR_ID, SURVIVOR_URLS)
     assert [change.node_id for change in others] == [PEER_B, PEER_C]
 
 
@@ -136,7 +136,9 @@ def test_removed_member_cannot_force_new_cluster(only_in_log: bool) -> None:
     cluster = make_cluster(SURVIVOR_ID, PEER_B)
     if not only_in_log:
         cluster.remove(SURVIVOR_ID)
-    log = [make_entry(1, conf_changes.make_remove_change(SURVIVOR_ID) if only_in_log else None)]
+    log = [
+        make_entry(1, conf_change_codec.make_remove_change(SURVIVOR_ID) if only_in_log else None)
+    ]
     with pytest.raises(BadDataDirectoryError, match="was removed from its cluster"):
         run_force_new_cluster(log, cluster)
 

@@ -17,7 +17,7 @@ from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.types import EMPTY_HARD_STATE, ConfState
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import ClusterJoinError
 from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
 from tests.integration.member.bootstrap.network_fakes import (

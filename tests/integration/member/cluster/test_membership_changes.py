@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, conf_changes
+from kvorum.member.membership import ClusterMember, conf_change_codec
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server.errors import MemberRemovedError
 from tests.harness.embedded_member import async_test
@@ -26,7 +26,7 @@ async def test_removed_member_stops_and_cluster_continues(tmp_path: Path) -> Non
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await cluster.wait_for_leader()
         removed, other = cluster.get_followers(leader)
-        await other.propose_conf_change(conf_changes.make_remove_change(removed.id))
+        await other.propose_conf_change(conf_change_codec.make_remove_change(removed.id))
         assert isinstance(await removed.server.failure, MemberRemovedError)
         with pytest.raises(RequestFailedError, match=errors.Stopped.message):
             await removed.put("k")
@@ -45,7 +45,7 @@ async def test_member_removed_while_isolated_stops_after_reconnecting(tmp_path: 
         leader = await cluster.wait_for_leader()
         removed, other = cluster.get_followers(leader)
         cluster.network.isolate(removed.id)
-        await leader.propose_conf_change(conf_changes.make_remove_change(removed.id))
+        await leader.propose_conf_change(conf_change_codec.make_remove_change(removed.id))
         await cluster.wait_for_same_state(leader, other)
         cluster.network.heal()
         assert isinstance(await removed.server.failure, MemberRemovedError)
@@ -56,7 +56,7 @@ async def test_removed_member_stops_after_restart(tmp_path: Path) -> None:
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await cluster.wait_for_leader()
         removed, _ = cluster.get_followers(leader)
-        await leader.propose_conf_change(conf_changes.make_remove_change(removed.id))
+        await leader.propose_conf_change(conf_change_codec.make_remove_change(removed.id))
         await removed.server.failure
         await removed.stop()
         await removed.start()
@@ -70,7 +70,7 @@ async def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> N
         await asyncio.gather(
             *(
                 node.propose_conf_change(
-                    conf_changes.make_update_change(
+                    conf_change_codec.make_update_change(
                         ClusterMember(node.id, (f"http://127.0.0.1:{i}00",))
                     )
                 )
@@ -97,7 +97,7 @@ async def test_learners_are_limited_and_do_not_count_toward_quorum(tmp_path: Pat
     async with run_inprocess_cluster(tmp_path, names="a") as cluster:
         leader = await cluster.wait_for_leader()
         await leader.propose_conf_change(
-            conf_changes.make_add_change(
+            conf_change_codec.make_add_change(
                 ClusterMember(MemberID(99), ("http://127.0.0.1:98",), is_learner=True)
             )
         )
@@ -105,7 +105,7 @@ async def test_learners_are_limited_and_do_not_count_toward_quorum(tmp_path: Pat
         await leader.put("k", "v")  # commits although the learner is not running
         with pytest.raises(RequestFailedError, match=errors.TooManyLearners.message):
             await leader.propose_conf_change(
-                conf_changes.make_add_change(
+                conf_change_codec.make_add_change(
                     ClusterMember(MemberID(98), ("http://127.0.0.1:99",), is_learner=True)
                 )
             )

@@ -18,7 +18,7 @@ from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.net.urls import urls_to_strings
 from tests.harness.embedded_member import async_test
-from tests.harness.three_member_cluster import run_three_member_cluster
+from tests.harness.inprocess_socket_cluster import run_three_member_cluster
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from kvorum.member.snap.errors import SnapError
 from kvorum.pb import etcdserverpb as pb
 from tests.harness import fake_network
 from tests.harness.embedded_member import async_test
-from tests.harness.flatten import flatten_chunks
+from tests.harness.flatten_chunks import flatten_chunks
 from tests.harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
 
 

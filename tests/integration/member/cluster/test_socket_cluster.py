@@ -9,9 +9,9 @@ from typing import Any
 from tests.harness.embedded_member import async_test
 from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, STATUS
 from tests.harness.grpc_client import GrpcClient as RawClient
+from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
 from tests.harness.member_process import MemberFactory
 from tests.harness.process_cluster import start_cluster, wait_for_leader
-from tests.harness.three_member_cluster import ThreeMemberCluster, run_three_member_cluster
 
 COUNT_ALL_KEYS: dict[str, Any] = {"key": b"\0", "range_end": b"\0", "count_only": True}
 

@@ -13,7 +13,7 @@ from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.listing import list_backups
 from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
-from kvorum.sidecar.backup.point_in_time import parse_revision_or_time, resolve_restore_point
+from kvorum.sidecar.backup.restore_point import parse_revision_or_time, resolve_restore_point
 from kvorum.sidecar.backup.timelines import group_into_timelines
 from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
 

@@ -19,7 +19,7 @@ from kvorum.sidecar.backup.object_names import (
     format_time,
     generate_timeline_name,
 )
-from kvorum.sidecar.backup.point_in_time import parse_revision_or_time
+from kvorum.sidecar.backup.restore_point import parse_revision_or_time
 from tests.harness.random_seeds import get_session_seed
 from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
 from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory

@@ -20,7 +20,7 @@ from kvorum.testing import Cluster, Member
 from tests.harness.auth_enabled_member import auth_rpc
 from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.harness.grpc_client import ALARM, COMPACT, DELETE_RANGE, PUT, TXN
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.harness.polling import wait_for
 from tests.integration.sidecar.insight.blocking_insight_client import call_insight
 

@@ -24,7 +24,7 @@ from kvorum.sidecar.insight.rules.rule_engine import diagnose_cluster
 from tests.harness.auth_enabled_member import AuthEnabledMember, run_member_with_auth
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.grpc_client import LEASE_GRANT, RpcMethod
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.integration.sidecar.insight.async_insight_client import INSIGHT_SERVICE, QUERY_METHODS
 from tests.integration.sidecar.insight.cluster_state_builders import (
     DAY_MS,

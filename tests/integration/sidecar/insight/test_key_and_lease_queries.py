@@ -12,7 +12,7 @@ from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.embed import Cluster
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.ipc.peer_requests import INSIGHT_PATH_PREFIX
+from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX
 from kvorum.member.membership import ClusterMember
 from kvorum.pb import authpb, insightpb
 from kvorum.pb import etcdserverpb as pb

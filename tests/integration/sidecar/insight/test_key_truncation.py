@@ -29,7 +29,7 @@ from kvorum.sidecar.insight.key_prefix_totals import (
 )
 from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.harness.grpc_client import COMPACT, DELETE_RANGE, PUT, TXN
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.integration.sidecar.insight.async_insight_client import call_insight
 
 HOSTILE_KEYS = {

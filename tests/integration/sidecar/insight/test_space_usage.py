@@ -13,7 +13,7 @@ from kvorum.pb import insightpb
 from kvorum.sidecar.insight.space_tracker import SECONDS_PER_DAY, DbSizeSample
 from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
 from tests.harness.grpc_client import DELETE_RANGE, RpcMethod
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 
 _SPACE_METHOD = METHODS["/insightpb.Insight/Space"]
 SPACE_RPC = RpcMethod(_SPACE_METHOD.path, _SPACE_METHOD.request, _SPACE_METHOD.response)

@@ -29,7 +29,7 @@ from tests.harness.embedded_member import (
     txn_op,
 )
 from tests.harness.grpc_client import LEASE_GRANT, RANGE, TXN, RpcMethod
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 
 _TRAFFIC_METHOD = METHODS["/insightpb.Insight/Traffic"]
 TRAFFIC_RPC = RpcMethod(_TRAFFIC_METHOD.path, _TRAFFIC_METHOD.request, _TRAFFIC_METHOD.response)

@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.common import log
 from kvorum.common.log_sinks import StdioLogSink
-from tests.harness.compiled_modules import ROOT, list_compiled_modules
+from tests.harness.compiled_module_list import ROOT, list_compiled_modules
 from tests.harness.server_binaries import EtcdBinaries
 
 TIMESTAMP_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{4})")

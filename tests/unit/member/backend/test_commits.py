@@ -407,7 +407,7 @@ def test_commit_hits_all_its_failpoints(tmp_path: Path) -> None:
 _READER_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend.readonly_database import open_readonly_view
+from kvorum.member.backend.cross_process_reader import open_readonly_view
 with open_readonly_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
     for _ in range(2):
         print(len(list(view.items("meta"))), flush=True)

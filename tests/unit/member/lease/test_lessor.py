@@ -15,7 +15,7 @@ from kvorum.member.lease.lessor import (
     NotPrimaryError,
 )
 from kvorum.member.lease.record_codec import decode_record, encode_record_key
-from tests.harness.flatten import flatten_chunks
+from tests.harness.flatten_chunks import flatten_chunks
 from tests.harness.lessor_helpers import (
     apply_lease_checkpoint,
     apply_lease_grant,

@@ -17,7 +17,7 @@ from kvorum.member.lease.lessor import (
     LessorLimits,
 )
 from kvorum.member.lease.record_codec import decode_record
-from tests.harness.flatten import flatten_chunks
+from tests.harness.flatten_chunks import flatten_chunks
 from tests.harness.lessor_helpers import apply_lease_checkpoint, apply_lease_grant
 from tests.harness.random_seeds import parametrize_seeds
 

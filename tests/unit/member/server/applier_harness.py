@@ -37,7 +37,7 @@ from kvorum.pb import membershippb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.flatten import flatten_chunks
+from tests.harness.flatten_chunks import flatten_chunks
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller, StoreFixture
 from tests.unit.member.server.kv_model import SAMPLE_KEYS
 

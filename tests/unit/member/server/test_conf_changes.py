@@ -8,8 +8,8 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_changes
-from kvorum.member.membership.conf_changes import NO_CHANGE, MemberChangeResult
+from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
+from kvorum.member.membership.conf_change_codec import NO_CHANGE, MemberChangeResult
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, ConfChangeType, ConfState, Entry
 from kvorum.member.server.apply.confchange import (
@@ -86,7 +86,7 @@ def test_promoted_learner_keeps_published_attributes() -> None:
     harness.apply(LEARNER_MEMBER, ConfChangeType.ADD_LEARNER_NODE)
     harness.cluster.set_attributes(LEARNER_MEMBER.id, "two", ["http://c:1"])
     harness.buckets.writes.clear()
-    change = conf_changes.make_promote_change(LEARNER_MEMBER.id)
+    change = conf_change_codec.make_promote_change(LEARNER_MEMBER.id)
     assert change.context == b'{"id":2,"peerURLs":null,"isPromote":true}'
     result = harness.apply_change(change)
     assert result.change == MemberChangeResult("promote", LEARNER_MEMBER.id)
@@ -97,36 +97,38 @@ def test_promoted_learner_keeps_published_attributes() -> None:
 
 
 REJECTED_CHANGES = [
-    (conf_changes.make_add_change(VOTER_MEMBER), errors.MemberExist),
+    (conf_change_codec.make_add_change(VOTER_MEMBER), errors.MemberExist),
     (
-        conf_changes.make_add_change(ClusterMember(MemberID(9), ("http://z:1",))),
+        conf_change_codec.make_add_change(ClusterMember(MemberID(9), ("http://z:1",))),
         errors.MemberNotFound,
     ),
     (
-        conf_changes.make_add_change(
+        conf_change_codec.make_add_change(
             ClusterMember(MemberID(3), ("http://z:1", *VOTER_MEMBER.peer_urls))
         ),
         errors.PeerURLExist,
     ),
     (
-        conf_changes.make_add_change(ClusterMember(MemberID(3), ("http://z:1",), is_learner=True)),
+        conf_change_codec.make_add_change(
+            ClusterMember(MemberID(3), ("http://z:1",), is_learner=True)
+        ),
         errors.TooManyLearners,
     ),
-    (conf_changes.make_promote_change(MemberID(3)), errors.MemberNotFound),
-    (conf_changes.make_promote_change(MemberID(9)), errors.MemberNotFound),
-    (conf_changes.make_promote_change(VOTER_MEMBER.id), errors.MemberNotLearner),
-    (conf_changes.make_remove_change(MemberID(3)), errors.MemberNotFound),
-    (conf_changes.make_remove_change(MemberID(9)), errors.MemberNotFound),
+    (conf_change_codec.make_promote_change(MemberID(3)), errors.MemberNotFound),
+    (conf_change_codec.make_promote_change(MemberID(9)), errors.MemberNotFound),
+    (conf_change_codec.make_promote_change(VOTER_MEMBER.id), errors.MemberNotLearner),
+    (conf_change_codec.make_remove_change(MemberID(3)), errors.MemberNotFound),
+    (conf_change_codec.make_remove_change(MemberID(9)), errors.MemberNotFound),
     (
-        conf_changes.make_update_change(ClusterMember(MemberID(3), ("http://z:1",))),
+        conf_change_codec.make_update_change(ClusterMember(MemberID(3), ("http://z:1",))),
         errors.MemberNotFound,
     ),
     (
-        conf_changes.make_update_change(ClusterMember(MemberID(9), ("http://z:1",))),
+        conf_change_codec.make_update_change(ClusterMember(MemberID(9), ("http://z:1",))),
         errors.MemberNotFound,
     ),
     (
-        conf_changes.make_update_change(ClusterMember(MemberID(2), VOTER_MEMBER.peer_urls)),
+        conf_change_codec.make_update_change(ClusterMember(MemberID(2), VOTER_MEMBER.peer_urls)),
         errors.PeerURLExist,
     ),
 ]

@@ -11,7 +11,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import MemberID
-from kvorum.member.membership import conf_changes
+from kvorum.member.membership import conf_change_codec
 from kvorum.member.raft.types import ConfChange, ConfChangeType
 from kvorum.member.server.cluster.membership_changes import (
     members_to_json,
@@ -132,7 +132,7 @@ def make_leader_with_learner(
 async def test_caught_up_learner_is_promoted() -> None:
     harness = make_leader_with_learner(match=90)
     change, members = await complete_conf_change(harness, harness.members.promote(SECOND_ID))
-    assert change == conf_changes.make_promote_change(SECOND_ID)
+    assert change == conf_change_codec.make_promote_change(SECOND_ID)
     assert members == harness.cluster.sorted_members()
     assert harness.metrics.promote_successes.value == 1
 

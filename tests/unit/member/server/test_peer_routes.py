@@ -11,7 +11,7 @@ from kvorum.common import errors
 from kvorum.common.types import Index, LeaseID
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.membership import conf_changes
+from kvorum.member.membership import conf_change_codec
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
 from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerHttpHandlers
 from kvorum.member.server.consensus import apply_wait
@@ -133,7 +133,7 @@ async def test_promote_endpoint_promotes_learner() -> None:
     harness.mark_connected(SECOND_ID)
     task = asyncio.ensure_future(harness.send_request("POST", f"/members/promote/{SECOND_ID}"))
     change, caller = await harness.wait_for_conf_change()
-    assert change == conf_changes.make_promote_change(SECOND_ID)
+    assert change == conf_change_codec.make_promote_change(SECOND_ID)
     harness.cluster.promote(SECOND_ID)
     caller.reply(b"")
     response = await task

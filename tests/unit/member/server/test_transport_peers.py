@@ -8,7 +8,7 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.conf_changes import MemberChangeResult
+from kvorum.member.membership.conf_change_codec import MemberChangeResult
 from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
 from tests.harness.fake_backend import InMemoryBackend
 from tests.unit.member.server.membership_harness import LOCAL_ID, SECOND_ID, THIRD_ID, make_member

@@ -23,7 +23,7 @@ from kvorum.member.server.kv.txn_flatten import flatten_txn, is_read_only, is_se
 from kvorum.member.server.kv.validate import validate_txn_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
-from tests.harness.flatten import flatten_chunks
+from tests.harness.flatten_chunks import flatten_chunks
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,

@@ -204,7 +204,7 @@ class DiagnosisCollector:
             _is_sidecar_timeout(error) and not self.diagnoses
         )
         if is_needed and _EXTERNAL_VIEW not in self._queried:
-            from kvorum.cli.ctl.doctor.etcd_reports import probe_cluster_state
+            from kvorum.cli.ctl.doctor.etcd_member_probe import probe_cluster_state
 
             self._queried.add(_EXTERNAL_VIEW)
             invocation = self._derive_invocation(endpoints=[name])

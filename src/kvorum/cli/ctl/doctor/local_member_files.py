@@ -19,7 +19,7 @@ from kvorum.member.ipc.exit_report import (
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
 from kvorum.sidecar.insight.launch_info import read_launch_info_file
-from kvorum.sidecar.insight.rules.stopped_members import (
+from kvorum.sidecar.insight.rules.member_exit_reasons import (
     add_exit_reasons_to_findings,
     update_findings_for_stopped_member,
 )

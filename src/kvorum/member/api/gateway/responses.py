@@ -13,7 +13,6 @@ from kvorum.common.fair_queue import identify_client
 from kvorum.http2.server import HttpRequest, HttpResponse
 from kvorum.http2.server.http_messages import DeferredHttpResponse, Headers, ResponseWriter
 from kvorum.http2.server.inprocess_call import InProcessCall
-from kvorum.member.api.fair_scheduler import FairScheduler
 from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
 from kvorum.member.api.gateway.incremental_encode import (
     BYTES_PER_STEP,
@@ -27,6 +26,7 @@ from kvorum.member.api.gateway.websocket import (
     encode_close_frame,
     encode_text_frames,
 )
+from kvorum.member.api.time_slice_scheduler import FairScheduler
 
 _JSON_HEADER: Final = ("Content-Type", "application/json")
 _GRPC_METADATA_HEADER: Final = ("Grpc-Metadata-Content-Type", "application/grpc")

@@ -14,9 +14,9 @@ from kvorum.common.request_error_log import log_request_error
 from kvorum.common.types import LeaseID, Revision
 from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
-from kvorum.member.api.fair_scheduler import FairScheduler
 from kvorum.member.api.rpc.large_delete_queue import LARGE_DELETE_MIN_KEYS, LargeDeleteQueue
 from kvorum.member.api.rpc.unary import expect_single_request
+from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
 from kvorum.member.mvcc.kv_codec import decode_key

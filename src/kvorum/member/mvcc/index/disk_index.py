@@ -14,7 +14,7 @@ held     the ID of a lease, and a key    nothing
 fences   (below)
 meta     ``state``                       what the index covers
          ``begun``                       the same for a write that has not finished
-         ``owner``                       the ID of the database (``file_identity.py``)
+         ``owner``                       the ID of the database (``database_index_pairing.py``)
 =======  ==============================  =======================================================
 
 ``older`` grows only at its end, whatever keys are written.
@@ -48,7 +48,7 @@ from kvorum.member.backend import (
     split_into_chunks,
 )
 from kvorum.member.backend.bucket import decode_lmdb_item, encode_lmdb_item, encode_lmdb_key
-from kvorum.member.mvcc.index.file_identity import NO_DATABASE_ID
+from kvorum.member.mvcc.index.database_index_pairing import NO_DATABASE_ID
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_revision, is_deleted_entry
 from kvorum.member.mvcc.index.memtable import Memtable
 from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
@@ -118,7 +118,7 @@ class IndexCoverageCheckpoint(NamedTuple):
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
     whether the index matches the database. ``main`` is the store's revision at that time.
     ``max_record_size`` is the size of the largest record in bytes. ``database_id`` is the ID of the
-    database (see ``file_identity.py``).
+    database (see ``database_index_pairing.py``).
     """
 
     last_rev: RevKey

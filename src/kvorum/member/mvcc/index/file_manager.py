@@ -9,7 +9,7 @@ records. Two conditions must therefore hold at all times, even after a power fai
   restart would find a key at a revision that no longer exists. Therefore the index is written
   before a compaction deletes anything.
 
-Both files contain an ID that shows that they belong together (``file_identity.py``). Long
+Both files contain an ID that shows that they belong together (``database_index_pairing.py``). Long
 operations are split into steps, and others can write to the file between two steps.
 """
 
@@ -35,6 +35,11 @@ from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.derived_index_file import generate_random_id
 from kvorum.member.backend.hash import iter_throttled
 from kvorum.member.backend.read_view import take_size_limited_chunk
+from kvorum.member.mvcc.index.database_index_pairing import (
+    NO_DATABASE_ID,
+    DatabaseIndexPairing,
+    decode_database_identity,
+)
 from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     PRUNED_TABLES,
@@ -45,11 +50,6 @@ from kvorum.member.mvcc.index.disk_index import (
     prune_compacted_rows,
     scan_superseded_revisions,
     write_database_id,
-)
-from kvorum.member.mvcc.index.file_identity import (
-    NO_DATABASE_ID,
-    DatabaseIndexPairing,
-    decode_database_identity,
 )
 from kvorum.member.mvcc.index.flush_subprocess import SubprocessIndexWriter, run_compaction_step
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError, LayeredIndex

@@ -17,7 +17,7 @@ from kvorum.common.errors import EtcdError
 from kvorum.common.types import Index, Principal, Term
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.membership import RaftCluster
-from kvorum.member.membership.conf_changes import NO_CHANGE
+from kvorum.member.membership.conf_change_codec import NO_CHANGE
 from kvorum.member.mvcc.store import Store
 from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvorum.member.server.apply.confchange import apply_conf_change, replay_conf_change

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.membership import RaftCluster, conf_changes
-from kvorum.member.membership.conf_changes import NO_CHANGE, MemberChangeResult
+from kvorum.member.membership import RaftCluster, conf_change_codec
+from kvorum.member.membership.conf_change_codec import NO_CHANGE, MemberChangeResult
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.raft.types import NONE, ConfChange, ConfChangeType, ConfState, Entry
 
@@ -57,7 +57,7 @@ def apply_conf_change(
         return ConfChangeResult(change.id, state, NO_CHANGE, error)
     state = apply_to_raft(change)
     plan.execute()
-    cluster.set_pending_replacement(conf_changes.parse_replacement_member(change))
+    cluster.set_pending_replacement(conf_change_codec.parse_replacement_member(change))
     if plan.change.kind in ("add", "promote"):
         assert plan.change.member in (*state.voters, *state.learners), (plan.change, state)
     is_listed = plan.change.member in cluster.members
@@ -90,9 +90,9 @@ def _plan_conf_change(change: ConfChange, cluster: RaftCluster) -> _ConfChangePl
         return _ConfChangePlan(
             MemberChangeResult("remove", member_id), lambda: cluster.remove(member_id)
         )
-    member = conf_changes.parse_change_member(change)
+    member = conf_change_codec.parse_change_member(change)
     # etcd logs a promotion as the addition of a voter with the same id, with a flag in the record.
-    if conf_changes.is_promotion(change):
+    if conf_change_codec.is_promotion(change):
         cluster.check_promote(member.id)
         return _ConfChangePlan(
             MemberChangeResult("promote", member.id), lambda: cluster.promote(member.id)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.member.membership import conf_changes
+from kvorum.member.membership import conf_change_codec
 from kvorum.member.membership.cluster import check_version_supported
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.raft.types import NONE, ConfChangeType, Entry, EntryType
@@ -60,8 +60,8 @@ def _validate_conf_change(entry: Entry) -> None:
     change = decode_conf_change(entry.data)
     if change.type is ConfChangeType.REMOVE_NODE:
         return
-    member = conf_changes.parse_change_member(change)
-    if change.type is ConfChangeType.UPDATE_NODE or conf_changes.is_promotion(change):
+    member = conf_change_codec.parse_change_member(change)
+    if change.type is ConfChangeType.UPDATE_NODE or conf_change_codec.is_promotion(change):
         return  # if the member does not exist, the change is rejected when it is applied
     # Raft uses id 0 for "no member".
     if member.id == NONE:

@@ -24,7 +24,7 @@ from kvorum.member.membership import (
     ClusterMember,
     RaftCluster,
     compute_member_id,
-    conf_changes,
+    conf_change_codec,
     reconfig_checks,
 )
 from kvorum.member.raft.progress import ProgressState
@@ -108,7 +108,9 @@ class MembershipManager:
             if self.strict:
                 self._check_add(member)
             try:
-                return member, await self.propose_conf_change(conf_changes.make_add_change(member))
+                return member, await self.propose_conf_change(
+                    conf_change_codec.make_add_change(member)
+                )
             except errors.MemberNotFound:
                 if new_id not in self.cluster.removed:
                     raise
@@ -134,7 +136,7 @@ class MembershipManager:
         # The URLs are logged exactly as they were given. etcd normalizes them only when it adds a
         # member.
         return await self.propose_conf_change(
-            conf_changes.make_update_change(ClusterMember(member, tuple(peer_urls)))
+            conf_change_codec.make_update_change(ClusterMember(member, tuple(peer_urls)))
         )
 
     async def remove(self, member: MemberID) -> list[ClusterMember]:
@@ -146,7 +148,7 @@ class MembershipManager:
         """
         if self.strict:
             self._check_remove(member)
-        return await self.propose_conf_change(conf_changes.make_remove_change(member))
+        return await self.propose_conf_change(conf_change_codec.make_remove_change(member))
 
     def _check_remove(self, target: MemberID) -> None:
         member = self.cluster.members.get(target)
@@ -219,7 +221,7 @@ class MembershipManager:
     async def _promote_as_leader(self, member: MemberID) -> list[ClusterMember]:
         try:
             await self._check_promote(member)
-            members = await self.propose_conf_change(conf_changes.make_promote_change(member))
+            members = await self.propose_conf_change(conf_change_codec.make_promote_change(member))
         except errors.NotLeader:
             # This is not counted as a failure. The request is sent to the leader next, which does
             # its own counting.

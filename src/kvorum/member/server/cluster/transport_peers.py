@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.conf_changes import MemberChangeResult
+from kvorum.member.membership.conf_change_codec import MemberChangeResult
 from kvorum.member.peer.transport_interface import Transport
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 

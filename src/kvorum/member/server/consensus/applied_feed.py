@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from kvorum.common.errors import ErrorReporter
 from kvorum.common.types import Index, Revision, Term
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.membership.conf_changes import MemberChangeResult
+from kvorum.member.membership.conf_change_codec import MemberChangeResult
 from kvorum.member.mvcc.store_reader import KeyChange
 from kvorum.member.server.consensus.proposer import Proposal
 

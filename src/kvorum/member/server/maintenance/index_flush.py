@@ -41,7 +41,7 @@ class KeyIndexFlushScheduler:
         self.spawn(self._claim_index_file())
 
     async def _claim_index_file(self) -> None:
-        """Claim the index file at startup: see `mvcc.index.file_identity`."""
+        """Claim the index file at startup: see `mvcc.index.database_index_pairing`."""
         try:
             with suppress(ViewClosedError):  # a leader's database has a different index
                 await self.store.index_manager.commit_database_id()

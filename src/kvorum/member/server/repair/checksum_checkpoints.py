@@ -16,7 +16,7 @@ from kvorum.member.backend.bucket import RECORD_CHECKSUM_KEY, Bucket
 from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import BATCH_ALIGNMENT, LogApplier
-from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
+from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 
 MAX_RETAINED_CHECKPOINTS: Final = 256
 """How many recent checkpoints are kept, and how many aligned ones."""

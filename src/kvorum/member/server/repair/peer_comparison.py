@@ -22,7 +22,7 @@ from kvorum.member.server.repair.checksum_checkpoints import (
     ChecksumCheckpointTracker,
 )
 from kvorum.member.server.repair.cluster_lineage import compute_entries_checksum
-from kvorum.member.server.repair.majority_vote import (
+from kvorum.member.server.repair.divergence_majority_vote import (
     DivergenceCheckOutcome,
     DivergenceCheckResult,
     compare_with_majority,

@@ -27,7 +27,7 @@ from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
 from kvorum.member.backend import DB_FILE_NAME
-from kvorum.member.membership import ClusterMember, compute_member_id, conf_changes
+from kvorum.member.membership import ClusterMember, compute_member_id, conf_change_codec
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.leader_forward import RetryableForwardError
@@ -82,7 +82,7 @@ class MemberReplacer:
             replacement = self._plan_replacement(old_id, urls)
             lg.warn("replacing a member that has lost its log", member_id=f"{old_id:x}")
             await self.members.propose_conf_change(
-                conf_changes.make_remove_change(old_id, replacement)
+                conf_change_codec.make_remove_change(old_id, replacement)
             )
             await self._add_pending_member()
         except (MemberReplacementError, EtcdError, RequestFailedError) as error:
@@ -125,7 +125,7 @@ class MemberReplacer:
     async def _add_pending_member(self) -> None:
         if (pending := self.members.cluster.pending_replacement) is not None:
             normalize_peer_urls(pending.peer_urls)
-            await self.members.propose_conf_change(conf_changes.make_add_change(pending))
+            await self.members.propose_conf_change(conf_change_codec.make_add_change(pending))
 
 
 # Requesting this member's replacement

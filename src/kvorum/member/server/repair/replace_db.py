@@ -32,7 +32,7 @@ from kvorum.member.backend.integrity_check import RecordChecksumError, check_fil
 from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT, read_value_from_file
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster, UnsupportedClusterVersionError
-from kvorum.member.membership.conf_changes import find_removed_members
+from kvorum.member.membership.conf_change_codec import find_removed_members
 from kvorum.member.membership.v2store import parse_v2_removed_members
 from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER

@@ -22,12 +22,12 @@ from kvorum.member.backend import (
     CorruptIndexFileError,
     CorruptRecordError,
 )
+from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.backend.integrity_check import EXIT_CORRUPT, EXIT_WRONG_CHECKSUM, check_free_list
-from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
-from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 
 DUTY_CYCLE: Final = 0.2
 """The fraction of time that a routine scrub spends working rather than sleeping."""

@@ -39,7 +39,7 @@ from kvorum.member.server.consensus.awaitable_requests import (
 )
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.majority_vote import (
+from kvorum.member.server.repair.divergence_majority_vote import (
     DivergenceCheckOutcome,
     DivergenceCheckResult,
     compare_with_majority,

@@ -50,7 +50,10 @@ from kvorum.member.server.repair.checksum_checkpoints import (
 )
 from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome, DivergenceCheckResult
+from kvorum.member.server.repair.divergence_majority_vote import (
+    DivergenceCheckOutcome,
+    DivergenceCheckResult,
+)
 from kvorum.member.server.repair.peer_client import PeerClient
 from kvorum.member.server.repair.scrubber import DatabaseScrubber
 from kvorum.member.server.task_manager import TaskManager

@@ -55,7 +55,7 @@ from kvorum.member.server.errors import (
     UnusableDatabaseError,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.force_new_cluster import should_force_new_cluster
+from kvorum.member.server.repair.force_new_cluster_guard import should_force_new_cluster
 from kvorum.member.wal.segment_names import has_first_segment, wal_exists
 
 QUARANTINE_SUFFIX: Final = ".damaged"

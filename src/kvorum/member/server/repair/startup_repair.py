@@ -40,7 +40,7 @@ from kvorum.member.server.errors import (
 )
 from kvorum.member.server.repair import log_loss, operator_advice, rejoin
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.force_new_cluster import should_force_new_cluster
+from kvorum.member.server.repair.force_new_cluster_guard import should_force_new_cluster
 from kvorum.member.server.repair.peer_client import PeerClient
 from kvorum.member.server.repair.rejoin import MemberReplacementError, PeerReportedMembership
 from kvorum.member.server.repair.replace_db import (

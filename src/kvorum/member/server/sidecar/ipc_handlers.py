@@ -20,7 +20,7 @@ from kvorum.common.types import LeaseID, MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.ipc.connection import MessageHandler
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
-from kvorum.member.ipc.peer_requests import describe_request_error
+from kvorum.member.ipc.peer_sidecar_requests import describe_request_error
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient

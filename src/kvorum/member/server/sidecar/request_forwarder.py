@@ -20,7 +20,7 @@ from kvorum.http2.server.http_messages import (
     HttpResponse,
     text_response,
 )
-from kvorum.member.ipc.peer_requests import INSIGHT_PATH_PREFIX
+from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX
 from kvorum.member.server.components import ReplicatedStateComponents
 from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 from kvorum.member.server.kv.key_access import NO_LEASE

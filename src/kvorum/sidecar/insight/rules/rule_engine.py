@@ -18,8 +18,8 @@ from kvorum.sidecar.insight.rules import (
 )
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.health_summary import build_health_summary
+from kvorum.sidecar.insight.rules.member_exit_reasons import add_exit_reasons_to_findings
 from kvorum.sidecar.insight.rules.report_sanitizer import is_safe_name
-from kvorum.sidecar.insight.rules.stopped_members import add_exit_reasons_to_findings
 
 
 class DiagnosticRule(NamedTuple):

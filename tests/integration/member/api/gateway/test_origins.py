@@ -19,7 +19,7 @@ from tests.integration.member.api.gateway.test_streams import (
     read_headers,
     send_request,
 )
-from tests.integration.member.api.gateway.test_websocket import TEXT, build_client_frame
+from tests.integration.member.api.gateway.test_websocket_framing import TEXT, build_client_frame
 
 SAME_ORIGIN, ALLOWED_ORIGIN, OTHER_ORIGIN = (
     "http://db:2379",

@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.common.errors import Code
 from kvorum.embed import Member
-from kvorum.member.api.request_limits import build_client_limits
+from kvorum.member.api.request_size_limits import build_client_limits
 from tests.harness.embedded_member import (
     async_test,
     make_member_config,
@@ -29,7 +29,7 @@ from tests.integration.member.api.gateway.test_streams import (
     read_headers,
     send_request,
 )
-from tests.integration.member.api.gateway.test_websocket import TEXT, build_client_frame
+from tests.integration.member.api.gateway.test_websocket_framing import TEXT, build_client_frame
 
 LIMIT_BYTES = 100_000
 TOO_LARGE = "etcdserver: request is too large"

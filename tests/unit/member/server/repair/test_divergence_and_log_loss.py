@@ -25,9 +25,9 @@ from kvorum.member.raft.types import Entry, HardState, Message, MsgType
 from kvorum.member.server.errors import LogLossError
 from kvorum.member.server.repair import peer_comparison
 from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.divergence_majority_vote import DivergenceCheckOutcome
 from kvorum.member.server.repair.log_loss import LogLossDetector
-from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome
-from kvorum.member.server.repair.table_digest import BackendTableDigestTracker
+from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from tests.harness.fake_backend import InMemoryBackend
 
 # Compiled classes check argument types at run time, and would reject the fake network.

@@ -16,7 +16,7 @@ from typing import Final
 import pytest
 
 from bench.loadgen.http2_frames import PREFACE
-from fuzz.choice_source import ReplayableRandomSource
+from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets import TARGETS
 from fuzz.targets.http1_case import Http1Case
 from fuzz.targets.http2_frames import Http2Case
@@ -25,8 +25,8 @@ from fuzz.targets.rpc_selection import COMPARED_RPCS
 from fuzz.targets.websocket import HANDSHAKE, WebSocketCase
 from kvorum.member.api.method_table import METHODS, StreamingKind
 from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
-from tests.harness.event_loop_profiler import MAX_CALLS_PER_ITERATION, LoopIterationCounter
 from tests.harness.grpc_client import RANGE
+from tests.harness.loop_iteration_work_counter import MAX_CALLS_PER_ITERATION, LoopIterationCounter
 
 pytestmark = pytest.mark.interpreted_only
 

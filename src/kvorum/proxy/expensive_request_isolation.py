@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.pb import etcdserverpb as pb
-from kvorum.proxy.message_rewriter import MAX_INLINE_MESSAGES, iter_nested_messages
+from kvorum.proxy.incremental_rewriter import MAX_INLINE_MESSAGES, iter_nested_messages
 
 LANES_PER_COST: Final = 7
 """The number of lanes for each `RequestCostClass`."""

@@ -10,7 +10,7 @@ from kvorum.common import errors
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request, Txn
 from kvorum.testing.watch_guarantees import Response, Watch
-from sim import history_codec
+from sim import history_proto_conversion
 
 COMPARE_OPERATORS: Final[list[Literal["<", ">", "="]]] = ["<", ">", "="]
 PROGRESS_REQUEST: Final = pb.WatchRequest(
@@ -122,7 +122,7 @@ def record_watch_response(watch: Watch, response: pb.WatchResponse) -> None:
     watch.responses.append(
         Response(
             response.header.revision,
-            tuple(map(history_codec.convert_watch_event, response.events)),
+            tuple(map(history_proto_conversion.convert_watch_event, response.events)),
             created=response.created,
             canceled=response.canceled,
             compacted=response.compact_revision,

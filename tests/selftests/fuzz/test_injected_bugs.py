@@ -15,7 +15,7 @@ import pytest
 from fuzz.fixtures.base import FixtureConfig
 from fuzz.mutation_runner import REPO_ROOT, detect_mutation
 from fuzz.mutations import MUTATIONS
-from kvorum.testing.process_control import ForkServerClient
+from kvorum.testing.fork_server_client import ForkServerClient
 
 pytestmark = pytest.mark.interpreted_only
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from kvorum.pb import etcdserverpb as pb
-from sim import history_codec
+from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import SnapshotSettings, has_catchup_entries_flag
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.harness.grpc_client import STATUS
@@ -23,7 +23,9 @@ async def force_raft_log_compaction(leader: ChaosMember, settings: SnapshotSetti
         while _get_compacted_log_index(leader, settings) <= status.raftIndex:
             await asyncio.gather(
                 *(
-                    channel.unary(history_codec.DELETE, NOOP_DELETE_REQUEST, timeout=20.0)
+                    channel.unary(
+                        history_proto_conversion.DELETE, NOOP_DELETE_REQUEST, timeout=20.0
+                    )
                     for _ in range(200)
                 )
             )

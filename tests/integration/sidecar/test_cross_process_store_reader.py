@@ -11,9 +11,9 @@ import pytest
 
 from kvorum import Client
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
-from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
-from kvorum.member.mvcc.readonly_store import CrossProcessStoreReader
 from kvorum.pb import mvccpb
 from kvorum.testing import Factory, Member
 from tests.harness.polling import wait_for

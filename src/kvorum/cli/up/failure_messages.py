@@ -14,7 +14,7 @@ from kvorum.net.urls import URL
 def format_exit_report(report: MemberExitReport) -> str:
     """Return the reason and the advice, for the terminal."""
     from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
-    from kvorum.sidecar.insight.rules.stopped_members import (
+    from kvorum.sidecar.insight.rules.member_exit_reasons import (
         describe_exit_cause,
         suggest_fix_for_exit,
     )

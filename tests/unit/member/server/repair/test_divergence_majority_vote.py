@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.types import MemberID
-from kvorum.member.server.repair.majority_vote import DivergenceCheckOutcome, compare_with_majority
+from kvorum.member.server.repair.divergence_majority_vote import (
+    DivergenceCheckOutcome,
+    compare_with_majority,
+)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from kvorum.member.peer.http_handler import (
 from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.transport_context import TransportTiming
 from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
-from kvorum.member.server.boot_state import BootState
+from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.server import Server
 from kvorum.net.urls import urls_to_strings
 

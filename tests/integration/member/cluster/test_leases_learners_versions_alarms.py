@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import LeaseID
-from kvorum.member.membership import conf_changes, reconfig_checks
+from kvorum.member.membership import conf_change_codec, reconfig_checks
 from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.cluster import coordinator
 from kvorum.member.server.consensus.proposer import NullCaller
@@ -332,7 +332,7 @@ async def test_alarm_blocks_writes_on_all_members_until_deactivated(tmp_path: Pa
                 await node.put("k")
         (alarm,) = leader.server.state.alarms.get()
         assert (alarm.memberID, alarm.alarm) == (full_node.id, pb.NOSPACE)
-        await leader.propose_conf_change(conf_changes.make_remove_change(full_node.id))
+        await leader.propose_conf_change(conf_change_codec.make_remove_change(full_node.id))
         with pytest.raises(RequestFailedError, match="space exceeded"):
             await other.put("k")
         fields = {"memberID": alarm.memberID, "alarm": alarm.alarm}

@@ -15,7 +15,7 @@ from kvorum.sidecar.insight.handlers.base import InsightHandler
 from tests.harness.async_runner import poll_until
 from tests.harness.auth_enabled_member import run_member_with_auth
 from tests.harness.embedded_member import async_test, run_embedded_member
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.integration.sidecar.insight.async_insight_client import (
     QUERY_METHODS,
     call_insight,

@@ -15,7 +15,7 @@ from kvorum.testing import Cluster, Member
 from kvorum.testing.members import Factory
 from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.harness.grpc_client import RANGE
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.harness.polling import wait_for
 from tests.integration.sidecar.insight.blocking_insight_client import call_insight, fill_database
 

@@ -10,7 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.types import RevKey
-from kvorum.member.backend import ExternalRevisionSorter, SortedRevisionReader, sorted_revisions
+from kvorum.member.backend import (
+    ExternalRevisionSorter,
+    SortedRevisionReader,
+    external_revision_sort,
+)
 
 
 def make_rev_key(main: int, sub: int) -> RevKey:
@@ -37,7 +41,7 @@ def test_revisions_are_read_in_sorted_order(
         ("MERGE_BUFFER_BYTES", 36),
         ("_CHUNK_REVISIONS", 7),
     ):
-        monkeypatch.setattr(sorted_revisions, name, value)
+        monkeypatch.setattr(external_revision_sort, name, value)
     rng = random.Random(1)
     expected = sorted({make_rev_key(rng.randrange(1000), rng.randrange(3)) for _ in range(900)})
     inputs = rng.sample(expected, len(expected)) if shuffled else expected

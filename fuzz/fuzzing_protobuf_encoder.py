@@ -8,8 +8,8 @@ from typing import Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.message_generator import FieldTree, FieldValue
+from fuzz.replayable_random_source import ReplayableRandomSource
 
 VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
 

@@ -13,7 +13,7 @@ from kvorum.member.server import event_dispatcher, wiring
 from kvorum.member.server.consensus import raftnode
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
-from tests.harness.stalled_disk import stall_commits
+from tests.harness.stalled_backend_commits import stall_commits
 
 LIMIT_BYTES = 100_000
 LARGE_VALUE = "v" * 5_000

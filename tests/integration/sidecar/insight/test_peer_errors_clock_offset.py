@@ -26,7 +26,7 @@ from kvorum.sidecar.insight.peer_client import PeerClient
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.embedded_member import async_test, make_member_config, run_embedded_member
 from tests.harness.free_ports import free_port
-from tests.harness.inline_sidecar import get_sidecar_insight
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 
 
 async def get_peer_error(url: str, policy: TlsConfig | None = None) -> str:

@@ -12,7 +12,12 @@ from kvorum.member.server.errors import ApplyError, LogLossError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited
-from tests.unit.member.server.test_inbox import LEADER_ID, LOCAL_ID, PEER_ID, InboxHarness
+from tests.unit.member.server.test_raft_message_inbox import (
+    LEADER_ID,
+    LOCAL_ID,
+    PEER_ID,
+    InboxHarness,
+)
 
 ELECTION_TICKS = 10
 """The election timeout, in ticks."""

@@ -40,7 +40,7 @@ from tests.harness.grpc_client import PUT, RANGE
 from tests.harness.user_project import ROOT
 from tests.integration.net.tls.test_member_listeners import make_mtls_config, run_member
 
-THIS_FILE: Final = "auth/test_advisories.py"
+THIS_FILE: Final = "auth/test_advisory_coverage.py"
 _GATEWAY_LOOP_TEST: Final = (
     "proxy/test_tcp_gateway.py::test_endpoint_equal_to_listen_address_is_rejected"
 )
@@ -57,7 +57,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         "api/test_http_endpoints.py::test_cors_header_is_sent_only_for_allowed_origins",
     ),
     "CVE-2018-16886: gateway requests use the identity of the gateway's certificate": (
-        "gateway/test_client_cert_auth.py::test_certificate_with_common_name_is_rejected_when_auth_is_enabled",
+        "gateway/test_cert_cn_auth_rejected.py::test_certificate_with_common_name_is_rejected_when_auth_is_enabled",
         "net/tls/test_member_listeners.py::test_gateway_certificate_does_not_authenticate_user",
     ),
     "CVE-2020-15106, CVE-2020-15112: invalid lengths and indexes in the WAL": (
@@ -82,8 +82,8 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         f"{_ATTACK_TESTS}::test_cve_2023_32082_lease_does_not_leak_key_names",
     ),
     "CVE-2026-33413: methods without an auth check": (
-        "auth/test_all_endpoints.py::test_every_method_rejects_unauthorized_callers",
-        "auth/test_all_endpoints.py::test_unprivileged_methods_do_not_leak_keys",
+        "auth/test_endpoints_reject_unauthorized.py::test_every_method_rejects_unauthorized_callers",
+        "auth/test_endpoints_reject_unauthorized.py::test_unprivileged_methods_do_not_leak_keys",
         _DIFFERENTIAL_TEST,
     ),
     "CVE-2026-33343: operations inside transactions": (
@@ -162,7 +162,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         "api/test_random_requests.py::test_random_requests_do_not_crash_member_or_break_restart",
     ),
     "invalid peer messages": (
-        "server/test_message_filter.py::test_isolated_forged_messages_change_nothing",
+        "server/test_peer_message_validator.py::test_isolated_forged_messages_change_nothing",
         "server/test_entry_validation.py::test_unappliable_entry_is_rejected",
     ),
     "non-UTF-8 metadata in a metric label": (
@@ -174,7 +174,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     # Auth checklist
     "every method with every kind of caller": (
         _DIFFERENTIAL_TEST,
-        "auth/test_all_endpoints.py::test_request_table_covers_every_method",
+        "auth/test_endpoints_reject_unauthorized.py::test_request_table_covers_every_method",
     ),
     "consistent permissions at every entry point": (
         f"{_ATTACK_TESTS}::test_all_read_paths_enforce_same_permissions",

@@ -10,7 +10,7 @@ import pytest
 from kvorum.common.types import MemberID
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import ClusterMember
-from kvorum.member.server.boot_state import BootstrapMembership
+from kvorum.member.server.bootstrap_result import BootstrapMembership
 from kvorum.member.server.errors import BadInitialClusterError
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,

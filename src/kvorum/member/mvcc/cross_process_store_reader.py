@@ -15,9 +15,9 @@ from typing import Final
 
 from kvorum.common.types import Revision
 from kvorum.member.backend import Bucket
+from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.backend.read_view import take_size_limited_chunk
 from kvorum.member.backend.reader import BackendReader
-from kvorum.member.backend.readonly_database import ReadOnlyDatabase, ReadOnlyIndexFile
 from kvorum.member.mvcc.index.disk_index import DiskIndex
 from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.member.mvcc.store_reader import StoreReader

@@ -8,8 +8,8 @@ from typing import Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from fuzz.choice_source import ReplayableRandomSource
 from fuzz.message_generator import FieldTree, FieldValue
+from fuzz.replayable_random_source import ReplayableRandomSource
 
 UNUSUAL_VALUES: Final = (
     *("null", "true", "[]", "{}", "0", "-1", "1.5", "1e1", "1e999999999", '""', '"7"', '" 7"'),
