@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"no workload matches {options.only}; --list shows all", file=sys.stderr)
         return 2
     raise_descriptor_limit()
-    root = create_data_root(options.create_data_root, keep=options.keep)
+    root = create_data_root(options.data_root, keep=options.keep)
     try:
         if options.profile:
             return run_profile_command(options, root)

@@ -1,5 +1,5 @@
-"""Attacks: operations that are cheap for a client but expensive for the server. `NoisyNeighbor`
-repeats an attack in a separate process."""
+"""Attacks: operations that are cheap for a client but expensive for the server.
+`NoisyNeighborClient` repeats an attack in a separate process."""
 
 from __future__ import annotations
 
@@ -312,7 +312,7 @@ def stall_snapshot_streams(client: GrpcClient, dataset: NoisyNeighborDataset) ->
         raise LoadError("no snapshot data was received")
 
 
-class NoisyNeighbor:
+class NoisyNeighborClient:
     """A client that runs in a daemon process and repeats an attack until it is stopped.
 
     ``completed`` and ``rejected`` are the numbers of completed and rejected rounds. They are

@@ -165,7 +165,7 @@ def main() -> None:
     parser.add_argument("--kvorum", help="server to measure")
     parser.add_argument("--data-root", type=Path, help="directory for all generated data")
     options = parser.parse_args()
-    root = create_data_root(options.create_data_root)
+    root = create_data_root(options.data_root)
     try:
         measure_backup_and_restore(options, root)
     finally:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from bench import abusive_workloads
-from bench.abusive_workloads import PUTS_PER_TXN, Attack, NoisyNeighbor, NoisyNeighborDataset
+from bench.abusive_workloads import PUTS_PER_TXN, Attack, NoisyNeighborClient, NoisyNeighborDataset
 from bench.loadgen.grpc_client import PUT, RANGE, GrpcClient, RpcCall
 from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.load_generators import gc_disabled
@@ -173,7 +173,7 @@ class NoisyNeighborWorkload:
     ) -> RoundMetrics:
         prefix = b"%s/%d/" % (self.name.encode(), round_number)
         with (
-            closing(NoisyNeighbor(server.port, self.attack, self.dataset)) as neighbor,
+            closing(NoisyNeighborClient(server.port, self.attack, self.dataset)) as neighbor,
             closing(WellBehavedClients(server.port, prefix)) as clients,
             gc_disabled(),
         ):
@@ -196,7 +196,7 @@ class NoisyNeighborWorkload:
         self,
         member: ServerUnderTest,
         clients: WellBehavedClients,
-        neighbor: NoisyNeighbor,
+        neighbor: NoisyNeighborClient,
         seconds: float,
     ) -> RoundMetrics:
         """Run the clients and the attack together. Return the CPU usage of the neighbor and of
@@ -212,7 +212,7 @@ class NoisyNeighborWorkload:
         return {"neighbor_busy": used, "others_busy": max(0.0, others)}
 
     def _log_failures(
-        self, member: ServerUnderTest, clients: WellBehavedClients, neighbor: NoisyNeighbor
+        self, member: ServerUnderTest, clients: WellBehavedClients, neighbor: NoisyNeighborClient
     ) -> None:
         """Log why requests failed or were rejected."""
         label = f"{self.name}: {member.program.label}"
@@ -223,7 +223,7 @@ class NoisyNeighborWorkload:
             self.log(f"{label}: the attack was rejected: {neighbor.last_error}")
 
 
-def _can_stop_measuring(neighbor: NoisyNeighbor, overtime: float) -> bool:
+def _can_stop_measuring(neighbor: NoisyNeighborClient, overtime: float) -> bool:
     """Return whether the measurement can end. It is extended by up to `MAX_OVERTIME_SECONDS` if the
     neighbor has not finished its first round."""
     return overtime >= (0 if neighbor.poll_finished_rounds() else MAX_OVERTIME_SECONDS)

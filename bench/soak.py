@@ -290,7 +290,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         watch_worst=options.max_worst,
         growth_mib=options.max_growth,
     )
-    root = create_data_root(options.create_data_root)
+    root = create_data_root(options.data_root)
     member = MemberProcess(find_kvorum_program(options), root, SERVER_FLAGS)
     try:
         checks, examples = asyncio.run(run_soak_test(member, limits, options))

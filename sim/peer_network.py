@@ -19,7 +19,7 @@ from kvorum.member.backend import BackendError
 from kvorum.member.peer.peer_status import PeerStatus
 from kvorum.member.peer.transport_interface import (
     OutgoingSnapshot,
-    RemovedMemberError,
+    SenderRemovedError,
     TransportMemberCallbacks,
     WrongRecipientError,
 )
@@ -350,7 +350,7 @@ class SimTransport:
             self._system.os.close(fd)
             receive = self._host.receive_key_index if is_index else self._host.receive_snapshot
             await receive(message, path)
-        except (RemovedMemberError, WrongRecipientError, SnapError, BackendError, OSError):
+        except (SenderRemovedError, WrongRecipientError, SnapError, BackendError, OSError):
             send_ack(False)
         else:
             send_ack(True)
@@ -360,7 +360,7 @@ class SimTransport:
             self._host.receive(message)
             # As in rafthttp, allow responses to any sender, even one not in the member list.
             self._remotes.add(source)
-        except RemovedMemberError:
+        except SenderRemovedError:
             # This error means that the member that created the message has been removed. A peer
             # that merely forwarded the message to the new leader may still be a member, so it must
             # not be told that it was removed.

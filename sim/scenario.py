@@ -141,7 +141,7 @@ def generate_scenario(seed: int) -> Scenario:
     scenario.lease_clients = random.choice([0, 2, 8])
     scenario.compaction_interval = random.choice([0.0, 1.0, 3.0])
     scenario.network = _generate_network_conditions(random)
-    scenario.faults = _generate_fault_intervals(random)
+    scenario.faults = _pick_mean_times_between_faults(random)
     if scenario.faults.membership and random.random() < 0.5:
         # An unhealthy cluster rejects membership changes, so disable process faults in some runs.
         scenario.faults.kill = scenario.faults.power_loss = scenario.faults.blackout = 0.0
@@ -240,7 +240,7 @@ def _generate_network_conditions(random: Random) -> NetworkConditions:
     )
 
 
-def _generate_fault_intervals(random: Random) -> FaultIntervals:
+def _pick_mean_times_between_faults(random: Random) -> FaultIntervals:
     """Enable a random subset of the faults, at random frequencies."""
 
     def pick_interval(probability: float, *means: float) -> float:

@@ -86,7 +86,7 @@ def _allow_dns_rebinding() -> None:
 
 @register_mutation("join-secrets-unencrypted", target="secrets")
 def _store_join_secrets_unencrypted() -> None:
-    """Store the secrets for joining a cluster unencrypted, exposing them in the key history."""
+    """Store join secrets in plaintext, exposing them in the key history."""
     patch_everywhere(
         join_crypto, "encrypt_join_response", lambda content, request, secret: json.dumps(content)
     )

@@ -26,8 +26,8 @@ HANDSHAKE: Final = (
 REPEAT_COUNTS: Final = (1, 2, 20, 1_000, 100_000)
 MAX_CASE_BYTES: Final = 4 << 20
 MAX_COMPARED_BYTES: Final = 10_000
-"""If a message is larger than this, the servers' responses are not compared, because they might
-arrive after the idle timeout."""
+"""Only compare the responses to requests up to this size. For larger requests, the response might
+not arrive before the idle timeout."""
 TEXT, BINARY, CLOSE, PING = 1, 2, 8, 9
 FINAL, MASKED = 0x80, 0x80
 

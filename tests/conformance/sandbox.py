@@ -18,7 +18,7 @@ from typing import Final
 
 from tests.conformance.suites import ROOT_MODULE, TESTS_MODULE, Job, build_suite, download_module
 
-TEST_TIMEOUT_MINUTES: Final = 20
+TEST_TIMEOUT_MINUTES: Final = 10
 
 # TestEtcdPeerLocalAddr needs a route to 8.8.8.8, which it uses to find the local IP address. The
 # shell keeps running as PID 1 so that it can reap orphaned processes.

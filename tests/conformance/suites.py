@@ -20,7 +20,15 @@ ROOT_MODULE: Final = "go.etcd.io/etcd/v3@v3.7.3"
 RANDOMIZED_TEST: Final = "robustness/TestRobustnessExploratory"
 """This test picks different faults and settings on every run, and cannot be given a seed."""
 
-TIMING_SENSITIVE_PREFIXES: Final = ("robustness/", "e2e/TestWatchDelay", "e2e/TestFailoverOnDefrag")
+TIMING_SENSITIVE_PREFIXES: Final = (
+    "robustness/",
+    "e2e/TestWatchDelay",
+    "e2e/TestFailoverOnDefrag",
+    "e2e/TestCtlV3AuthFromKeyPerm",
+    "e2e/TestGrpcProxyAutoSync",
+    "e2e/TestRecoverSnapshotBackend",
+    "e2e/TestSnapDB",
+)
 """These tests fail if throughput is too low or latency is too high, so they run one at a time."""
 
 

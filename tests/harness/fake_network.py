@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvorum.common.types import MemberID
 from kvorum.member.peer.transport_interface import (
-    RemovedMemberError,
+    SenderRemovedError,
     TransportMemberCallbacks,
     WrongRecipientError,
 )
@@ -101,7 +101,7 @@ class FakePeerTransport:
             return
         try:
             host.receive(codec.decode_message(data))
-        except RemovedMemberError:
+        except SenderRemovedError:
             self._host.on_removed()
         except WrongRecipientError:
             raise AssertionError(f"a message for {target:x} reached the wrong member") from None

@@ -61,7 +61,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def find_server(options: argparse.Namespace) -> Path:
-    """Return the server under test. Raises FileNotFoundError."""
+    """Return the path to the server under test. Raises FileNotFoundError if it is unavailable."""
     if options.etcd:
         etcd, problem = ensure_etcd37_binaries()
         server = etcd.etcd if etcd else None

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 from tests.harness.forkserver import ForkedProcess
 from tests.harness.free_ports import free_port
 from tests.harness.grpc_client import STATUS, GrpcClient
+from tests.harness.user_project import ROOT
 
 
 def test_grpcio_starts_no_threads_in_a_forked_child() -> None:
+    # Use a new process, because earlier tests may have left other libraries' fork handlers here.
+    program = f"import runpy; runpy.run_path({__file__!r})['check_forked_child_has_one_thread']()"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def check_forked_child_has_one_thread() -> None:
     with GrpcClient(f"127.0.0.1:{free_port()}") as client:
         assert client.call_raw(STATUS.path, b"").code == "UNAVAILABLE"
         if not (pid := os.fork()):

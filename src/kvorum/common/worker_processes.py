@@ -121,9 +121,7 @@ class WorkerProcess:
         assert process.stdout is not None
         self._input = process.stdin
         os.set_blocking(self._input.fileno(), False)
-        self.output = BufferedReader(
-            _WatchdogPipeReader(process.stdout, self._watchdog), buffer_size
-        )
+        self.output = BufferedReader(_WorkerPipeReader(process.stdout, self._watchdog), buffer_size)
 
     def write(self, data: bytes) -> None:
         """Send all of ``data``. Raises OSError, for example if the worker has exited."""
@@ -220,7 +218,7 @@ def _read_process_activity(pid: int) -> object:
     return fields[7], fields[9], fields[11], fields[12]  # page faults and CPU time
 
 
-class _WatchdogPipeReader(RawIOBase):
+class _WorkerPipeReader(RawIOBase):
     """This process's end of a pipe from a worker."""
 
     def __init__(self, pipe: IO[bytes], watchdog: _ProcessWatchdog) -> None:

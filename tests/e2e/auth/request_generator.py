@@ -96,8 +96,8 @@ class RandomAuthRequestGenerator:
         )
 
     def make_txn(self, depth: int = 0) -> pb.TxnRequest:
-        """Return a small transaction. The operations often end up in the branch that is not
-        executed."""
+        """Return a small random transaction. Either branch may contain an operation, so that the
+        permission checks for the untaken branch are tested too."""
         txn = pb.TxnRequest()
         if self.random_bool(50):
             txn.compare.add(

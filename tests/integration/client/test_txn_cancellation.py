@@ -27,7 +27,8 @@ async def serve_kv_methods(**methods: GrpcMethod) -> AsyncIterator[str]:
 
 
 def test_canceled_transaction_is_not_canceled_on_server() -> None:
-    """The test cancels both the first call on a new connection and a later call."""
+    """Canceling the client task must not cancel the RPC. This is checked on a new connection, then
+    on an established one."""
 
     async def scenario() -> None:
         arrived: asyncio.Queue[ServerCall] = asyncio.Queue()

@@ -24,8 +24,8 @@ the operations in order, and the lease first. This only affects which of several
 Wrong wire type: the protobuf library in 3.5 rejects a known field with the wrong wire type. The
 library in 3.7 skips it as an unknown field.
 
-Negative watch start: 3.5 treats a negative start revision as valid and may crash. Later releases create
-the watch and cancel it immediately.
+Negative watch start: 3.5 treats a negative start revision as valid and may crash. Later releases
+create the watch and cancel it immediately.
 
 Tombstone at the compact revision: before 3.5.16, the compaction deletes such a tombstone. Newer
 releases keep it until the next compaction. Only a watch that starts exactly at the compact
@@ -47,9 +47,9 @@ the maximum number of comparisons therefore compares only single keys.
 
 Neither release uses a stable sort, so ties can come in any order. See ``response_comparison.py``.
 
-Two requests are never sent because they crash both releases. One is a transaction that deletes a key with
-an open-ended or inverted range and also puts that key with ignore_value or ignore_lease. The other is an alarm request
-with an unknown action.
+Two requests are never sent because they crash both releases. One is a transaction that deletes a
+key with an open-ended or inverted range and also puts that key with ignore_value or ignore_lease.
+The other is an alarm request with an unknown action.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.common.redact import REDACTED, redact_arguments, redact_setting
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, load_config
-from kvorum.sidecar.backup.errors import ArchiveError
+from kvorum.sidecar.backup.errors import ArchiveAccessError
 
 
 def test_secrets_in_command_line_are_redacted() -> None:
@@ -61,7 +61,9 @@ def test_url_credentials_are_redacted_in_errors() -> None:
     with pytest.raises(FlagError, match=r"http://<hidden>@10\.0\.0\.1:2379"):
         load_config(["--listen-client-urls=http://ann:secret@10.0.0.1:2379"], {})
     assert "secret" not in str(ConfigError("https://ann:secret@10.0.0.1:2379 is not valid"))
-    assert "secret" not in str(ArchiveError("https://ann:secret@example.com/dav cannot be read"))
+    assert "secret" not in str(
+        ArchiveAccessError("https://ann:secret@example.com/dav cannot be read")
+    )
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="requires Linux's /proc")

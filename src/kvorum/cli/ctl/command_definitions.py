@@ -250,8 +250,14 @@ _CLUSTER_COMMANDS: Final = (
         "alarm",
         "List or clear alarms",
         commands=(
-            Command("disarm", "Clear all alarms", ".ctl.cluster_commands:run_alarm_disarm"),
-            Command("list", "List all alarms", ".ctl.cluster_commands:run_alarm_list"),
+            Command(
+                "disarm",
+                "Clear all alarms",
+                ".ctl.alarm_downgrade_leader_commands:run_alarm_disarm",
+            ),
+            Command(
+                "list", "List all alarms", ".ctl.alarm_downgrade_leader_commands:run_alarm_list"
+            ),
         ),
     ),
     Command(
@@ -317,12 +323,18 @@ _CLUSTER_COMMANDS: Final = (
         "downgrade",
         "Downgrade the cluster to an earlier version",
         commands=(
-            Command("cancel", "Cancel a downgrade", ".ctl.cluster_commands:run_downgrade"),
-            Command("enable <version>", "Start a downgrade", ".ctl.cluster_commands:run_downgrade"),
+            Command(
+                "cancel", "Cancel a downgrade", ".ctl.alarm_downgrade_leader_commands:run_downgrade"
+            ),
+            Command(
+                "enable <version>",
+                "Start a downgrade",
+                ".ctl.alarm_downgrade_leader_commands:run_downgrade",
+            ),
             Command(
                 "validate <version>",
                 "Check whether a downgrade is possible",
-                ".ctl.cluster_commands:run_downgrade",
+                ".ctl.alarm_downgrade_leader_commands:run_downgrade",
             ),
         ),
     ),
@@ -402,7 +414,7 @@ _CLUSTER_COMMANDS: Final = (
     Command(
         "move-leader <member id>",
         "Transfer leadership to another member",
-        ".ctl.cluster_commands:run_move_leader",
+        ".ctl.alarm_downgrade_leader_commands:run_move_leader",
     ),
     Command(
         "snapshot",

@@ -77,7 +77,7 @@ def _get_txn_fields(response: Any, is_hex: bool) -> list[tuple[str, object]]:
     rows: list[tuple[str, object]] = [("Succeeded", str(response.succeeded).lower())]
     for op in response.responses:
         part = getattr(op, op.WhichOneof("response"))
-        rows += get_header_fields(part.get_header_fields, is_hex)
+        rows += get_header_fields(part.header, is_hex)
         rows += _FIELD_GETTERS[part.DESCRIPTOR.name](part, is_hex)
     return rows
 

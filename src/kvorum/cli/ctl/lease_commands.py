@@ -165,8 +165,6 @@ def _print_lease_response(
 
         rows = rows.items() if isinstance(rows, dict) else rows
         write_stdout(
-            format_field_lines(
-                [*get_header_fields(response.get_header_fields, invocation["hex"]), *rows]
-            )
+            format_field_lines([*get_header_fields(response.header, invocation["hex"]), *rows])
         )
     return 0

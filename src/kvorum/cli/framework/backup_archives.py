@@ -19,7 +19,7 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.progress_bar import ProgressBar
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.listing import BackupListing, list_backups
 from kvorum.sidecar.backup.merged_view import MergedBackupView
 from kvorum.sidecar.backup.object_names import BackupObject, format_time
@@ -219,7 +219,7 @@ def resumable_download_dir(directory: Path) -> Iterator[Path]:
     with translate_backup_errors():
         try:
             yield directory
-        except (ArchiveError, KeyboardInterrupt):
+        except (ArchiveAccessError, KeyboardInterrupt):
             keep_files = any(directory.iterdir())
             if keep_files:
                 sys.stderr.write(

@@ -32,7 +32,7 @@ from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.snapshot_receiver import SnapshotReceiver
 from kvorum.member.peer.snapshot_sender import INDEX_PATH, RAW_DB_PATH
 from kvorum.member.peer.transport_context import VOTE_MSGS
-from kvorum.member.peer.transport_interface import RemovedMemberError, WrongRecipientError
+from kvorum.member.peer.transport_interface import SenderRemovedError, WrongRecipientError
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import LOCAL_MSGS, MsgType
@@ -219,7 +219,7 @@ class PeerHttpHandler:
             peer.reopen_stalled_streams()
         try:
             ctx.host.receive(message)
-        except (RemovedMemberError, WrongRecipientError) as error:
+        except (SenderRemovedError, WrongRecipientError) as error:
             self._lg.warn(
                 "failed to process Raft message", error=str(error) or type(error).__name__
             )

@@ -20,7 +20,7 @@ from kvorum.common.thread_pool import ThreadPool
 from kvorum.http2.server.http_messages import HttpResponse, text_response
 from kvorum.member.peer.frame_decoder import UINT64, check_frame_size
 from kvorum.member.peer.transport_context import TransportContext
-from kvorum.member.peer.transport_interface import RemovedMemberError, WrongRecipientError
+from kvorum.member.peer.transport_interface import SenderRemovedError, WrongRecipientError
 from kvorum.member.raft.codec import decode_message
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.types import Message, MsgType, Snapshot
@@ -184,7 +184,7 @@ class _IncomingSnapshot:
         except (SnapError, OSError) as error:
             _delete_file(path)
             return self.report_save_error(error)
-        except (RemovedMemberError, WrongRecipientError) as error:
+        except (SenderRemovedError, WrongRecipientError) as error:
             _delete_file(path)
             return self.report_processing_error(str(error) or type(error).__name__)
         return HttpResponse(204)

@@ -22,7 +22,7 @@ from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.msgapp_codec import EncodedEntriesCache
 from kvorum.member.peer.peer_status import PeerStatus
 from kvorum.member.peer.transport_interface import (
-    RemovedMemberError,
+    SenderRemovedError,
     TransportMemberCallbacks,
     WrongRecipientError,
 )
@@ -139,7 +139,7 @@ class TransportContext:
             try:
                 self.host.receive(message)
             # A single rejected message does not end the stream.
-            except (RemovedMemberError, WrongRecipientError) as error:
+            except (SenderRemovedError, WrongRecipientError) as error:
                 self.lg.warn(
                     "failed to process Raft message",
                     local_member_id=self.local_id_hex,

@@ -63,7 +63,7 @@ class TransportMemberCallbacks(Protocol):
         """Process a raft message from a peer. The host passes it to its state machine in this or
         the next event loop iteration.
 
-        Raises RemovedMemberError if the sender was removed from the cluster, and
+        Raises SenderRemovedError if the sender was removed from the cluster, and
         WrongRecipientError if the message is addressed to another member.
         """
 
@@ -72,7 +72,7 @@ class TransportMemberCallbacks(Protocol):
         format. The host moves or deletes the file. If this raises an exception, the transport
         deletes the file if it still exists.
 
-        Raises RemovedMemberError and WrongRecipientError like `receive`, and SnapError or OSError
+        Raises SenderRemovedError and WrongRecipientError like `receive`, and SnapError or OSError
         if the database cannot be used or stored.
         """
 
@@ -122,7 +122,7 @@ class TransportMemberCallbacks(Protocol):
         stop."""
 
 
-class RemovedMemberError(Exception):
+class SenderRemovedError(Exception):
     """Raised when the sender of a message was removed from the cluster."""
 
 

@@ -27,7 +27,7 @@ from kvorum.sidecar.backup.compression_encryption import (
     encrypt_file,
     validate_age_recipient,
 )
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, CorruptBackupError
+from kvorum.sidecar.backup.errors import ArchiveAccessError, BackupError, CorruptBackupError
 from kvorum.sidecar.backup.object_names import ENCRYPTED_SUFFIX, BackupObject
 from kvorum.sidecar.backup.signing import SigningKey, encode_digest
 
@@ -82,7 +82,7 @@ class Archive:
 
     Raises:
         BackupError: the URL is not valid, or a library is missing.
-        ArchiveError: the directory does not exist.
+        ArchiveAccessError: the directory does not exist.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class Archive:
                 ]
 
     async def has_object(self, name: str) -> bool:
-        """Whether an object exists. Raises ArchiveError if the archive does not respond."""
+        """Whether an object exists. Raises ArchiveAccessError if the archive does not respond."""
         import obstore
 
         with self._wrap_store_errors("cannot be read"):
@@ -173,7 +173,7 @@ class Archive:
             # `_read_and_verify` verifies the checksum. The content itself is not needed, so ``len``
             # discards it.
             await self._read_and_verify(written, len)
-        except ArchiveError:
+        except ArchiveAccessError:
             self._unverified[backup] = written
             raise
         return written
@@ -239,8 +239,8 @@ class Archive:
 
     def _ensure_cluster_directory(self, cluster: int) -> None:
         """For a local archive, create the cluster's directory, readable only by its owner. Raises
-        ArchiveError if the archive itself is missing: if a network share is not mounted, backups
-        would otherwise fill the disk below the mount point."""
+        ArchiveAccessError if the archive itself is missing: if a network share is not mounted,
+        backups would otherwise fill the disk below the mount point."""
         if self._directory is not None:
             with self._wrap_store_errors("cannot be written"):
                 (self._directory / f"{cluster:016x}").mkdir(mode=0o700, exist_ok=True)
@@ -248,7 +248,7 @@ class Archive:
     async def download(self, backup: BackupObject, target: Path) -> None:
         """Download an object to a new file. The result is decrypted but still compressed.
 
-        Raises CorruptBackupError, or ArchiveError if the archive does not respond.
+        Raises CorruptBackupError, or ArchiveAccessError if the archive does not respond.
         """
         with create_private_file(target) as file:
             await self._read_and_verify(backup, file.write)
@@ -322,11 +322,13 @@ class Archive:
 
     @contextmanager
     def _wrap_store_errors(self, problem: str) -> Iterator[None]:
-        """Turn any error of the store or the network into an ArchiveError."""
+        """Turn any error of the store or the network into an ArchiveAccessError."""
         try:
             yield
         except Exception as error:
-            raise ArchiveError(f"{self.url} {problem}: {_extract_error_message(error)}") from None
+            raise ArchiveAccessError(
+                f"{self.url} {problem}: {_extract_error_message(error)}"
+            ) from None
 
 
 # The library cannot list a directory that contains a loop of symbolic links, or a name that is not
@@ -370,7 +372,7 @@ def _check_or_create_directory(url: str, directory: Path, create: bool) -> None:
         except OSError as error:
             raise BackupError(f"cannot create {url}: {error.strerror}") from None
     elif not directory.is_dir():
-        raise ArchiveError(f"{url}: the directory does not exist")
+        raise ArchiveAccessError(f"{url}: the directory does not exist")
 
 
 def _open_object_store(url: str, directory: Path | None) -> ObjectStore:

@@ -16,7 +16,7 @@ class BackupError(Exception):
         super().__init__(redact_text(message))
 
 
-class ArchiveError(BackupError):
+class ArchiveAccessError(BackupError):
     """Raised when the archive does not respond, or refuses a request."""
 
 

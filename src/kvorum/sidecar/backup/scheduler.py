@@ -23,7 +23,7 @@ from kvorum.common.request_error_log import log_request_error
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import (
-    ArchiveError,
+    ArchiveAccessError,
     BackupError,
     NoMatchingBackupError,
     VerificationError,
@@ -607,7 +607,7 @@ class BackupScheduler:
         try:
             await verify_in_subprocess(self.archive, newest, expected, directory)
         # If the archive does not respond, this says nothing about the backup.
-        except ArchiveError:
+        except ArchiveAccessError:
             raise
         except BackupError as error:
             if isinstance(error, VerificationError):

@@ -28,7 +28,7 @@ from kvorum.member.mvcc.offline_reader import hash_at_revision
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import (
-    ArchiveError,
+    ArchiveAccessError,
     BackupError,
     NoMatchingBackupError,
     VerificationError,
@@ -72,7 +72,7 @@ async def verify_in_subprocess(
     try:
         result = await asyncio.shield(task)
     except WorkerStalledError as error:
-        raise ArchiveError(str(error)) from None
+        raise ArchiveAccessError(str(error)) from None
     finally:
         # If this was cancelled, the process is still running and writing to the directory.
         stopped.set()
@@ -84,7 +84,7 @@ async def verify_in_subprocess(
             result.reason, [backup for backup in timeline.data_backups if backup.name in names]
         )
     if result.code:
-        error_type = ArchiveError if result.code == EXIT_ARCHIVE_ERROR else BackupError
+        error_type = ArchiveAccessError if result.code == EXIT_ARCHIVE_ERROR else BackupError
         raise error_type(result.reason)
     check_hash_matches_cluster(int(result.output), timeline, expected)
 
@@ -138,7 +138,7 @@ async def write_corruption_markers(
                     revision_crc=backup.crc,
                 )
                 await archive.write_json_marker(marker, {"size": backup.size})
-    except ArchiveError as error:
+    except ArchiveAccessError as error:
         lg.warn("cannot record that a backup is damaged", error=str(error))
 
 
@@ -172,7 +172,7 @@ async def main(url: str, keys: str, cluster: str, *args: str) -> int:
         return EXIT_CORRUPT
     except BackupError as error:
         sys.stderr.write(str(error))
-        return EXIT_ARCHIVE_ERROR if isinstance(error, ArchiveError) else 1
+        return EXIT_ARCHIVE_ERROR if isinstance(error, ArchiveAccessError) else 1
     return 0
 
 

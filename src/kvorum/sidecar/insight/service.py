@@ -13,7 +13,7 @@ from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
-from kvorum.sidecar.insight.handlers.backups import BackupsHandler
+from kvorum.sidecar.insight.handlers.backups import BackupProvider, BackupsHandler
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
 from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler
@@ -70,8 +70,8 @@ class InsightService:
         self.events = ClusterEventLog(context, last_logged_sequence)
         self.sizes = SpaceUsageTracker(context.files, context.unix_time)
         self.disk = DiskAndCertStatus(context.config)
-        self.backups: Any = None
-        """The component that takes this member's backups (a `BackupProvider`), if enabled."""
+        self.backups: BackupProvider | None = None
+        """The component that takes this member's backups, if enabled."""
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
         self._handlers = {handler.method: handler(self) for handler in _HANDLER_TYPES}
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}

@@ -35,8 +35,7 @@ class HistoryRecorder:
         self._stopped_at = min(self._stopped_at, time.monotonic())
 
     def record_call(self, name: str, call: Callable[..., Any], request: Get | Txn) -> Any:
-        """Send a request and record the result. ``call`` is the member method that sends the
-        request. It must not retry writes."""
+        """Send `request` using `call`, and record the result. `call` must not retry writes."""
         rpc = RANGE if isinstance(request, Get) else TXN
         message = rpc.request.FromString(history_proto_conversion.encode_request(request)[1])
         start = time.monotonic()

@@ -28,7 +28,7 @@ from tests.integration.member.peer.fake_servers import run_scripted_server
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
     PeerTransportHarness,
-    RemovedMemberError,
+    SenderRemovedError,
     WrongRecipientError,
 )
 
@@ -297,7 +297,7 @@ def test_peer_port_responses_match_etcd(
     run_with_node(tmp_path, run_scenario)
 
 
-@pytest.mark.parametrize("error", [RemovedMemberError("gone"), WrongRecipientError()])
+@pytest.mark.parametrize("error", [SenderRemovedError("gone"), WrongRecipientError()])
 def test_message_rejected_by_host_returns_500_instead_of_403(
     tmp_path: Path, error: Exception
 ) -> None:

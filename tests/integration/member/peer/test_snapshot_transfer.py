@@ -24,7 +24,7 @@ from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
     FAST_TIMING,
     PeerTransportHarness,
-    RemovedMemberError,
+    SenderRemovedError,
     WrongRecipientError,
     start_nodes,
 )
@@ -170,7 +170,7 @@ async def test_stalled_receiver_fails_snapshot(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "error",
     [
-        RemovedMemberError,
+        SenderRemovedError,
         WrongRecipientError,
         SnapError(Path("db"), "broken"),
         OSError("disk full"),

@@ -25,7 +25,7 @@ from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.transport_context import TransportTiming
 from kvorum.member.peer.transport_interface import (
     OutgoingSnapshot,
-    RemovedMemberError,
+    SenderRemovedError,
     WrongRecipientError,
 )
 from kvorum.member.raft.types import Entry, Message, MsgType, Snapshot, SnapshotMetadata
@@ -261,7 +261,7 @@ __all__ = [
     "FAST_TIMING",
     "FakeTransportHost",
     "PeerTransportHarness",
-    "RemovedMemberError",
+    "SenderRemovedError",
     "WrongRecipientError",
     "start_nodes",
 ]

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.sidecar.backup import archive as archive_module
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.errors import ArchiveError
+from kvorum.sidecar.backup.errors import ArchiveAccessError
 from kvorum.sidecar.backup.listing import list_backups
 from kvorum.sidecar.backup.object_names import (
     BackupObject,
@@ -39,7 +39,7 @@ def test_unreadable_backup_is_uploaded_only_once(
     with monkeypatch.context() as patched:
         patched.setattr(obstore, "get_range_async", deny_read)
         for _ in range(2):
-            with pytest.raises(ArchiveError, match="cannot be read: 403"):
+            with pytest.raises(ArchiveAccessError, match="cannot be read: 403"):
                 asyncio.run(archive.upload_and_verify(backup, source))
     saved = asyncio.run(archive.upload_and_verify(backup, source))
     assert asyncio.run(list_backups(archive, 1)).unsigned == [saved]
@@ -51,7 +51,7 @@ def test_error_messages_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ALLOW_HTTP", "AWS_REGION"):
         monkeypatch.setenv(name, "true")
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_port()}")
-    with pytest.raises(ArchiveError) as raised:
+    with pytest.raises(ArchiveAccessError) as raised:
         asyncio.run(list_backups(Archive("s3://bucket/prod")))
     assert str(raised.value) == "s3://bucket/prod cannot be listed: Connection refused"
 

@@ -27,7 +27,7 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import insightpb
 from kvorum.sidecar.backup import scheduler, service
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.increment_codec import ChangeBatch
 from kvorum.sidecar.backup.listing import list_backups
 from kvorum.sidecar.backup.member_source import MemberBackupSource
@@ -432,7 +432,7 @@ async def test_full_backup_fails_on_concurrent_compaction(tmp_path: Path) -> Non
         )
         with pytest.raises(BackupError, match="a compaction started at the same time") as raised:
             await source.save_full_backup(tmp_path / "full")
-        assert not isinstance(raised.value, ArchiveError)
+        assert not isinstance(raised.value, ArchiveAccessError)
 
 
 @pytest.mark.parametrize(

@@ -283,8 +283,8 @@ def test_entirely_unsigned_archive_is_exported_with_warning(
 def test_future_dated_increments_are_used_only_to_reach_later_ones(
     storage: SignedArchiveFixture,
 ) -> None:
-    """Incremental backups that were written while the clock was ahead must still be used, because
-    later revisions cannot be restored without them."""
+    """By default, a future-dated incremental backup is used only if a later, correctly dated one
+    depends on it."""
     history = SyntheticHistory(24, revisions=90)
     history.timeline = REAL_HISTORY.timeline
     archive = storage.open_archive(storage.key)

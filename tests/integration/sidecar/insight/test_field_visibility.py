@@ -71,7 +71,7 @@ def test_every_field_has_exactly_one_access_level() -> None:
 class _FailingBackupService:
     """A fake backup service that reports errors and has a secret archive URL."""
 
-    def report(self, status: object) -> pb.BackupReport:
+    def build_report(self, status: object) -> pb.BackupReport:
         return pb.BackupReport(
             member=1,
             name="m",
@@ -84,8 +84,8 @@ class _FailingBackupService:
     def trigger(self, action: int) -> None:
         pass
 
-    async def list_archive(self) -> list[pb.BackupTimeline]:
-        return [pb.BackupTimeline(name="hidden-name")]
+    async def list_archive(self) -> pb.BackupsResponse:
+        return pb.BackupsResponse(timelines=[pb.BackupTimeline(name="hidden-name")])
 
 
 class _FakeDiskStatus:

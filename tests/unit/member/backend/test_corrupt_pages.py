@@ -28,6 +28,7 @@ def source(tmp_path: Path) -> Iterator[Mock]:
         yield Mock(env=env, dbs={Bucket.KEY: db}, report_corruption=lambda error: error)
 
 
+@pytest.mark.interpreted_only
 def test_view_get_reports_corruption(source: Mock) -> None:
     with ReadView(source) as view, pytest.raises(CorruptDatabaseError):
         view.get(Bucket.KEY, b"marker")

@@ -452,7 +452,7 @@ async def _replace_database(data_dir: Path) -> None:
     backend.close()
 
 
-@pytest.mark.parametrize("failing_call", ["", "superseded", "forget"])
+@pytest.mark.parametrize("failing_call", ["", "scan_superseded_revisions", "prune_compacted_rows"])
 @pytest.mark.slow
 def test_compaction_survives_subprocess_failure(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch, failing_call: str
@@ -468,7 +468,7 @@ def test_compaction_survives_subprocess_failure(
     monkeypatch.setattr(SubprocessIndexWriter, "call", faulty_call)
     monkeypatch.setattr(file_manager, "SUBPROCESS_MIN_FILE_BYTES", 0)
     asyncio.run(_compact_in_subprocess(data_dir))
-    assert set(calls) == {"superseded", "forget"}
+    assert set(calls) == {"scan_superseded_revisions", "prune_compacted_rows"}
     check_recovery(data_dir)
 
 

@@ -75,8 +75,8 @@ def generate_random_message(rng: random.Random, message_type: Any, depth: int = 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_validated_entries_can_be_applied(harness: ApplierHarness, seed: int) -> None:
-    """The test uses every request type (including the internal ones), as well as some corrupt
-    entries."""
+    """Covers random requests of every type, including internal ones. Some have one byte
+    corrupted."""
     rng = random.Random(seed)
     fields = pb.InternalRaftRequest.DESCRIPTOR.fields_by_name
     rejected = 0

@@ -155,8 +155,8 @@ def test_corrupt_byte_never_yields_wrong_entries(
 def test_trailing_garbage_is_ignored_or_rejected(
     copy_and_rng: tuple[CorruptibleWALCopy, random.Random], intact_wal: Path
 ) -> None:
-    """Random bytes are parsed as either an oversized length or an invalid record. The reader must
-    not hang in either case."""
+    """Trailing garbage looks like an oversized length field or a corrupt record. The reader must
+    return the original entries or raise `CorruptLogError`, and never hang."""
     copy, rng = copy_and_rng
     junk = rng.randbytes(rng.randrange(1, 200))
     copy.content[copy.used_bytes : copy.used_bytes + len(junk)] = junk

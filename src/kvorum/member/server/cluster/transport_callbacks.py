@@ -14,7 +14,7 @@ from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.peer.transport_interface import (
     OutgoingSnapshot,
-    RemovedMemberError,
+    SenderRemovedError,
     WrongRecipientError,
 )
 from kvorum.member.raft.types import Message, MsgType
@@ -42,7 +42,7 @@ class ServerTransportCallbacks:
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this event loop iteration or the next one.
-        Raises RemovedMemberError, WrongRecipientError."""
+        Raises SenderRemovedError, WrongRecipientError."""
         self._check_sender_and_recipient(message)
         if message.type is MsgType.SNAP:
             # Snapshots must arrive through `receive_snapshot`, because they are useless without
@@ -52,7 +52,7 @@ class ServerTransportCallbacks:
         self.raft.receive(message)
 
     async def receive_snapshot(self, message: Message, database: Path) -> None:
-        """Accept a MsgSnap with its database. Raises RemovedMemberError, WrongRecipientError,
+        """Accept a MsgSnap with its database. Raises SenderRemovedError, WrongRecipientError,
         SnapError."""
         self._check_sender_and_recipient(message)
         assert message.snapshot is not None
@@ -62,13 +62,13 @@ class ServerTransportCallbacks:
         self.raft.receive(message)
 
     async def receive_key_index(self, message: Message, index: Path) -> None:
-        """Accept the key index of a database that is sent next. Raises RemovedMemberError,
+        """Accept the key index of a database that is sent next. Raises SenderRemovedError,
         WrongRecipientError, OSError."""
         self._check_sender_and_recipient(message)
         await self.installer.save_received_index(index)
 
     def _check_sender_and_recipient(self, message: Message) -> None:
-        """Raise RemovedMemberError or WrongRecipientError if the message comes from a removed
+        """Raise SenderRemovedError or WrongRecipientError if the message comes from a removed
         member, or is not for this one."""
         # A removed member that is still running would disturb the others with its elections (Raft
         # paper, section 6). The transport notifies it that it was removed.
@@ -78,7 +78,7 @@ class ServerTransportCallbacks:
                 local_member_id=f"{self.cluster.local:x}",
                 removed_member_id=f"{message.from_:x}",
             )
-            raise RemovedMemberError(f"{message.from_:x}")
+            raise SenderRemovedError(f"{message.from_:x}")
         if message.to != self.cluster.local:
             lg.warn(
                 "rejected Raft message to mismatch member",

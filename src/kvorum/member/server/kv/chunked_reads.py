@@ -131,7 +131,7 @@ class _PendingChunkedRead:
             self.memory += size
             self.call.account.add_buffered(size)
 
-    def add_records(self, records: EvictableResponseChunk) -> None:
+    def add(self, records: EvictableResponseChunk) -> None:
         """Keep the records' data if the budget allows it, or if dropping it saves nothing."""
         size, call = len(records), self.call
         self.size += size
@@ -385,7 +385,7 @@ class ChunkedReadScheduler:
         if isinstance(step, CorruptRecordError):
             return step
         if isinstance(step, EvictableResponseChunk):
-            response.add_records(step)
+            response.add(step)
         elif step is not None:
             response.reserve_memory(step)
         return None

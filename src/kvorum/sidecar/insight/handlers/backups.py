@@ -40,7 +40,7 @@ class BackupsHandler(FanOutHandler):
         # Listing an archive can take longer than other members wait for a response.
         should_list = request.contents and not request.local
         response = await provider.list_archive() if should_list else pb.BackupsResponse()
-        response.reports.append(provider.report(await self.context.fetch_status()))
+        response.reports.append(provider.build_report(await self.context.fetch_status()))
         return response
 
     def merge_responses(

@@ -123,7 +123,7 @@ class MemberStatusHandler(InsightHandler):
             exit_report_to_proto(decode_exit_report(data)) for data in status.exit_reports
         )
         if self.insight.backups is not None:
-            report.backup.CopyFrom(self.insight.backups.report(status))
+            report.backup.CopyFrom(self.insight.backups.build_report(status))
 
     def _add_metrics(self, report: pb.MemberReport, status: ServerStatus) -> None:
         health, space = self.insight.health, self.insight.disk.space
