@@ -22,7 +22,7 @@ class BackgroundRunner:
         self._pid = os.getpid()
 
     @property
-    def is_running(self) -> bool:
+    def is_in_original_process(self) -> bool:
         """Whether this is still the process that created it, and not a fork."""
         return self._pid == os.getpid()
 

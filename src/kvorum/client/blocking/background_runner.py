@@ -58,7 +58,7 @@ class BackgroundRunner:
         self._thread.start()
 
     @property
-    def is_running(self) -> bool:
+    def is_in_original_process(self) -> bool:
         """Whether the thread is running. In a fork it is not, because it belongs to the parent."""
         return self._pid == os.getpid() and self._thread.is_alive()
 
@@ -79,7 +79,7 @@ class BackgroundRunner:
             self.call_soon(task.start)
             while not task.done.acquire(timeout=OWNER_POLL_SECONDS):
                 # The thread may have finished the work, and then stopped, since the check above.
-                if not self.is_running and not task.done.acquire(blocking=False):
+                if not self.is_in_original_process and not task.done.acquire(blocking=False):
                     raise RuntimeError(
                         "the client was closed, or this process was forked in the meantime"
                     )
@@ -90,7 +90,7 @@ class BackgroundRunner:
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedule a callback in the thread, unless the thread has stopped."""
-        if self.is_running:
+        if self.is_in_original_process:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(callback)
 

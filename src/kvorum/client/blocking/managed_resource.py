@@ -113,7 +113,7 @@ class ManagedResource(AbstractContextManager[R]):
         acquisition = owned[-1]
         self._acquisitions.remove(acquisition)
         _, handle, background, scope = acquisition
-        if not background.is_running:
+        if not background.is_in_original_process:
             return  # in a fork it belongs to the parent; otherwise it was released with the client
         try:
             # The block has ended, so nothing is left to cancel. `raise_if_lost` reports a loss.
