@@ -192,12 +192,12 @@ class MembershipController:
         """Find out why the member does not serve. It cannot learn of its removal by itself if all
         the members that it knows have been replaced, too."""
         node = self._node
-        if node.member_addresses == [node.address]:
+        serving = node.filter_serving_peers(node.poll_peers())
+        if len(node.member_addresses) == 1 and node.member_addresses[0] not in serving:
             # Nobody can remove the only member, so it is still starting. If another node serves
             # this cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
             node.apps.report_waiting(describe_quorum_wait(node))
             return
-        serving = node.filter_serving_peers(node.poll_peers())
         members = node.fetch_members(serving)
         own = self._find_own_member(members)
         node.apps.report_waiting(
