@@ -21,7 +21,9 @@ test: $(VENV)/.ready ## Run the quick tests, which need only Python (ARGS=)
 	$(PYTEST) $(ARGS)
 test-all: test test-compiled test-variants ## Run all tests that CI runs
 test-variants: # in parallel, because the tests under gevent mostly wait
-	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-patched test-gevent test-portable
+	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-conformance test-patched test-portable
+test-conformance: setup ## Run a sample of etcd's own tests
+	$(BIN)/python -m tests.conformance @tests/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
 test-patched: etcd37 ## Run the slow tests that patch those modules, and therefore need the sources

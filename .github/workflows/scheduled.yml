@@ -1,0 +1,58 @@
+# The checks that take too long for every push. docs/how-kvorum-is-tested.md describes them.
+name: scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: conformance-kvorum
+            command: make conformance
+          - name: conformance-etcd
+            command: make conformance ARGS=--etcd
+          - name: kubernetes-kvorum
+            command: make kubernetes
+          - name: kubernetes-etcd
+            command: make kubernetes ARGS=--etcd
+          - name: etcd-releases
+            command: make test ARGS="--long tests/interop/test_etcd_releases.py"
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/interop/etcd37/go.mod
+          cache-dependency-path: tests/interop/*/go.sum
+      - name: Allow user namespaces, in which etcd's tests run
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install Kubernetes
+        if: startsWith(matrix.name, 'kubernetes')
+        run: |
+          conda create --yes --prefix "$RUNNER_TEMP/kubernetes" --override-channels --channel conda-forge kubernetes-server
+          echo "KUBERNETES_BIN_DIR=$RUNNER_TEMP/kubernetes/bin" >> "$GITHUB_ENV"
+      - run: ${{ matrix.command }}
+      - uses: actions/upload-artifact@v6
+        if: always()
+        with:
+          name: ${{ matrix.name }}
+          if-no-files-found: ignore
+          path: |
+            build/results
+            build/conformance-*/*/*.log
+            build/kubernetes/**/*.log
