@@ -355,10 +355,9 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
         await self._lease_resource.acquire()
         await self._write_key()
         self._lease_resource.on_lost = self._needs_rewrite.set
-        self._tasks = [
-            start_background_task(self._rewrite_loop()),
-            start_background_task(self._watch_key()),
-        ]
+        # Record each task as it starts, so that `close` finds it even after an interrupt.
+        self._tasks.append(start_background_task(self._rewrite_loop()))
+        self._tasks.append(start_background_task(self._watch_key()))
         self._view.session.announced_keys.add(self._put_request.key)
         return self
 

@@ -72,10 +72,9 @@ class MirrorUpdater(Resource["MirrorUpdater"]):
         self.revision = self.cache.revision
         if not self.cache.view.serializable:  # a majority has confirmed it
             self._mark_fresh(requested_at)
-        self._tasks = [
-            start_background_task(self._apply_changes_loop()),
-            start_background_task(self._check_freshness_loop()),
-        ]
+        # Record each task as it starts, so that `close` finds it even after an interrupt.
+        self._tasks.append(start_background_task(self._apply_changes_loop()))
+        self._tasks.append(start_background_task(self._check_freshness_loop()))
         return self
 
     async def close(self) -> None:
