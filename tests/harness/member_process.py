@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.harness.forkserver import ForkedProcess, get_fork_server, wait_for_exit
 from tests.harness.free_ports import free_port
+from tests.harness.gevent_support import GEVENT_ACTIVE
 from tests.harness.polling import wait_for
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ def wait_for_exit_code(process: subprocess.Popen[bytes] | ForkedProcess, timeout
 
     Raises subprocess.TimeoutExpired if the process is still running after ``timeout`` seconds.
     """
+    if GEVENT_ACTIVE:  # Its event loop reaps the process, so the pid may already be gone.
+        return process.wait(timeout)
     wait_for_exit(process, timeout)
     return process.wait(0)
 
@@ -131,7 +134,8 @@ class MemberProcess:
         env = {"PATH": os.defpath} | inherited | overrides
         command = self.build_command()
         # Commands with a wrapper, such as `ip netns exec`, cannot use the fork server.
-        can_fork = Path(command[0]) == KVORUM_BINARY
+        # gevent reaps every child process, and keeps the exit status only of those that it started.
+        can_fork = Path(command[0]) == KVORUM_BINARY and not GEVENT_ACTIVE
         with self.log_path.open("ab") as log:
             if can_fork and not any(name.startswith(_NO_FORK_ENV_PREFIXES) for name in overrides):
                 self.process = get_fork_server().spawn(command, env, log)
