@@ -57,7 +57,7 @@ class NamespaceNetwork:
         try:
             for index in range(count):
                 self._add_host(index)
-            self._run_switch()
+            self._start_switch_process()
         except BaseException:
             self.close()
             raise
@@ -96,7 +96,7 @@ class NamespaceNetwork:
         _run_ip_command("link", "set", name, "netns", namespace)
         _run_ip_command("-n", namespace, "link", "set", name, "name", "peers")
 
-    def _run_switch(self) -> None:
+    def _start_switch_process(self) -> None:
         args: list[str] = []
         for device, host in zip(self._devices, self.hosts, strict=True):
             args += [str(device), host.peer_ip]

@@ -170,7 +170,7 @@ def _check_backup_settings(config: ServerConfig) -> None:
             raise ConfigError(f"{flag} has no effect without --backup-to")
 
 
-def check_memory_budget(config: ServerConfig) -> None:
+def check_largest_request_fits_budget(config: ServerConfig) -> None:
     """Raise ConfigError if the largest request does not fit into the budget."""
     if config.memory_budget < config.min_memory_budget:
         raise ConfigError(
@@ -228,7 +228,7 @@ _CHECKS: Final[tuple[Callable[[ServerConfig], None], ...]] = (
     _require_advertise_client_urls,
     _check_compaction,
     _check_backup_settings,
-    check_memory_budget,
+    check_largest_request_fits_budget,
     _check_tracing,
     _check_feature_gates,
     check_tls_settings,

@@ -38,7 +38,7 @@ LIMITS = Limits()
 NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 
 
-class SingleStepHttp2Client(InMemoryHttp2Client):
+class OneCallPerIterationClient(InMemoryHttp2Client):
     """An in-memory client connected to a server that has time for only one call per event loop
     iteration."""
 
@@ -55,7 +55,7 @@ class SingleStepHttp2Client(InMemoryHttp2Client):
 
 
 def test_requests_wait_for_next_iteration() -> None:
-    driver = SingleStepHttp2Client()
+    driver = OneCallPerIterationClient()
     assert driver.send(b"".join(map(driver.build_request, (1, 3, 5)))) == expected_response(
         1, b"hello"
     )
@@ -67,7 +67,7 @@ def test_requests_wait_for_next_iteration() -> None:
 @pytest.mark.parametrize("separate_frames", [False, True])
 def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> None:
     """Each iteration delivers one message, whether or not the messages share a frame."""
-    driver = SingleStepHttp2Client()
+    driver = OneCallPerIterationClient()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.run_iteration() if driver.conn.has_pending_input else None
     messages = [encode_grpc_message(b"%d" % number) for number in range(3)]
@@ -90,7 +90,7 @@ def test_stream_messages_are_spread_over_iterations(separate_frames: bool) -> No
 
 def test_resumed_stream_wakes_connection() -> None:
     """A stream can resume at any time, even after the connection has used up its time slice."""
-    driver = SingleStepHttp2Client()
+    driver = OneCallPerIterationClient()
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
     driver.send(driver.build_data(1, encode_grpc_message(b"a") + encode_grpc_message(b"b")))
@@ -106,7 +106,7 @@ def test_resumed_stream_wakes_connection() -> None:
 
 
 def test_protocol_error_is_handled_after_earlier_requests() -> None:
-    driver = SingleStepHttp2Client()
+    driver = OneCallPerIterationClient()
     raw = (
         driver.build_request(1)
         + frames.encode_frame(frames.DATA, 0, 0, b"")
@@ -119,7 +119,7 @@ def test_protocol_error_is_handled_after_earlier_requests() -> None:
 
 def test_queued_input_does_not_trigger_timeouts() -> None:
     limits = Limits(keepalive_interval=60.0, keepalive_timeout=20.0)
-    driver = SingleStepHttp2Client(limits=limits)
+    driver = OneCallPerIterationClient(limits=limits)
     driver.send(b"".join(map(driver.build_request, (1, 3, 5)))[:-3])
     assert driver.advance_clock(limits.header_timeout + 1) == []
     # The server sends no keepalive ping either, because it would not read the ACK while input is
@@ -135,7 +135,7 @@ def test_queued_input_does_not_trigger_timeouts() -> None:
 
 
 def test_deadline_starts_when_request_arrives() -> None:
-    driver = SingleStepHttp2Client()
+    driver = OneCallPerIterationClient()
     first = driver.build_request(1)
     timed = driver.build_headers(3, HOLD_PATH, ("grpc-timeout", "10S")) + driver.build_data(
         3, encode_grpc_message(b""), end=True

@@ -23,7 +23,7 @@ from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, parse_endpoint
 from kvorum.common import log
 from kvorum.config import ServerConfig
 from kvorum.config.tls_validation import check_tls_settings
-from kvorum.config.validation import check_memory_budget
+from kvorum.config.validation import check_largest_request_fits_budget
 from kvorum.http2.client.channel import Channel
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcServer
@@ -224,7 +224,7 @@ def _build_server_config(flags: Flags) -> ServerConfig:
         max_request_bytes=max(7 << 19, flags["max-send-bytes"]),  # gRPC's limit of 4 MiB
     )
     check_tls_settings(config)
-    check_memory_budget(config)
+    check_largest_request_fits_budget(config)
     return config
 
 

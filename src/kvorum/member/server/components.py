@@ -46,7 +46,7 @@ from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
 
 
 class ReplicatedStateComponents(NamedTuple):
@@ -108,7 +108,7 @@ class MaintenanceComponents(NamedTuple):
     compactions: CompactionRunner
     index_flush: KeyIndexFlushScheduler
     lease_expiry: ExpiredLeaseRevoker
-    snapshots: RaftSnapshotManager
+    snapshots: RaftSnapshotter
     publisher: MemberAttributePublisher
     autocompactor: AutoCompactor | None
 

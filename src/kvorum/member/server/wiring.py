@@ -104,7 +104,7 @@ from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
 
 MAX_APPEND_BYTES: Final = 64 * 1024
 """Maximum size of the log entries in one append message to a follower, in bytes. A single larger
@@ -398,7 +398,7 @@ def make_maintenance_components(
             state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
         ),
         lease_expiry=expiry,
-        snapshots=RaftSnapshotManager(
+        snapshots=RaftSnapshotter(
             files=boot_state.snapshots,
             wal=boot_state.wal,
             disk=consensus.writer,

@@ -20,7 +20,7 @@ from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler
 from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
 from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
 from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
-from kvorum.sidecar.insight.handlers.members import MemberStatusHandler
+from kvorum.sidecar.insight.handlers.member_status import MemberStatusHandler
 from kvorum.sidecar.insight.handlers.permissions import (
     PrefixPermissionsHandler,
     UserLastSeenHandler,

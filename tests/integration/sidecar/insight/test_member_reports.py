@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import Client, OutcomeUnknown
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.handlers.members import RELEASE
+from kvorum.sidecar.insight.handlers.member_status import RELEASE
 from kvorum.testing import Cluster
 from kvorum.testing.members import Factory
 from kvorum.version import ETCD_VERSION

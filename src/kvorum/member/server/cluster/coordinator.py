@@ -35,7 +35,7 @@ from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
 from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotManager
+from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.version import ETCD_VERSION
 
@@ -62,7 +62,7 @@ class ClusterComponentCoordinator:
     downgrades: DowngradeManager
     spawn: Callable[[TaskCoroutine], asyncio.Future[None]]
     """Runs a coroutine until it finishes or the server stops."""
-    snapshots: RaftSnapshotManager
+    snapshots: RaftSnapshotter
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:

@@ -60,7 +60,7 @@ ReadStepsFactory = Callable[[StoreSnapshot], ReadSteps]
 lg = get_logger(__name__)
 
 
-class ChunkedReadCaller(Protocol):
+class ReadResponseReceiver(Protocol):
     """The receiver of the response. It may have the attributes ``conn``, the client's connection,
     and ``done``, which is true once the client has given up. Only a `ServerCall` has a memory
     budget."""
@@ -79,7 +79,7 @@ class _PendingChunkedRead:
 
     def __init__(
         self,
-        caller: ChunkedReadCaller,
+        caller: ReadResponseReceiver,
         make_steps: ReadStepsFactory,
         snapshot: StoreSnapshot | None,
         on_done: ResponseCallback,
@@ -181,7 +181,7 @@ class ChunkedReadScheduler:
 
     def submit_read(
         self,
-        caller: ChunkedReadCaller,
+        caller: ReadResponseReceiver,
         make_steps: ReadStepsFactory,
         *,
         on_done: ResponseCallback = _ignore_response,
@@ -204,7 +204,7 @@ class ChunkedReadScheduler:
 
     def submit_deferred_response(
         self,
-        caller: ChunkedReadCaller,
+        caller: ReadResponseReceiver,
         deferred: DeferredResponse,
         *,
         was_applied: bool = True,
