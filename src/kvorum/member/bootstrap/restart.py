@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.config import ServerConfig
@@ -114,7 +115,7 @@ async def restart_from_data_dir(
         files = await _open_data_dir(config, loop, directories, stack, manifest=manifest)
         # Left behind by interrupted downloads and conversions.
         files.snapshots.remove_temp_files()
-        await _finish_snapshot_install(files)
+        was_installed = await _finish_snapshot_install(files)
         cluster = _load_membership(config, files)
         applied, term = _read_applied_index_and_term(files)
         _check_log_matches_database(config, files, applied)
@@ -141,6 +142,9 @@ async def restart_from_data_dir(
             was_forced=is_forced or manifest.data.was_forced,
             max_learners=sorted({*(manifest.data.max_learners or ()), config.max_learners}),
         )
+        if was_installed:
+            # Until the manifest was updated, a failure would have discarded the converted copy.
+            files.snapshots.delete_dbs_before(files.snapshot.index + 1)
         # This comes last, so that a start that fails can be repeated with the flag.
         record_force_new_cluster_flag(config)
         stack.pop_all()
@@ -189,6 +193,10 @@ async def _open_data_dir(
             directories.wal, snapshots, no_fsync=no_fsync
         )
         stack.callback(wal.close)
+        received = snapshots.db_path(snapshot.index)
+        sources = [path for path in (bolt_database, received) if path.exists()]
+        # After a failure, this runs when the database is closed, but the log is still locked.
+        stack.push(lambda _type, error, _trace: _discard_converted_copy(database, sources, error))
         # In a thread, because this takes a few seconds per gigabyte.
         await _run_in_thread_to_completion(
             loop, lambda: import_bolt_database(bolt_database, database)
@@ -251,16 +259,16 @@ def _read_applied_index_and_term(files: _OpenedStorageFiles) -> tuple[Index, Ter
         return read_consistent_index(files.backend)
 
 
-async def _finish_snapshot_install(files: _OpenedStorageFiles) -> None:
+async def _finish_snapshot_install(files: _OpenedStorageFiles) -> bool:
     """Finish installing a leader's snapshot if that was interrupted (step 3 in
     `snapshots.install`). In that case, the snapshot is in the log, but its database,
-    ``<index>.snap.db``, has not replaced the old one."""
+    ``<index>.snap.db``, has not replaced the old one. Return whether it was installed."""
     index = files.snapshot.index
     if _read_applied_index_and_term(files)[0] >= index:
-        return
+        return False
     path = files.snapshots.db_path(index)
     if not path.exists():
-        return  # `_check_log_matches_database` rejects a database that is older than the snapshot
+        return False  # `_check_log_matches_database` rejects the outdated database
     lg.info("Recovering from snapshot backend", snapshot_index=index, path=str(path))
     # The received file is kept until the converted one is in place, so this may also be
     # interrupted.
@@ -276,10 +284,8 @@ async def _finish_snapshot_install(files: _OpenedStorageFiles) -> None:
         raise UnusableDatabaseError(
             f"the database {path} from the leader is damaged: {error}"
         ) from error
-    # Otherwise, the file is not what its name says, and `_check_log_matches_database` will refuse
-    # to start.
-    if _read_applied_index_and_term(files)[0] >= index:
-        files.snapshots.delete_dbs_before(index + 1)
+    # If the file is not what its name says, `_check_log_matches_database` will refuse to start.
+    return True
 
 
 def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCluster:
@@ -299,8 +305,6 @@ def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCl
             # etcd 3.5.1 to 3.5.19 do not store the promotion of a learner in their member list.
             sync_learners_with_raft(cluster, read_conf_state(files.backend))
     except UnsupportedClusterVersionError as error:
-        if files.was_converted:
-            _discard_converted_database(files.backend)
         raise BadDataDirectoryError(f"{path}: {error}") from error
     except ValueError as error:
         # The record is not included, because it does not belong in a log.
@@ -325,13 +329,24 @@ def _load_membership(config: ServerConfig, files: _OpenedStorageFiles) -> RaftCl
     return cluster
 
 
-def _discard_converted_database(backend: Backend) -> None:
-    """Delete the copy that this start has made of etcd's database. etcd has to run again to
-    downgrade the cluster, and the next start would prefer the outdated copy to etcd's file."""
+def _discard_converted_copy(
+    database: Path, sources: list[Path], error: BaseException | None
+) -> None:
+    """Delete the copy that a failed start has made of etcd's ``sources``, if the next start can
+    make it again. etcd may run in between, and the outdated copy would be preferred to its file."""
     from kvorum.member.snap.bolt_convert import remove_partial_database
 
-    backend.close()
-    remove_partial_database(backend.path)
+    # A repair follows. It needs the copy to tell whether the log has lost entries, and may advise
+    # the operator to restore from it.
+    if isinstance(error, LogLossError | UnusableDatabaseError):
+        return
+    # Read the manifest again, because even an update that failed may have reached the disk.
+    if DataDirManifest(database.parent.parent).data.member_id:
+        return
+    # A received database that already has Kvorum's format is moved into place, not copied.
+    if all(path.exists() for path in sources):
+        remove_partial_database(database)
+        fsync_directory(database.parent)
 
 
 def _check_log_matches_database(
