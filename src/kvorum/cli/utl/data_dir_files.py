@@ -13,6 +13,7 @@ from kvorum.bolt.errors import BoltError, BoltLockedError
 from kvorum.cli.framework.errors import CommandError
 from kvorum.common import log
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.wal.errors import WALError
 
@@ -62,10 +63,17 @@ def get_wal_dir(data_dir: Path) -> Path:
 
 
 def find_database_in_data_dir(data_dir: Path) -> Path:
-    """Return the database that a Kvorum member would use in this directory. If there are both
-    kinds, this is Kvorum's."""
+    """Return the database that a Kvorum member would use in this directory. It may not exist.
+    Raises `CommandError` if the manifest cannot be read."""
     kvorum_db = get_snap_dir(data_dir) / DB_FILE_NAME
-    return kvorum_db if kvorum_db.exists() else get_snap_dir(data_dir) / ETCD_DB_NAME
+    etcd_db = kvorum_db.with_name(ETCD_DB_NAME)
+    if kvorum_db.exists():
+        return kvorum_db
+    # Once Kvorum has run here, a bbolt file is either out of date, or an empty one from etcdutl.
+    member_dir = get_snap_dir(data_dir).parent
+    with translate_file_errors():
+        has_kvorum_run = member_dir.is_dir() and DataDirManifest(member_dir).data.member_id
+    return kvorum_db if has_kvorum_run else etcd_db
 
 
 def resolve_database_path(path: Path) -> Path:

@@ -6,6 +6,7 @@ import re
 import sys
 from pathlib import Path
 
+from kvorum.bolt.errors import BoltError, BoltLockedError
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, UsageError
 from kvorum.cli.utl.data_dir_files import (
@@ -117,6 +118,29 @@ def _force_storage_version(meta: MetaBucketBuffer, target: Version) -> None:
         lg.warn("forcefully set storage version", storage_version=str(target))
 
 
+def _read_database_index(path: Path, timeout: float) -> int:
+    with open_database_readonly(path, timeout) as source:
+        return read_consistent_index(MetaBucketBuffer(source.read_bucket(Bucket.META)))[0]
+
+
+def _check_etcd_database_is_not_newer(snap_dir: Path, timeout: float) -> None:
+    """Raise `CommandError` if etcd has run since an unfinished start left a converted copy."""
+    etcd_db, kvorum_db = snap_dir / ETCD_DB_NAME, snap_dir / DB_FILE_NAME
+    if datadir_manifest.DataDirManifest(snap_dir.parent).data.member_id or not etcd_db.exists():
+        return
+    try:
+        etcd_index = _read_database_index(etcd_db, timeout)
+    except BoltLockedError:
+        raise
+    except BoltError:
+        return  # etcd could not use this file either
+    if etcd_index > _read_database_index(kvorum_db, timeout):
+        raise CommandError(
+            f"{etcd_db} is newer than {kvorum_db}, and already has etcd's format. Move"
+            f" {DB_FILE_NAME} out of the data directory"
+        )
+
+
 def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
     """Convert Kvorum's database to etcd's. The log and the snapshots already have etcd's format."""
     snap_dir = get_snap_dir(data_dir)
@@ -129,6 +153,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
             f"the member has found damage ({fault}), which etcd would not know of. Start it with"
             " Kvorum first, which repairs it or says what to do"
         )
+    _check_etcd_database_is_not_newer(snap_dir, timeout)
     applied_file = AppliedIndexFile(str(snap_dir.parent))
     with open_database_readonly(kvorum_db, timeout) as source:
         if 0 < read_applied_index(kvorum_db) < applied_file.read_index():
@@ -151,6 +176,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         # this command can be repeated.
         backup_path = kvorum_db.with_name(DB_FILE_NAME + BACKUP_SUFFIX)
         # etcd does not maintain the manifest, and its database is the current one from now on.
+        # The deletion must be durable before the rename, or Kvorum's database would look lost.
         (snap_dir.parent / datadir_manifest.FILE_NAME).unlink(missing_ok=True)
         applied_file.path.unlink(missing_ok=True)
         fsync_directory(snap_dir.parent)
