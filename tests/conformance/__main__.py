@@ -17,7 +17,13 @@ from typing import Any, Final
 
 from kvorum.compiled_modules import is_compiled
 from kvorum.version import VERSION
-from tests.conformance.outcomes import Outcome, count_results, find_leaves, load_expected_failures
+from tests.conformance.outcomes import (
+    Outcome,
+    count_results,
+    find_leaves,
+    load_expected_failures,
+    reject_unexpected_skips,
+)
 from tests.conformance.runner import ConformanceRun
 from tests.conformance.sandbox import check_sandbox
 from tests.conformance.suites import (
@@ -61,7 +67,8 @@ def get_run_name(options: argparse.Namespace) -> str:
     """Return the name of the result file. A partial run gets a different name so that it does not
     overwrite the results of a full run."""
     name = f"conformance-{options.bug or ('etcd' if options.etcd else 'kvorum')}"
-    return f"{name}-partial" if options.tests and not options.bug else name
+    is_partial = options.tests or options.rounds < DEFAULT_ROUNDS
+    return f"{name}-partial" if is_partial and not options.bug else name
 
 
 def get_run_dir(options: argparse.Namespace) -> Path:
@@ -138,6 +145,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as bin_dir:
         link_programs(Path(bin_dir), etcd, options)
         asyncio.run(run.execute(Path(bin_dir), options.jobs, fail_fast=options.fail_fast))
+    if not options.etcd:  # our etcd build has no failpoints
+        run.outcomes = reject_unexpected_skips(run.outcomes)
     print_summary(run)
     result |= summarize_outcomes(list(run.outcomes.values()))
     print("Results:", write_result_file(get_run_name(options), result))

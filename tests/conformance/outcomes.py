@@ -100,6 +100,22 @@ def evaluate_output(
     return Outcome(test, statuses, problems)
 
 
+def reject_unexpected_skips(outcomes: dict[str, Outcome]) -> dict[str, Outcome]:
+    """Add a problem for each skipped robustness scenario, or for every skip if no test has run.
+    etcd's tests skip themselves if they do not detect failpoints, which Kvorum always has."""
+    has_only_skips = all(outcome.result == "skipped" for outcome in outcomes.values())
+    checked = {}
+    for name, outcome in outcomes.items():
+        must_run = has_only_skips or is_within(outcome.test, "robustness")
+        skips = [
+            f"{test} was skipped"
+            for test, status in outcome.statuses.items()
+            if must_run and status == "SKIP"
+        ]
+        checked[name] = outcome._replace(problems=outcome.problems + skips)
+    return checked
+
+
 def count_results(outcomes: Iterable[Outcome]) -> dict[str, Counter[str]]:
     """Count the results for each suite. Each top-level test counts once, except in ``robustness``,
     where each run of a scenario is counted separately."""
