@@ -38,11 +38,12 @@ def test_failed_and_missing_runs_are_shown() -> None:
     assert "- `e2e/TestPut failed`" in text
 
 
-def test_injected_bug_is_detected_only_if_its_run_fails() -> None:
+def test_injected_bug_row_shows_how_its_run_failed() -> None:
     passed_run = FAILED_RUN | {"passed": True, "problems": [], "seed": 7}
     results = {"conformance-stale-read": FAILED_RUN, "kubernetes-dropped-event": passed_run}
     text = render_injected_bugs(results)
-    assert 'stale-read"` | [detected]' in text
+    assert 'stale-read"` | [run failed]' in text
+    assert "stale-read.json) with `e2e/TestPut failed`" in text
     assert 'dropped-event --seed 7"` | [**not detected**]' in text
     assert 'unlogged-write"` | not run' in text
 
