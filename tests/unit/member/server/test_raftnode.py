@@ -383,9 +383,23 @@ def test_read_does_not_wait_for_in_flight_write(harness: RaftNodeHarness) -> Non
     assert harness.events == ["read x", "apply a"]
 
 
+def test_single_member_holds_reads_during_slow_write(harness: RaftNodeHarness) -> None:
+    harness.propose_put("a")
+    harness.loop.run_once()
+    for name in ("early", "late"):
+        harness.raft.tick()
+        harness.request_read(name)
+        harness.loop.run_until_idle()
+    assert (harness.raft.is_wal_stalled, harness.events) == (False, ["read early"])
+    harness.propose_put("b")
+    harness.run_until_idle()
+    assert harness.events == ["read early", "apply a", "read late", "apply b"]
+
+
 def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
     """If reads were still served, health checks would pass even though the member cannot accept
     writes."""
+    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     caller = harness.propose_put("a")
     harness.loop.run_once()
     timeout_ticks = raftnode.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick

@@ -63,6 +63,8 @@ STALL_ELECTION_TIMEOUTS: Final = 2
 """If a write of the log takes more election timeouts than this, its disk is considered hung. The
 time is counted in ticks, not by the clock: after the whole process was suspended, the clock has
 advanced, but this member has not yet been notified of the writes that finished meanwhile."""
+SLOW_WRITE_TICKS: Final = 2
+"""A write of the log that spans this many ticks has taken at least one whole tick."""
 # Messages that are dropped while this member cannot apply the entries it already has.
 _TYPES_WITH_ENTRIES: Final = (MsgType.APP, MsgType.PROP)
 # Messages showing that a client is waiting at their sender.
@@ -376,8 +378,16 @@ class RaftNode:
             elif not self._apply_committed_entries():
                 break
         # This comes last, because the entries applied above may have made reads ready.
-        if not self.is_wal_stalled:
+        if self._wal_wait_ticks < SLOW_WRITE_TICKS or not self._should_hold_reads():
             self._reads.serve_ready_reads(self._applier.index)
+
+    def _should_hold_reads(self) -> bool:
+        """Whether linearizable reads wait for a slow write of the log, as they always do in etcd.
+
+        A single member commits nothing in the meantime. A client whose write has timed out would
+        read the old revision again, and queue one conflicting transaction after another.
+        """
+        return self.is_wal_stalled or self._is_only_member()
 
     def _is_delayed_by_failpoint(self) -> bool:
         """Whether a failpoint delays the next step of consensus. Everything that needs no consensus
