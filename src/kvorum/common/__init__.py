@@ -1,1 +1,1 @@
-"""Code shared by clients, members and tools: protocols, settings and small utilities."""
+"""Code shared by clients, members and tools: logging, metrics and small utilities."""
