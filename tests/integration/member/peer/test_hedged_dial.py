@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.net.dialer import Dialer
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.member.peer.transport_harness import FAST_TIMING, TransportNode
+from tests.integration.member.peer.transport_harness import FAST_TIMING, PeerTransportHarness
 
 
 @async_test
@@ -25,8 +25,8 @@ async def test_streams_do_not_wait_for_hanging_dials(
 
     timing = FAST_TIMING._replace(dial=3600)
     async with (
-        TransportNode(1, tmp_path, timing=timing) as node1,
-        TransportNode(2, tmp_path, timing=timing) as node2,
+        PeerTransportHarness(1, tmp_path, timing=timing) as node1,
+        PeerTransportHarness(2, tmp_path, timing=timing) as node2,
     ):
         with monkeypatch.context() as patch:
             patch.setattr(Dialer, "connect", hang)
