@@ -37,8 +37,9 @@ _MAX_TRACKED_PREFIXES: Final = 10_000
 _MAX_SHOWN_PREFIXES: Final = 10
 FSYNC_METRIC: Final = "etcd_disk_wal_fsync_duration_seconds"
 _COMMIT_METRIC: Final = "etcd_disk_backend_commit_duration_seconds"
-ALARM_PATTERN: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
-"""How a member's status reports an alarm."""
+ALARM_PATTERN: Final = re.compile(r"memberID:(\d+) +alarm:(\w+)")
+"""How a member's status reports an alarm. Go's protobuf library varies the spaces between
+builds."""
 _TABLE_HEADERS: Final = (
     "MEMBER",
     "ROLE",
