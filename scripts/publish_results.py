@@ -144,10 +144,10 @@ def build_bug_row(name: str, result: Result | None) -> list[str]:
     row = [INJECTED_BUGS[name], f'`make {command} ARGS="{" ".join(arguments)}"`']
     if result is None:
         return [*row, NOT_RUN, ""]
-    verdict = f"[{'**not detected**' if result['passed'] else 'run failed'}](results/{name}.json)"
+    outcome = f"[{'**not detected**' if result['passed'] else 'run failed'}](results/{name}.json)"
     # A run can also fail for an unrelated reason, so show the reader what failed.
     evidence = map(format_problem, result["problems"][:1])
-    return [*row, " with ".join([verdict, *evidence]), f"{result['date']}, `{result['commit']}`"]
+    return [*row, " with ".join([outcome, *evidence]), f"{result['date']}, `{result['commit']}`"]
 
 
 def render_injected_bugs(results: Results) -> str:

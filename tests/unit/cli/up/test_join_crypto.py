@@ -24,8 +24,8 @@ def test_request_and_response_round_trip() -> None:
     received = parse_join_request(REQUEST.encode_signed(SECRET).encode(), SECRET)
     assert received == REQUEST
     assert decrypt_join_response(
-        encrypt_join_response(["papers"], received, SECRET).encode(), PRIVATE_KEY, SECRET
-    ) == ["papers"]
+        encrypt_join_response(["payload"], received, SECRET).encode(), PRIVATE_KEY, SECRET
+    ) == ["payload"]
 
 
 @pytest.mark.parametrize(
@@ -49,11 +49,11 @@ def test_all_zero_public_key_is_rejected() -> None:
     """With an all-zero public key, the shared secret would be zero regardless of the private key
     (RFC 7748, section 6.1)."""
     with pytest.raises(ValueError, match=r"."):
-        encrypt_join_response("papers", REQUEST._replace(public_key=bytes(32)), SECRET)
+        encrypt_join_response("payload", REQUEST._replace(public_key=bytes(32)), SECRET)
 
 
 def test_response_cannot_be_decrypted_with_wrong_key_or_secret() -> None:
-    sealed = encrypt_join_response("papers", REQUEST, SECRET).encode()
+    sealed = encrypt_join_response("payload", REQUEST, SECRET).encode()
     with pytest.raises(ValueError, match="not encrypted for this machine"):
         decrypt_join_response(sealed, generate_private_key(), SECRET)
     with pytest.raises(ValueError, match="not encrypted for this machine"):
@@ -61,7 +61,7 @@ def test_response_cannot_be_decrypted_with_wrong_key_or_secret() -> None:
 
 
 def test_tampered_response_is_rejected() -> None:
-    data = base64.b64decode(encrypt_join_response("papers", REQUEST, SECRET))
+    data = base64.b64decode(encrypt_join_response("payload", REQUEST, SECRET))
     for offset in range(len(data)):
         tampered = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
         with pytest.raises(ValueError, match=r"."):
