@@ -310,7 +310,9 @@ class Member:
     ) -> None:
         """Start the server. Other members can connect before consensus starts, because it may need
         their messages."""
-        peer_network = PeerNetworkSetup(self.config, boot_state, http, self.telemetry)
+        self._peer_network = peer_network = PeerNetworkSetup(
+            self.config, boot_state, http, self.telemetry
+        )
         self._server = Server(
             self.config,
             self.telemetry,
@@ -361,6 +363,7 @@ class Member:
             await asyncio.wait((ready, failure), return_when=asyncio.FIRST_COMPLETED)
         finally:
             ready.cancel()
+        await self._peer_network.wait_for_streams()
         if failure.done():
             raise failure.result()
         lg.info("ready to serve client requests")

@@ -3,11 +3,13 @@ URLs."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
+from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.http2.server import GrpcServer
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
@@ -18,6 +20,7 @@ from kvorum.member.peer.http_handler import (
     is_reverse_dial_upgrade,
     should_stream_body,
 )
+from kvorum.member.peer.peers import Peer
 from kvorum.member.peer.rafthttp import RaftHttpTransport
 from kvorum.member.peer.transport_context import TransportTiming
 from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
@@ -30,6 +33,9 @@ if TYPE_CHECKING:
 
 DIAL_TIMEOUT_SECONDS: Final = 1.0
 """Seconds to wait for a connection to another member. As in etcd, an election timeout is added."""
+STREAM_WAIT_SECONDS: Final = 0.5
+"""How long a starting member waits for streams. A peer behind a firewall may never open any."""
+_STREAM_POLL_SECONDS: Final = 0.005
 
 lg = get_logger()
 
@@ -51,6 +57,7 @@ class PeerNetworkSetup:
         self._http = http
         self._telemetry = telemetry
         self._service: PeerHttpHandler | None = None
+        self._peers: dict[MemberID, Peer] = {}
 
     def create_transport(self, host: TransportMemberCallbacks) -> Transport:
         """Create the transport for a server (this is a `TransportFactory`)."""
@@ -65,7 +72,19 @@ class PeerNetworkSetup:
             timing=_build_transport_timeouts(config),
         )
         self._service = PeerHttpHandler(transport)
+        self._peers = transport.peers
         return transport
+
+    async def wait_for_streams(self) -> None:
+        """Wait briefly until all running peers have opened their streams.
+
+        An election can finish before that, because messages are posted in the meantime. But posts
+        are slow, and tools that cut off a member as soon as it is ready expect it to use streams.
+        """
+        for _ in range(round(STREAM_WAIT_SECONDS / _STREAM_POLL_SECONDS)):
+            if not any(peer.is_awaiting_streams for peer in self._peers.values()):
+                return
+            await asyncio.sleep(_STREAM_POLL_SECONDS)
 
     async def listen(
         self,

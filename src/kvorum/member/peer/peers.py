@@ -90,6 +90,12 @@ class Peer:
         for reader in self._readers:
             reader.hedge_pending_dial()
 
+    @property
+    def is_awaiting_streams(self) -> bool:
+        """Whether the peer is running, but has not opened its streams yet."""
+        is_attached = self._msgapp_writer.is_attached and self._message_writer.is_attached
+        return self.state.status.is_active and not is_attached
+
     def _can_request_reverse_dial(self) -> bool:
         """Whether the peer can be asked to connect to this member. An etcd member would not
         understand the request."""
