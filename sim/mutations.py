@@ -54,7 +54,7 @@ from kvorum.member.server.disk import wal_writer
 from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.kv import txn as txns
-from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.repair import replace_db
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.log_loss import LogLossDetector
@@ -580,13 +580,13 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
     """Make a transaction's outcome depend on member-local state."""
 
     def make_wrapper(choose: Any) -> Any:
-        def mutant(store: Any, steps: Any) -> Any:
-            txn = steps[0][1]
+        def mutant(store: Any, request: Any) -> Any:
+            txn = pb.TxnRequest.FromString(request.encoded if len(request.steps) > 1 else b"")
             if store.backend.commit_count % 40 == 39 and txn.failure:
                 txn = pb.TxnRequest(failure=txn.failure, compare=txn.compare)
                 txn.success.extend(txn.failure)
-                steps = flatten_txn(txn)
-            return choose(store, steps)
+                request = from_message(txn)
+            return choose(store, request)
 
         return mutant
 

@@ -55,7 +55,8 @@ def _crash_on_inverted_range_delete() -> None:
 
     def wrap_original(delete_range: Any) -> Any:
         def buggy_delete_range(self: StateMachine, request: Any) -> Any:
-            assert not b"\0" < request.range_end < request.key, "an inverted range"
+            (delete,) = request.steps
+            assert not b"\0" < delete.range_end < delete.key, "an inverted range"
             return delete_range(self, request)
 
         return buggy_delete_range
@@ -84,8 +85,8 @@ def _block_loop_on_large_put() -> None:
 
     def wrap_original(put: Any) -> Any:
         def slow_put(self: StateMachine, request: Any) -> Any:
-            if len(request.value) > 50_000:
-                sum(byte for byte in request.value * 300)
+            if len(request.encoded) > 50_000:
+                sum(byte for byte in request.encoded * 300)
             return put(self, request)
 
         return slow_put
@@ -116,7 +117,7 @@ def _match_any_version_of_missing_key() -> None:
     def wrap_original(holds: Any) -> Any:
         def buggy_compare(self: Any, compare: Any) -> Any:
             exists = compare.range_end or self._store.index.current_revision(compare.key)
-            return (compare.version and not exists) or holds(self, compare)
+            return (not compare.target and compare.number and not exists) or holds(self, compare)
 
         return buggy_compare
 

@@ -73,14 +73,14 @@ COMPILED_MODULES = {
     ),
     "member/server/disk": "aio_fsync disk_thread wal_writer",
     "member/server/kv": (
-        "chunked_reads key_access latency_metrics permissions put_parser quota range_requests"
-        " response_header txn txn_compares txn_flatten validate"
+        "chunked_reads key_access latency_metrics permissions quota range_requests"
+        " request_parser request_types response_header txn txn_compares validate"
     ),
     "member/server/observability": "apply_metrics watch_latency",
     "member/server/repair": "checksum_checkpoints log_loss",
     "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
     "member/wal": "decoder encoder log reader record seek",
-    "pb": "field_count varint wire_encoding",
+    "pb": "canonical_reader field_count varint wire_encoding",
 }
 """The modules to compile, which are those on the hot path for requests. A module is left out if it
 defines an exception class, a class that is subclassed elsewhere (``raft.storage``), or a class that

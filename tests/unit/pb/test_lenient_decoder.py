@@ -10,7 +10,8 @@ import pytest
 from google.protobuf import message_factory
 from google.protobuf.message import DecodeError
 
-from kvorum.member.server.kv.txn_flatten import PUT, flatten_txn
+from kvorum.member.server.kv.request_parser import from_message
+from kvorum.member.server.kv.request_types import PutOp
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
 from kvorum.pb.varint import encode_varint
@@ -111,9 +112,9 @@ def test_deeply_nested_transactions_are_decoded(depth: int) -> None:
     data = encode_delimited(2, encode_delimited(2, ENCODED_PUT))
     for _ in range(depth):
         data = encode_delimited(2, encode_delimited(4, data))
-    steps = flatten_txn(lenient_decoder.decode_leniently(pb.TxnRequest, data))
+    steps = from_message(lenient_decoder.decode_leniently(pb.TxnRequest, data)).steps
     assert len(steps) == 3 * (depth + 1) + 1
-    assert [request.key for kind, request, _ in steps if kind == PUT] == [b"k"]
+    assert [step.key for step in steps if isinstance(step, PutOp)] == [b"k"]
 
 
 def test_nesting_depth_is_limited() -> None:

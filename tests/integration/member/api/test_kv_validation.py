@@ -22,14 +22,12 @@ from kvorum.member.server.kv.request_limits import (
     TooManyComparedKeysError,
     TooManyDeletedKeysError,
 )
-from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.validate import (
     KeyRangeSet,
-    check_txn_cost_limits,
-    validate_delete_request,
-    validate_put_request,
+    check_cost_limits,
     validate_range_request,
-    validate_txn_request,
+    validate_request,
 )
 from kvorum.pb import etcdserverpb as pb
 
@@ -48,8 +46,8 @@ def delete_op(key: bytes = b"k", end: bytes = b"") -> pb.RequestOp:
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
 
 
-def validate_txn(request: pb.TxnRequest, max_ops: int) -> None:
-    validate_txn_request(flatten_txn(request), max_ops)
+def validate_message(request: Any, max_ops: int = 128) -> None:
+    validate_request(from_message(request), max_ops)
 
 
 def make_txn(
@@ -109,16 +107,16 @@ def test_put_fields_are_validated(
 ) -> None:
     request = pb.PutRequest(**fields)  # type: ignore[arg-type]
     if error is None:
-        validate_put_request(request)
+        validate_message(request)
     else:
         with pytest.raises(error):
-            validate_put_request(request)
+            validate_message(request)
 
 
 def test_delete_requires_only_key() -> None:
-    validate_delete_request(pb.DeleteRangeRequest(key=b"b", range_end=b"a"))
+    validate_message(pb.DeleteRangeRequest(key=b"b", range_end=b"a"))
     with pytest.raises(errors.EmptyKey):
-        validate_delete_request(pb.DeleteRangeRequest(range_end=b"z"))
+        validate_message(pb.DeleteRangeRequest(range_end=b"z"))
 
 
 # Operations inside transactions
@@ -145,7 +143,7 @@ def test_invalid_operation_is_rejected_in_any_branch_at_any_depth(
     for _ in range(depth):
         request = pb.TxnRequest(**{branch: [pb.RequestOp(request_txn=request)]})  # type: ignore[arg-type]
     with pytest.raises(error):
-        validate_txn(request, 128)
+        validate_message(request, 128)
 
 
 def test_validation_order_matches_etcd() -> None:
@@ -153,13 +151,13 @@ def test_validation_order_matches_etcd() -> None:
     in order, and finally whether any key is written twice."""
     duplicate_puts = [put_op(b"a"), put_op(b"a")]
     with pytest.raises(errors.TooManyOps):
-        validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=duplicate_puts), 1)
+        validate_message(pb.TxnRequest(compare=[pb.Compare()], success=duplicate_puts), 1)
     with pytest.raises(errors.EmptyKey):
-        validate_txn(pb.TxnRequest(compare=[pb.Compare()], success=[pb.RequestOp()]), 2)
+        validate_message(pb.TxnRequest(compare=[pb.Compare()], success=[pb.RequestOp()]), 2)
     with pytest.raises(errors.KeyNotFound):
-        validate_txn(make_txn([*duplicate_puts, pb.RequestOp(), put_op(b"")]), 9)
+        validate_message(make_txn([*duplicate_puts, pb.RequestOp(), put_op(b"")]), 9)
     with pytest.raises(errors.EmptyKey):
-        validate_txn(make_txn(duplicate_puts, [delete_op(b"")]), 9)
+        validate_message(make_txn(duplicate_puts, [delete_op(b"")]), 9)
 
 
 # Duplicate keys
@@ -190,7 +188,7 @@ KEY_A, KEY_B, KEY_C = b"a", b"b", b"c"
 @pytest.mark.parametrize("branch", ["success", "failure"])
 def test_duplicate_keys_are_rejected(ops: list[pb.RequestOp], branch: str) -> None:
     with pytest.raises(errors.DuplicateKey):
-        validate_txn(pb.TxnRequest(**{branch: ops}), 128)  # type: ignore[arg-type]
+        validate_message(pb.TxnRequest(**{branch: ops}), 128)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -206,7 +204,7 @@ def test_overlaps_that_etcd_misses_are_accepted(ops: list[pb.RequestOp]) -> None
     etcd does not detect that a put overlaps a delete if the deleted range is open-ended, or if the
     delete is in a later nested transaction.
     """
-    validate_txn(make_txn(ops), 128)
+    validate_message(make_txn(ops), 128)
 
 
 KEY_STRATEGY = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"\0ab"[c % 3] for c in key))
@@ -254,9 +252,9 @@ def test_duplicate_detection_matches_reference_model(ops: list[pb.RequestOp]) ->
         compute_written_keys(ops)
     except ModelDuplicateKeyError:
         with pytest.raises(errors.DuplicateKey):
-            validate_txn(make_txn(ops), 128)
+            validate_message(make_txn(ops), 128)
     else:
-        validate_txn(make_txn(ops), 128)
+        validate_message(make_txn(ops), 128)
 
 
 def compute_written_keys(ops: Iterable[pb.RequestOp]) -> tuple[set[bytes], set[bytes]]:
@@ -303,7 +301,7 @@ def test_validation_cost_is_not_quadratic() -> None:
     """
     ops = [delete_op(b"%06d" % i, b"%06d5" % i) for i in range(LARGE_OP_COUNT)]
     ops += [put_op(b"%06d7" % i) for i in range(LARGE_OP_COUNT)]
-    request, line_count = make_txn(ops), 0
+    request, line_count = from_message(make_txn(ops)), 0
 
     def count_lines(_frame: object, event: str, _value: object) -> Any:
         nonlocal line_count
@@ -313,7 +311,7 @@ def test_validation_cost_is_not_quadratic() -> None:
     previous_trace = sys.gettrace()
     sys.settrace(count_lines)
     try:
-        validate_txn(request, 2 * LARGE_OP_COUNT)
+        validate_request(request, 2 * LARGE_OP_COUNT)
     finally:
         sys.settrace(previous_trace)
     assert line_count < 100 * LARGE_OP_COUNT
@@ -324,8 +322,7 @@ def test_validation_cost_is_not_quadratic() -> None:
 
 def fake_key_count(key: bytes, end: bytes) -> int:
     """Return a fake key count for a range. The test passes the desired count as the start key."""
-    assert end
-    return int(key)
+    return int(key) if end else 1
 
 
 def fake_record_size(key: bytes) -> int:
@@ -339,18 +336,24 @@ def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
     return 0 if end == b"deleted" else int(key), 0
 
 
+FAKE_STORE: Any = SimpleNamespace(
+    get_record_size=fake_record_size,
+    index=SimpleNamespace(
+        estimate_keys_to_scan=fake_key_count, count_keys_and_long_key_bytes=fake_live_size
+    ),
+)
+
+
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_tombstones_of_single_range_do_not_count_toward_delete_limit() -> None:
     live, deleted = (delete_op(b"%d" % MAX_DELETED_KEYS, end) for end in (b"z", b"deleted"))
-    check_txn_cost_limits(
-        flatten_txn(make_txn([live, deleted])), fake_key_count, fake_record_size, fake_live_size
-    )
+    check_cost_limits(from_message(make_txn([live, deleted])), FAKE_STORE)
     with pytest.raises(TooManyDeletedKeysError):
-        check_txn_cost_limits(
-            flatten_txn(make_txn([deleted] * 3)), fake_key_count, fake_record_size, fake_live_size
-        )
+        check_cost_limits(from_message(make_txn([deleted] * 3)), FAKE_STORE)
 
 
 @pytest.mark.parametrize("depth", [0, 3])
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_deleted_keys_per_txn_are_limited(depth: int) -> None:
     half = MAX_DELETED_KEYS // 2
     fits = make_txn(
@@ -362,30 +365,22 @@ def test_deleted_keys_per_txn_are_limited(depth: int) -> None:
             make_txn([pb.RequestOp(request_txn=fits)]),
             make_txn([pb.RequestOp(request_txn=too_large)]),
         )
-    check_txn_cost_limits(flatten_txn(fits), fake_key_count, fake_record_size, fake_live_size)
+    check_cost_limits(from_message(fits), FAKE_STORE)
     with pytest.raises(TooManyDeletedKeysError, match="100000"):
-        check_txn_cost_limits(
-            flatten_txn(too_large), fake_key_count, fake_record_size, fake_live_size
-        )
+        check_cost_limits(from_message(too_large), FAKE_STORE)
 
 
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_compared_keys_per_txn_are_limited() -> None:
     compare = pb.Compare(key=b"%d" % MAX_COMPARED_KEYS, range_end=b"z")
-    check_txn_cost_limits(
-        flatten_txn(pb.TxnRequest(compare=[compare])),
-        fake_key_count,
-        fake_record_size,
-        fake_live_size,
-    )
+    check_cost_limits(from_message(pb.TxnRequest(compare=[compare])), FAKE_STORE)
     with pytest.raises(TooManyComparedKeysError, match="10000"):
-        check_txn_cost_limits(
-            flatten_txn(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])),
-            fake_key_count,
-            fake_record_size,
-            fake_live_size,
+        check_cost_limits(
+            from_message(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])), FAKE_STORE
         )
 
 
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_compared_bytes_per_txn_are_limited() -> None:
     """The cost of a comparison is the size of its value multiplied by the number of keys in its
     range."""
@@ -395,37 +390,32 @@ def test_compared_bytes_per_txn_are_limited() -> None:
         compare = pb.Compare(
             target=pb.Compare.VALUE, key=b"%d" % key_count, range_end=b"z", value=value
         )
-        steps = flatten_txn(pb.TxnRequest(compare=[compare]))
+        steps = from_message(pb.TxnRequest(compare=[compare]))
         if fits:
-            check_txn_cost_limits(steps, fake_key_count, fake_record_size, fake_live_size)
+            check_cost_limits(steps, FAKE_STORE)
         else:
             with pytest.raises(ComparedValuesTooLargeError):
-                check_txn_cost_limits(steps, fake_key_count, fake_record_size, fake_live_size)
+                check_cost_limits(steps, FAKE_STORE)
 
 
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_bytes_rewritten_by_ignore_value_puts_are_limited() -> None:
     half = b"%d" % (MAX_PROCESSED_BYTES // 2)
     puts = [
         pb.RequestOp(request_put=pb.PutRequest(key=key, ignore_value=True))
         for key in (half, half, b"1")
     ]
-    check_txn_cost_limits(
-        flatten_txn(make_txn(puts[:2])), fake_key_count, fake_record_size, fake_live_size
-    )
+    check_cost_limits(from_message(make_txn(puts[:2])), FAKE_STORE)
     with pytest.raises(IgnoreValueTooLargeError):
-        check_txn_cost_limits(
-            flatten_txn(make_txn(puts)), fake_key_count, fake_record_size, fake_live_size
-        )
+        check_cost_limits(from_message(make_txn(puts)), FAKE_STORE)
 
 
+@pytest.mark.interpreted_only  # compiled code rejects the fake store
 def test_compares_of_empty_ranges_count_toward_limit() -> None:
     compare = pb.Compare(key=b"0", range_end=b"z")
     with pytest.raises(TooManyComparedKeysError):
-        check_txn_cost_limits(
-            flatten_txn(pb.TxnRequest(compare=[compare] * (MAX_COMPARED_KEYS + 1))),
-            fake_key_count,
-            fake_record_size,
-            fake_live_size,
+        check_cost_limits(
+            from_message(pb.TxnRequest(compare=[compare] * (MAX_COMPARED_KEYS + 1))), FAKE_STORE
         )
 
 
@@ -435,33 +425,6 @@ def test_txn_flattening_stops_at_total_operation_limit() -> None:
     inner = pb.RequestOp(request_txn=make_txn([range_op()] * 100))
     middle = pb.RequestOp(request_txn=make_txn([inner] * 20))
     request = make_txn([middle] * 5)
-    assert len(flatten_txn(request)) > 10_000
+    assert len(from_message(request).steps) > 10_000
     with pytest.raises(errors.TooManyOps):
-        flatten_txn(request, 10_000)
-
-
-class OversizedTxnOpList:
-    """A fake list of operations that reports a huge length, and fails the test if an item is read.
-
-    Validation must reject it by its length alone, because reading an item from a real protobuf list
-    allocates an object.
-    """
-
-    def __len__(self) -> int:
-        return 1_000_000
-
-    def __getitem__(self, _: object) -> object:
-        pytest.fail("too many operations were copied")
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake lists
-@pytest.mark.parametrize("field", ["success", "failure", "compare"])
-def test_oversized_operation_list_is_rejected_without_being_read(field: str) -> None:
-    lists: dict[str, Any] = {
-        "success": [],
-        "failure": [],
-        "compare": [],
-        field: OversizedTxnOpList(),
-    }
-    with pytest.raises(errors.TooManyOps):
-        validate_txn_request(flatten_txn(SimpleNamespace(**lists), LARGE_OP_COUNT), 128)  # type: ignore[arg-type]
+        from_message(request, 10_000)

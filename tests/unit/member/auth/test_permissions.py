@@ -18,7 +18,7 @@ from kvorum.member.lease.lessor import Lessor
 from kvorum.member.server.consensus.request_codec import REQUEST_TAGS
 from kvorum.member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
 from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.pb import etcdserverpb as pb
 from tests.unit.member.auth.auth_store_helpers import (
     READ,
@@ -80,8 +80,8 @@ NESTED_TXN = make_txn_op(
 )
 def test_request_reports_accessed_key_ranges(request_: Any, expected: list[Any]) -> None:
     kind = KEY_REQUEST_KINDS[type(request_).__name__]
-    parsed = flatten_txn(request_) if kind == "txn" else request_
-    assert list(get_key_accesses(kind, parsed)) == expected
+    parsed = request_ if kind == "range" else from_message(request_)
+    assert get_key_accesses(parsed) == expected
 
 
 def test_key_access_covers_all_kv_request_kinds() -> None:
@@ -110,6 +110,8 @@ class PermissionHarness:
         return Principal(name, self.auth.revision)
 
     def is_allowed(self, kind: str, request: Any, name: str = "ann") -> bool:
+        if isinstance(request, (pb.PutRequest, pb.DeleteRangeRequest)):
+            request = from_message(request)
         try:
             self.permissions.check(kind, request, self.get_principal(name))
         except errors.PermissionDenied:
@@ -130,9 +132,9 @@ def test_kv_requests_require_key_permissions(harness: PermissionHarness) -> None
     assert harness.is_allowed("put", pb.PutRequest(key=b"x"))
     assert not harness.is_allowed("put", pb.PutRequest(key=b"x", prev_kv=True))
     assert not harness.is_allowed("delete_range", pb.DeleteRangeRequest(key=b"l", range_end=b"n"))
-    assert not harness.is_allowed("txn", flatten_txn(NESTED_TXN))
+    assert not harness.is_allowed("txn", from_message(NESTED_TXN))
     for name, allowed in (("root", True), ("bob", False)):
-        assert harness.is_allowed("txn", flatten_txn(NESTED_TXN), name) is allowed
+        assert harness.is_allowed("txn", from_message(NESTED_TXN), name) is allowed
         assert harness.is_allowed("put", pb.PutRequest(key=b"b"), name) is allowed
 
 
@@ -141,6 +143,8 @@ def test_invalid_principal_gets_specific_error(harness: PermissionHarness, kind:
     request = pb.PutRequest(key=b"b")
     if kind != "put":
         request = pb.RangeRequest(key=b"b") if kind == "range" else pb.DeleteRangeRequest(key=b"b")
+    if kind != "range":
+        request = from_message(request)
     for principal, error in (
         (UNAUTHENTICATED_PRINCIPAL, errors.UserEmpty),
         (INVALID_TOKEN_PRINCIPAL, errors.InvalidAuthToken),

@@ -29,9 +29,9 @@ from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
 from kvorum.member.server.kv.latency_metrics import WriteLatencyRecorder
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.kv.txn_flatten import flatten_txn
-from kvorum.member.server.kv.validate import validate_txn_request
+from kvorum.member.server.kv.validate import validate_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
 from kvorum.pb.varint import encode_varint
@@ -149,7 +149,7 @@ class ApplierHarness:
     def propose(self, request: Any) -> RecordingCaller:
         caller = RecordingCaller()
         kind = REQUEST_KINDS[type(request)]
-        payload: Any = flatten_txn(request) if kind == "txn" else request
+        payload: Any = from_message(request) if kind == "txn" else request
         self.proposer.propose(kind, payload, caller)
         return caller
 
@@ -255,7 +255,7 @@ def generate_random_txn(rng: random.Random) -> pb.TxnRequest:
         )
         request.compare[0].mod_revision = rng.randrange(200)
         try:
-            validate_txn_request(flatten_txn(request), 128)
+            validate_request(from_message(request), 128)
         except errors.EtcdError:
             continue
         return request

@@ -15,7 +15,6 @@ from kvorum.member.server.consensus import proposer as proposer_module
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.consensus.request_codec import decode_request, encode_request
 from kvorum.member.server.errors import ApplyError
-from kvorum.member.server.kv.put_parser import parse_put
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
 from kvorum.pb.varint import encode_varint
@@ -127,7 +126,7 @@ def test_batch_counts_requests_by_kind(harness: ApplierHarness) -> None:
 
 def test_batch_may_end_after_potentially_slow_request(harness: ApplierHarness) -> None:
     delete_range = pb.DeleteRangeRequest(key=b"a", range_end=b"z")
-    simple_put = parse_put(pb.PutRequest(key=b"a", value=b"1").SerializeToString())
+    simple_put = pb.PutRequest(key=b"a", value=b"1")
     harness.proposer.propose("put", simple_put, RecordingCaller())
     for request in (delete_range, pb.PutRequest(key=b"b")):
         harness.propose(request)

@@ -11,8 +11,6 @@ from kvorum.member.server.consensus.request_codec import (
     RequestIdGenerator,
     decode_request,
 )
-from kvorum.member.server.kv.put_parser import parse_put
-from kvorum.member.server.kv.txn_flatten import flatten_txn
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
 from tests.unit.member.server.caller_and_store_fixtures import MessageRecordingCaller
@@ -50,7 +48,7 @@ def test_batch_wakes_once_and_preserves_order(harness: ProposerHarness) -> None:
     harness.propose_put(b"a")
     harness.propose_put(b"b")
     entries = harness.proposer.take_batch()
-    assert [decode_request(e.data)[2].key for e in entries] == [b"a", b"b"]  # type: ignore[index]
+    assert [decode_request(e.data)[2].steps[0].key for e in entries] == [b"a", b"b"]  # type: ignore[index]
     assert [e.local.request.key for e in entries] == [b"a", b"b"]  # type: ignore[attr-defined]
     assert harness.wake_count == 1
     assert harness.proposer.take_batch() == []
@@ -142,10 +140,7 @@ def test_unknown_fields_never_reach_log(harness: ProposerHarness, kind: str) -> 
     if message is None:
         message = getattr(membershippb, field.message_type.name)
     request = message.FromString(OVERFLOWING_VARINT_FIELD)
-    payload = flatten_txn(request) if kind == "txn" else request
-    if kind == "put":
-        payload = parse_put(b"\n\1k\x12\1v" + OVERFLOWING_VARINT_FIELD)
-    harness.proposer.propose(kind, payload, MessageRecordingCaller())
+    harness.proposer.propose(kind, request, MessageRecordingCaller())
     (entry,) = harness.proposer.take_batch()
     assert b"\xff" * 9 not in entry.data
     assert decode_request(entry.data)[1] == kind

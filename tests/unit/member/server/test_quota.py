@@ -5,10 +5,9 @@ from kvorum.member.server.kv.quota import (
     KEY_OVERHEAD_BYTES,
     LEASE_COST_BYTES,
     BackendQuota,
-    put_quota_cost,
-    txn_quota_cost,
+    compute_quota_cost,
 )
-from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.pb import etcdserverpb as pb
 
 MIB = 1024 * 1024
@@ -71,18 +70,18 @@ def test_uncommitted_bytes_count_toward_quota() -> None:
 
 def test_request_costs_match_etcd() -> None:
     assert (
-        put_quota_cost(pb.PutRequest(key=b"abc", value=b"defg", lease=1))
+        compute_quota_cost(from_message(pb.PutRequest(key=b"abc", value=b"defg", lease=1)))
         == KEY_OVERHEAD_BYTES + 7
         == 263
     )
     assert LEASE_COST_BYTES == 64
-    assert txn_quota_cost(flatten_txn(pb.TxnRequest())) == 0
+    assert compute_quota_cost(from_message(pb.TxnRequest())) == 0
     free = [
         pb.RequestOp(request_range=pb.RangeRequest(key=b"k")),
         pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k")),
         pb.RequestOp(),
     ]
-    assert txn_quota_cost(flatten_txn(pb.TxnRequest(success=free, failure=free))) == 0
+    assert compute_quota_cost(from_message(pb.TxnRequest(success=free, failure=free))) == 0
 
 
 def test_txn_cost_is_that_of_costlier_branch_recursively() -> None:
@@ -90,9 +89,9 @@ def test_txn_cost_is_that_of_costlier_branch_recursively() -> None:
     outer = pb.TxnRequest(
         success=[pb.RequestOp(request_txn=inner), make_put_op(4)], failure=[make_put_op(500)] * 2
     )
-    assert txn_quota_cost(flatten_txn(inner)) == 2 * KEY_OVERHEAD_BYTES + 5
-    assert txn_quota_cost(flatten_txn(outer)) == 2 * KEY_OVERHEAD_BYTES + 1000
+    assert compute_quota_cost(from_message(inner)) == 2 * KEY_OVERHEAD_BYTES + 5
+    assert compute_quota_cost(from_message(outer)) == 2 * KEY_OVERHEAD_BYTES + 1000
     del outer.failure[1]
-    assert txn_quota_cost(flatten_txn(outer)) == max(
+    assert compute_quota_cost(from_message(outer)) == max(
         3 * KEY_OVERHEAD_BYTES + 9, KEY_OVERHEAD_BYTES + 500
     )

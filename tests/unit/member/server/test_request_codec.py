@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import product
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from google.protobuf.message import DecodeError
@@ -19,7 +19,8 @@ from kvorum.member.server.consensus.request_codec import (
     encode_request,
     encode_without_unknown_fields,
 )
-from kvorum.member.server.kv.put_parser import SimplePutRequest, parse_put
+from kvorum.member.server.kv.request_parser import from_message, parse_canonical
+from kvorum.member.server.kv.request_types import KvRequest
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
 from kvorum.pb.varint import encode_varint, read_varint
@@ -86,51 +87,16 @@ def test_legacy_id_field_is_accepted() -> None:
     assert decoded[0] == 5
 
 
-@given(
-    st.binary(min_size=1, max_size=140),
-    st.integers(0, 300) | st.integers(16_370, 16_400),
-    st.sampled_from([b"", b"\x18\0", b"\x78\1", b"\x12\0", b"\n\1x"]),
-)
-def test_simple_put_is_canonically_encoded(key: bytes, size: int, suffix: bytes) -> None:
-    put = pb.PutRequest(key=key, value=b"v" * size)
-    message = put.SerializeToString()
-    assert encode_without_unknown_fields(put) == message
-    parsed = parse_put(message)
-    assert isinstance(parsed, SimplePutRequest) == (0 < len(key) < 128 and 0 < size < 16_384)
-    assert to_protobuf(parsed) == put
-    if suffix and size:
-        assert not isinstance(parse_put(message + suffix), SimplePutRequest)
+def encode_decoded(request: Any) -> bytes:
+    """Return the canonical bytes of a decoded request, so that requests can be compared."""
+    if isinstance(request, KvRequest):
+        return request.encoded
+    return encode_without_unknown_fields(request)
 
 
-def to_protobuf(request: Any) -> Any:
-    """Convert a `SimplePutRequest` to a protobuf message. Return any other request unchanged."""
-    if not isinstance(request, SimplePutRequest):
-        return request
-    message = pb.PutRequest(key=request.key, value=request.value)
-    assert message.SerializeToString() == request.encoded
-    return message
-
-
-def test_non_canonical_bytes_are_not_parsed_as_simple_put() -> None:
-    """Combine correct and incorrect field tags with various length prefixes, including ones that
-    are padded or off by one."""
-    lengths = [b"\0", b"\1", b"\2", b"\x80\0", b"\x81\0", b"\x80\1", b"\x81\1", b"\x80\x81\0"]
-    contents = [b"", b"\1", b"\x12\1", b"v" * 128, b"v" * 129]
-    fields = [b"".join(parts) for parts in product([b"\n", b"\x12", b"\x1a"], lengths, contents)]
-    simple_count = 0
-    for data in map(b"".join, product(fields, fields)):
-        try:
-            expected = pb.PutRequest.FromString(data)
-        except DecodeError:
-            with pytest.raises(DecodeError):
-                parse_put(data)
-            continue
-        parsed = parse_put(data)
-        assert to_protobuf(parsed) == expected
-        if isinstance(parsed, SimplePutRequest):
-            assert parsed.key
-            simple_count += 1
-    assert simple_count >= 8
+def decode_and_reencode(data: bytes) -> object:
+    request_id, kind, request, principal = decode_request(data)
+    return request_id, kind, encode_decoded(request), principal
 
 
 LARGE_PUT_STRATEGY = st.builds(
@@ -162,9 +128,9 @@ def test_fast_decoder_matches_full_decoder(
     assert (
         read_varint(data, fast[2])[0],
         fast[0],
-        to_protobuf(fast[1]),
+        encode_decoded(fast[1]),
         fast[3],
-    ) == decode_request(data)
+    ) == decode_and_reencode(data)
 
 
 MALFORMED_HEADER_STRATEGY = st.tuples(st.binary(max_size=8), st.binary(max_size=8)).map(
@@ -186,9 +152,9 @@ def test_fast_decoder_accepts_nothing_that_full_decoder_rejects(data: bytes) -> 
         assert (
             read_varint(data, fast[2])[0],
             fast[0],
-            to_protobuf(fast[1]),
+            encode_decoded(fast[1]),
             fast[3],
-        ) == decode_request(data)
+        ) == decode_and_reencode(data)
 
 
 HEADER_FIELDS_STRATEGY = st.sampled_from(
@@ -213,18 +179,17 @@ def test_forwarded_request_header_is_reencoded_canonically(
         return
     fast = decode_request_fast(data)
     assert canonicalize_forwarded_entry(
-        data, parsed.put if fast is None else fast[1]
+        data, from_message(parsed.put) if fast is None else fast[1]
     ) == encode_without_unknown_fields(parsed)
 
 
 def test_username_is_not_mistaken_for_part_of_short_id() -> None:
     data = encode_request("put", b"", encode_varint(5), Principal("u", 0))
     assert len(data) < 15
-    put = pb.PutRequest()
-    assert decode_request_fast(data) == ("put", put, 6, Principal("u", 0))
+    assert decode_request_fast(data) == ("put", ANY, 6, Principal("u", 0))
     assert decode_request_fast(encode_request("put", b"", encode_varint(5))) == (
         "put",
-        put,
+        ANY,
         6,
         ANONYMOUS,
     )
@@ -264,9 +229,13 @@ def test_put_decoding_matches_protobuf(
     put: pb.PutRequest, header: pb.RequestHeader, request_id: int
 ) -> None:
     request = pb.InternalRaftRequest(put=put, header=header, ID=request_id)
-    assert decode_request(request.SerializeToString()) == _build_expected_result(request, "put")
+    assert decode_and_reencode(request.SerializeToString()) == _build_expected_result(
+        request, "put"
+    )
     request.ClearField("ID")
-    assert decode_request(request.SerializeToString()) == _build_expected_result(request, "put")
+    assert decode_and_reencode(request.SerializeToString()) == _build_expected_result(
+        request, "put"
+    )
 
 
 @given(_PUT_STRATEGY, _ID_STRATEGY.filter(bool), st.data())
@@ -277,7 +246,7 @@ def test_corrupt_put_decoding_matches_protobuf(
     encoded = bytearray(request.SerializeToString())
     encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
     del encoded[data.draw(st.integers(len(encoded) // 2, len(encoded))) :]
-    assert _try_decode(decode_request, bytes(encoded)) == _try_decode(
+    assert _try_decode(decode_and_reencode, bytes(encoded)) == _try_decode(
         _decode_with_protobuf, bytes(encoded)
     )
 
@@ -286,7 +255,7 @@ def _build_expected_result(request: pb.InternalRaftRequest, kind: str) -> object
     header = request.header
     has_user = header.username or header.auth_revision
     principal = Principal(header.username, header.auth_revision) if has_user else ANONYMOUS
-    return header.ID or request.ID, kind, getattr(request, kind), principal
+    return header.ID or request.ID, kind, encode_decoded(getattr(request, kind)), principal
 
 
 def _decode_with_protobuf(data: bytes) -> object:
@@ -308,4 +277,5 @@ def test_empty_range_end_is_not_logged() -> None:
     """Older etcd members would read it as an open end, and delete more keys than the others."""
     canonical = pb.DeleteRangeRequest(key=b"k").SerializeToString()
     request = pb.DeleteRangeRequest.FromString(canonical + b"\x12\0")
-    assert encode_without_unknown_fields(request) == canonical
+    assert parse_canonical("delete_range", canonical + b"\x12\0") is None
+    assert from_message(request).encoded == canonical

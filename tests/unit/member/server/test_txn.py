@@ -14,13 +14,13 @@ from kvorum.member.mvcc import store_reader
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import MAX_READ_BYTES
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
     execute_read_txn,
     execute_write_txn,
 )
-from kvorum.member.server.kv.txn_flatten import flatten_txn, is_read_only, is_serializable
-from kvorum.member.server.kv.validate import validate_txn_request
+from kvorum.member.server.kv.validate import validate_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 from tests.harness.flatten_chunks import flatten_chunks
@@ -79,7 +79,7 @@ def nested_txn_op(request: pb.TxnRequest) -> pb.RequestOp:
 
 
 def run_write_txn(state: StoreFixture, request: pb.TxnRequest) -> pb.TxnResponse:
-    body = execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
+    body = execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
     return pb.TxnResponse.FromString(body)
 
 
@@ -92,26 +92,28 @@ def list_keys(store: Store) -> list[bytes]:
 
 
 def test_txn_is_read_only_only_if_all_ops_are_ranges() -> None:
-    assert is_read_only(flatten_txn(pb.TxnRequest()))
-    assert is_read_only(flatten_txn(make_txn(range_op(b"a"), orelse=[range_op(b"b")])))
+    assert from_message(pb.TxnRequest()).is_read_only()
+    assert from_message(make_txn(range_op(b"a"), orelse=[range_op(b"b")])).is_read_only()
     for op in (
         put_op(b"a"),
         delete_op(b"a"),
         nested_txn_op(make_txn(range_op(b"a"))),
         pb.RequestOp(),
     ):
-        assert not is_read_only(flatten_txn(make_txn(op)))
-        assert not is_read_only(flatten_txn(make_txn(orelse=[range_op(b"a"), op])))
+        assert not from_message(make_txn(op)).is_read_only()
+        assert not from_message(make_txn(orelse=[range_op(b"a"), op])).is_read_only()
 
 
 def test_any_linearizable_range_makes_txn_linearizable() -> None:
     serializable = range_op(b"a", serializable=True)
-    assert is_serializable(flatten_txn(pb.TxnRequest()))
-    assert is_serializable(flatten_txn(make_txn(serializable, serializable, orelse=[serializable])))
-    assert not is_serializable(
-        flatten_txn(make_txn(serializable, orelse=[serializable, range_op(b"a")]))
-    )
-    assert not is_serializable(flatten_txn(make_txn(serializable, range_op(b"a"))))
+    assert from_message(pb.TxnRequest()).is_serializable()
+    assert from_message(
+        make_txn(serializable, serializable, orelse=[serializable])
+    ).is_serializable()
+    assert not from_message(
+        make_txn(serializable, orelse=[serializable, range_op(b"a")])
+    ).is_serializable()
+    assert not from_message(make_txn(serializable, range_op(b"a"))).is_serializable()
 
 
 # Comparisons
@@ -131,7 +133,7 @@ def make_compare(
 
 
 def evaluate_compare(store: Store, compare: pb.Compare) -> bool:
-    body = execute_read_txn(store, flatten_txn(pb.TxnRequest(compare=[compare])))
+    body = execute_read_txn(store, from_message(pb.TxnRequest(compare=[compare])))
     return pb.TxnResponse.FromString(body).succeeded
 
 
@@ -190,7 +192,7 @@ def test_duplicate_compares_share_reads_and_load_only_value_prefix(
         make_compare("VALUE", "NOT_EQUAL", b"x", b"k", b"l"),
     ]
     request = pb.TxnRequest(compare=compares * 50)
-    body = execute_read_txn(state.store, flatten_txn(request))
+    body = execute_read_txn(state.store, from_message(request))
     assert pb.TxnResponse.FromString(body).succeeded
     assert len(read_sizes) == 300
     assert max(read_sizes) < 50
@@ -220,7 +222,7 @@ def test_rejected_txn_has_no_side_effects(
     for _ in range(depth):
         request = make_txn(put_op(b"other"), nested_txn_op(request))
     with pytest.raises(error):
-        execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
+        execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
     assert list_keys(state.store) == [b"v", b"w"]
     assert state.store.rev == 4
     assert not state.store.in_write_txn
@@ -233,7 +235,7 @@ def test_first_failing_op_determines_error(state: StoreFixture) -> None:
     second = make_txn(nested_txn_op(make_txn(put_op(b"x", lease=8))), range_op(b"v", revision=99))
     for request, error in ((first, errors.FutureRev), (second, errors.LeaseNotFound)):
         with pytest.raises(error):
-            execute_write_txn(state.store, flatten_txn(request), state.lessor.has_lease)
+            execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
 
 
 # Comparison with the model
@@ -250,7 +252,7 @@ class RandomTxnGenerator:
         while True:
             request = self._generate_txn(depth)
             try:
-                validate_txn_request(flatten_txn(request), 128)
+                validate_request(from_message(request), 128)
             except errors.EtcdError:
                 continue
             return request
@@ -325,12 +327,12 @@ def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.Txn
         expected = run_txn(model, request, lambda i: has_lease(LeaseID(i)))
     except TxnRejectedError as error:
         with pytest.raises(error.args[0]):
-            execute_write_txn(state.store, flatten_txn(request), has_lease)
+            execute_write_txn(state.store, from_message(request), has_lease)
         assert state.store.rev == before
         return True
-    steps = flatten_txn(request)
+    steps = from_message(request)
     assert pb.TxnResponse.FromString(execute_write_txn(state.store, steps, has_lease)) == expected
-    if is_read_only(steps):
+    if steps.is_read_only():
         assert pb.TxnResponse.FromString(execute_read_txn(state.store, steps)) == expected
     return False
 
@@ -347,7 +349,7 @@ def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
         try:
             execute_write_txn(
                 state.store,
-                flatten_txn(make_txn(put_op(b"a"), put_op(b"k", ignore_lease=True))),
+                from_message(make_txn(put_op(b"a"), put_op(b"k", ignore_lease=True))),
                 state.lessor.has_lease,
             )
         except errors.EtcdError:
@@ -398,7 +400,7 @@ def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> Non
             )
         ),
     )
-    result = execute_write_txn(store, flatten_txn(request), state.lessor.has_lease)
+    result = execute_write_txn(store, from_message(request), state.lessor.has_lease)
     response = overwrite_and_finish_response(store, result)
     first, _, second, inner = response.responses
     assert [kv.value for kv in first.response_range.kvs] == [b"old"] * 3
@@ -427,7 +429,7 @@ def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreF
         expected = run_txn(
             build_model_from_store(store, [b"a", b"b", *keys]), request, lambda lease: True
         )
-        result = execute_write_txn(store, flatten_txn(request), state.lessor.has_lease)
+        result = execute_write_txn(store, from_message(request), state.lessor.has_lease)
         assert overwrite_and_finish_response(store, result) == expected
         for key in keys:
             store.put(key, value, LeaseID(0))
@@ -452,7 +454,7 @@ def test_number_of_immediate_range_lookups_is_bounded(
     for op in (range_op(b"k", b"l"), range_op(b"k", b"l", count_only=True), range_op(b"x", b"y")):
         lookups.clear()
         result = execute_write_txn(
-            state.store, flatten_txn(make_txn(put_op(b"a"), *[op] * 2000)), state.lessor.has_lease
+            state.store, from_message(make_txn(put_op(b"a"), *[op] * 2000)), state.lessor.has_lease
         )
         assert isinstance(result, DeferredResponse)
         assert len(lookups) < KEYS_PER_STEP
@@ -474,7 +476,7 @@ def test_ranges_are_skipped_when_no_response_is_needed(
     loads: list[object] = []
     monkeypatch.setattr(state.backend, "get_revisions", loads.append)
     request = make_txn(range_op(b"k", b"l"), put_op(b"a"))
-    steps = flatten_txn(request)
+    steps = from_message(request)
     assert (
         execute_write_txn(state.store, steps, state.lessor.has_lease, needs_response=False) == b""
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter
-from typing import Any, Final
+from typing import Final
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
@@ -28,8 +28,7 @@ from kvorum.member.server.kv.latency_metrics import (
     ReadLatencyRecorder,
     ResponseOrSize,
 )
-from kvorum.member.server.kv.put_parser import SimplePutRequest
-from kvorum.member.server.kv.quota import put_quota_cost, txn_quota_cost
+from kvorum.member.server.kv.quota import compute_quota_cost
 from kvorum.member.server.kv.range_requests import (
     MORE_FIELD,
     ReadSteps,
@@ -48,24 +47,18 @@ from kvorum.member.server.kv.request_limits import (
     RangeStreamFiltersUnsupportedError,
     RangeStreamSortUnsupportedError,
     TooManyLeaseKeysError,
-    get_max_txn_steps,
+)
+from kvorum.member.server.kv.request_types import (
+    DeleteOp,
+    KvRequest,
+    PutOp,
+    RangeOp,
 )
 from kvorum.member.server.kv.txn import execute_read_txn
-from kvorum.member.server.kv.txn_flatten import (
-    DELETE,
-    PUT,
-    RANGE,
-    TxnSteps,
-    flatten_txn,
-    is_read_only,
-    is_serializable,
-)
 from kvorum.member.server.kv.validate import (
-    check_txn_cost_limits,
-    validate_delete_request,
-    validate_put_request,
+    check_cost_limits,
     validate_range_request,
-    validate_txn_request,
+    validate_request,
 )
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
@@ -79,12 +72,11 @@ FIRST_CHUNK_PAIRS: Final = 10
 ``--max-request-bytes``."""
 
 
-def _find_first_txn_key(steps: TxnSteps) -> bytes:
-    """Return the first key of a transaction's operations."""
-    for _, request, _ in steps:
-        key = getattr(request, "key", b"")
-        if key:
-            return bytes(key)
+def _find_first_key(request: KvRequest) -> bytes:
+    """Return the key of a request's first operation."""
+    for step in request.steps:
+        if isinstance(step, (PutOp, DeleteOp, RangeOp)):
+            return step.key
     return b""
 
 
@@ -131,7 +123,6 @@ class KVService:
         self._auth = server.state.auth
         self._authenticator = server.authn.authenticator
         self._max_txn_ops = server.config.max_txn_ops
-        self._max_steps = get_max_txn_steps(self._max_txn_ops)
         self._sampler = server.reporter.calls
 
     def range(self, call: ServerCall, request: pb.RangeRequest, message: bytes) -> None:
@@ -226,48 +217,52 @@ class KVService:
             snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
         )
 
-    def put(
-        self, call: ServerCall, request: SimplePutRequest | pb.PutRequest, message: bytes
-    ) -> None:
-        # As in etcd, the quota is checked before the request, here and in `txn`. So a request that
-        # fails both checks gets the quota error.
-        if not (
-            self._quota.has_headroom
-            or self._no_space.admit_if_within_quota(call, put_quota_cost(request))
-        ):
+    def put(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
+        if not self._admit(call, request, "/etcdserverpb.KV/Put"):
             return
-        if len(message) >= LARGE_MESSAGE_BYTES:
-            self._sampler.record_large_message(
-                call, "/etcdserverpb.KV/Put", request.key, len(message)
-            )
-        if isinstance(request, SimplePutRequest):
+        if request.is_simple_put():
             self._proposer.propose("put", request, call)
         else:
-            validate_put_request(request)
             self._authorize_and_execute("put", request, call)
 
-    def delete_range(
-        self, call: ServerCall, request: pb.DeleteRangeRequest, message: bytes
-    ) -> None:
+    def delete_range(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.
-        validate_delete_request(request)
+        validate_request(request, self._max_txn_ops)
         self._authorize_and_execute("delete_range", request, call)
 
-    def _authorize_and_execute(self, kind: str, request: Any, call: ServerCall) -> None:
+    def txn(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
+        if self._admit(call, request, "/etcdserverpb.KV/Txn"):
+            self._authorize_and_execute("txn", request, call)
+
+    def _admit(self, call: ServerCall, request: KvRequest, path: str) -> bool:
+        """Return whether a request fits into the quota, and raise an `EtcdError` if it is invalid.
+        As in etcd, a request that fails both checks gets the quota error."""
+        if not (
+            self._quota.has_headroom
+            or self._no_space.admit_if_within_quota(call, compute_quota_cost(request))
+        ):
+            return False
+        validate_request(request, self._max_txn_ops)
+        size = len(request.encoded)
+        if size >= LARGE_MESSAGE_BYTES:
+            self._sampler.record_large_message(call, path, _find_first_key(request), size)
+        return True
+
+    def _authorize_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         """Call `_check_limits_and_execute` if the caller has permission. Its errors and delays
         depend on the stored keys, so an unauthorized caller could discover key names by bisection.
         """
         try:
             self._authenticator.check_permission(kind, request, call)
         except EtcdError:
-            if kind == "txn" and is_read_only(request) and is_serializable(request):
+            if request.is_read_only() and request.is_serializable():
                 raise
             # Another member may have just granted the permission.
             self._reads.read(partial(self._retry_authorization, kind), request, call)
         else:
             self._check_limits_and_execute(kind, request, call)
 
-    def _retry_authorization(self, kind: str, request: Any, call: ServerCall) -> None:
+    def _retry_authorization(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         if call.done:
             return
         try:
@@ -277,65 +272,51 @@ class KVService:
         except EtcdError as error:
             send_error(call, error)
 
-    def _check_limits_and_execute(self, kind: str, request: Any, call: ServerCall) -> None:
+    def _check_limits_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         """Check the limits of a put, delete or transaction against the stored keys, and run it."""
-        steps: TxnSteps = (
-            request if kind == "txn" else [(PUT if kind == "put" else DELETE, request, 0)]
-        )
-        key_count = 0 if kind == "put" else self._check_cost_limits(steps)
-        for step, op, _ in steps:
-            if step == PUT and op.lease:
-                self.check_lease_capacity(op.lease, op.key)
-            if step == PUT and op.ignore_value:
-                call.reserve_memory(self._store.get_record_size(op.key))
-        if kind != "txn" or not is_read_only(steps):
-            self._charge_for_value_reads(call, steps)
+        key_count = check_cost_limits(request, self._store)
+        for step in request.steps:
+            if isinstance(step, PutOp) and step.lease:
+                self.check_lease_capacity(step.lease, step.key)
+            if isinstance(step, PutOp) and step.ignore_value:
+                call.reserve_memory(self._store.get_record_size(step.key))
+        if not request.is_read_only():
+            self._charge_for_value_reads(call, request)
             if key_count < LARGE_DELETE_MIN_KEYS:
                 self._propose(kind, request, call, key_count)
             else:
-                propose = partial(self._propose_large_delete, kind, request, call, steps)
-                self._large_deletes.submit(call, steps, propose, key_count * KEY_COST_BYTES)
+                propose = partial(self._propose_large_delete, kind, request, call)
+                self._large_deletes.submit(call, request, propose, key_count * KEY_COST_BYTES)
             return
         call.charge_extra_cost(key_count * KEY_COST_BYTES)
-        if is_serializable(steps):
-            self._run_read_only_txn(steps, call)
+        if request.is_serializable():
+            self._run_read_only_txn(request, call)
         else:
-            self._reads.read(self._run_read_only_txn, steps, call)
+            self._reads.read(self._run_read_only_txn, request, call)
 
-    def _propose(self, kind: str, request: object, call: ServerCall, key_count: int) -> None:
+    def _propose(self, kind: str, request: KvRequest, call: ServerCall, key_count: int) -> None:
         """Propose a write that visits this many keys."""
         call.charge_extra_cost(key_count * KEY_COST_BYTES)
         self._proposer.propose(kind, request, call)
 
-    def _propose_large_delete(
-        self, kind: str, request: object, call: ServerCall, steps: TxnSteps
-    ) -> None:
+    def _propose_large_delete(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         # The ranges may have grown while the request waited.
-        self._propose(kind, request, call, self._check_cost_limits(steps))
+        self._propose(kind, request, call, check_cost_limits(request, self._store))
 
-    def _check_cost_limits(self, steps: TxnSteps) -> int:
-        index = self._store.index  # replaced when a leader has sent its database
-        return check_txn_cost_limits(
-            steps,
-            index.estimate_keys_to_scan,
-            self._store.get_record_size,
-            index.count_keys_and_long_key_bytes,
-        )
-
-    def _charge_for_value_reads(self, call: ServerCall, steps: TxnSteps) -> None:
+    def _charge_for_value_reads(self, call: ServerCall, request: KvRequest) -> None:
         """Charge a write for the large values that it reads while all later entries wait."""
         store = self._store
         if store.max_record_size <= GUARANTEED_BYTES:
             return
         size = 0
-        for kind, request, _ in steps:
-            if kind == PUT and (request.prev_kv or request.ignore_value):
-                size += store.get_record_size(request.key)
-            elif kind == RANGE or (kind == DELETE and request.prev_kv):
-                if not request.range_end:
-                    size += store.get_record_size(request.key)
+        for step in request.steps:
+            if isinstance(step, PutOp) and (step.prev_kv or step.ignore_value):
+                size += store.get_record_size(step.key)
+            elif isinstance(step, RangeOp) or (isinstance(step, DeleteOp) and step.prev_kv):
+                if not step.range_end:
+                    size += store.get_record_size(step.key)
                 else:
-                    is_empty = not store.index.estimate_keys_to_scan(request.key, request.range_end)
+                    is_empty = not store.index.estimate_keys_to_scan(step.key, step.range_end)
                     size += (
                         MIN_RANGE_COST_KEYS * KEY_COST_BYTES if is_empty else store.max_record_size
                     )
@@ -350,35 +331,21 @@ class KVService:
         ):
             raise TooManyLeaseKeysError
 
-    def txn(self, call: ServerCall, request: pb.TxnRequest, message: bytes) -> None:
-        steps = flatten_txn(request, self._max_steps)
-        if not (
-            self._quota.has_headroom
-            or self._no_space.admit_if_within_quota(call, txn_quota_cost(steps))
-        ):
-            return
-        validate_txn_request(steps, self._max_txn_ops)
-        if len(message) >= LARGE_MESSAGE_BYTES:
-            self._sampler.record_large_message(
-                call, "/etcdserverpb.KV/Txn", _find_first_txn_key(steps), len(message)
-            )
-        self._authorize_and_execute("txn", steps, call)
-
-    def _run_read_only_txn(self, steps: TxnSteps, call: ServerCall) -> None:
+    def _run_read_only_txn(self, request: KvRequest, call: ServerCall) -> None:
         if call.done:
             return
         on_done = self.read_latency.start_read_txn_timer()
         try:
             if self._auth.enabled:
-                self._authenticator.check_read_permission("txn", steps, call)
-            body = execute_read_txn(self._store, steps, call)
+                self._authenticator.check_read_permission("txn", request, call)
+            body = execute_read_txn(self._store, request, call)
         except EtcdError as error:
             send_error(call, error)
             on_done(b"")
         except CorruptRecordError as corruption:
             on_done(b"")
             _retry_after_repair(
-                self._server, corruption, call, partial(self._run_read_only_txn, steps, call)
+                self._server, corruption, call, partial(self._run_read_only_txn, request, call)
             )
         else:
             if isinstance(body, bytes):

@@ -15,8 +15,11 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.consensus.proposer import Proposer, abort_with_internal_error, send_error
+from kvorum.member.server.kv.request_types import (
+    DeleteOp,
+    KvRequest,
+)
 from kvorum.member.server.kv.txn import choose_txn_branches
-from kvorum.member.server.kv.txn_flatten import DELETE, TxnSteps
 
 LARGE_DELETE_MIN_KEYS: Final = 5000
 """Deleting fewer keys takes less than 20 ms even without preparation."""
@@ -46,12 +49,12 @@ class LargeDeleteQueue:
         self._next_allowed_at = -inf
 
     def submit(
-        self, call: ServerCall, steps: TxnSteps, propose: Callable[[], None], cost: int
+        self, call: ServerCall, request: KvRequest, propose: Callable[[], None], cost: int
     ) -> None:
         """Prepare the largest delete of a write, and then call ``propose``, unless the call was
         canceled. Call it at once if there is little to delete. ``cost`` is for
         `ServerCall.charge_extra_cost`."""
-        key_count, key, end = self._find_largest_delete(steps)
+        key_count, key, end = self._find_largest_delete(request)
         if key_count < LARGE_DELETE_MIN_KEYS:
             propose()
             return
@@ -70,16 +73,16 @@ class LargeDeleteQueue:
             self._queue.pop()
         return len(self._queue) > 1
 
-    def _find_largest_delete(self, steps: TxnSteps) -> tuple[int, bytes, bytes]:
+    def _find_largest_delete(self, request: KvRequest) -> tuple[int, bytes, bytes]:
         """Return the number of keys and the range, if the write were applied now."""
-        if not any(kind == DELETE and op.range_end for kind, op, _ in steps):
+        if not any(isinstance(op, DeleteOp) and op.range_end for op in request.steps):
             return 0, b"", b""
         try:
-            chosen, _ = choose_txn_branches(self._store, steps)
+            chosen, _ = choose_txn_branches(self._store, request)
         except CorruptRecordError:
             chosen = []  # the applier waits for the repair
         count = self._store.index.count
-        ranges = [(op.key, op.range_end) for kind, op, _ in chosen if kind == DELETE]
+        ranges = [(op.key, op.range_end) for op in chosen if isinstance(op, DeleteOp)]
         return max(((count(key, end), key, end) for key, end in ranges), default=(0, b"", b""))
 
     def _prepare_and_propose(

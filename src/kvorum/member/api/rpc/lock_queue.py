@@ -23,8 +23,10 @@ from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.server.consensus.awaitable_requests import AwaitableCaller
 from kvorum.member.server.consensus.proposer import NullCaller, send_error
-from kvorum.member.server.kv.quota import txn_quota_cost
-from kvorum.member.server.kv.txn_flatten import flatten_txn
+from kvorum.member.server.kv.quota import compute_quota_cost
+from kvorum.member.server.kv.request_parser import (
+    from_message,
+)
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 
@@ -78,7 +80,7 @@ class LockQueueManager:
             self._kv.check_lease_capacity(lease, key)
         except EtcdError:
             # Only a caller with permission may learn that the lease is full.
-            self._server.authn.authenticator.check_permission("txn", flatten_txn(request), call)
+            self._server.authn.authenticator.check_permission("txn", from_message(request), call)
             raise
 
         def undo_enqueue(message: bytes) -> None:
@@ -151,10 +153,12 @@ class LockQueueManager:
     ) -> pb.TxnResponse:
         """Run a transaction with the caller's permissions. ``undo`` is called with the response if
         nothing waits for it any more."""
-        steps = flatten_txn(request)
+        txn = from_message(request)
         pending = _UndoablePendingResponse(self._get_principal(call), undo, peer=call.peer)
-        if self._server.maintenance.no_space.admit_if_within_quota(pending, txn_quota_cost(steps)):
-            self._server.consensus.proposer.propose("txn", steps, pending)
+        if self._server.maintenance.no_space.admit_if_within_quota(
+            pending, compute_quota_cost(txn)
+        ):
+            self._server.consensus.proposer.propose("txn", txn, pending)
         try:
             message = await pending
         except asyncio.CancelledError:

@@ -15,12 +15,16 @@ from kvorum.common.errors import Code, EtcdError
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server.call import REQUEST_COPIES
 from kvorum.member.server.consensus.proposer import send_error
-from kvorum.member.server.kv.put_parser import parse_put
 from kvorum.member.server.kv.request_limits import MAX_TOTAL_TXN_OPS
+from kvorum.member.server.kv.request_parser import (
+    KINDS_BY_MESSAGE_TYPE,
+    from_message,
+    parse_canonical,
+)
 from kvorum.member.server.task_manager import TaskCoroutine, TaskManager
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
-from kvorum.pb.field_count import count_fields, get_message_layout
+from kvorum.pb.field_count import NestedFieldSchema, count_fields, get_message_layout
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -39,7 +43,8 @@ _SMALL_REQUEST_BYTES: Final = 512
 
 RequestHandler = Callable[[ServerCall, Any, bytes], None]
 """Executes a request. It replies to the call, immediately or later, or raises an `EtcdError`. The
-bytes are the request as the client sent it."""
+bytes are the request as the client sent it. Puts, deletes and transactions arrive as a `KvRequest`,
+and all other requests as messages."""
 
 
 def check_field_count(
@@ -54,9 +59,14 @@ def check_field_count(
     if len(message) <= _SMALL_REQUEST_BYTES:
         return 0
     layout = get_message_layout(request_type.DESCRIPTOR)
+    return _check_field_count(layout, message, max_steps, is_txn=request_type is pb.TxnRequest)
+
+
+def _check_field_count(
+    layout: NestedFieldSchema, message: bytes, max_steps: int, *, is_txn: bool
+) -> int:
     if layout.is_flat:
         return 0
-    is_txn = request_type is pb.TxnRequest
     max_fields = max_steps * MAX_FIELDS_PER_TXN_STEP if is_txn else MAX_FIELDS
     count = count_fields(layout, message, max_fields)
     if count > max_fields:
@@ -70,21 +80,28 @@ def make_unary_method(
     """Return a method that takes one request of this type. ``max_steps`` is for
     `check_field_count`."""
     parse = _select_parser(request_type)
-    is_flat = get_message_layout(request_type.DESCRIPTOR).is_flat
+    layout = get_message_layout(request_type.DESCRIPTOR)
+    kv_kind = KINDS_BY_MESSAGE_TYPE.get(request_type, "")
+
+    def parse_with_library(message: bytes) -> Any:
+        try:
+            request = parse(message)
+        except DecodeError as error:
+            # The C parser rejects deeply nested transactions, but etcd accepts them.
+            request = lenient_decoder.decode_deeply_nested(request_type, message, error)
+        return from_message(request, max_steps) if kv_kind else request
 
     def parse_and_handle(call: ServerCall, message: bytes) -> None:
-        if not is_flat and len(message) > _SMALL_REQUEST_BYTES:
-            try:
-                call.reserve_memory(check_field_count(request_type, message, max_steps))
-            except EtcdError as error:
-                send_error(call, error)
-                return
         try:
-            try:
-                request = parse(message)
-            except DecodeError as error:
-                # The C parser rejects deeply nested transactions, but etcd accepts them.
-                request = lenient_decoder.decode_deeply_nested(request_type, message, error)
+            if not layout.is_flat and len(message) > _SMALL_REQUEST_BYTES:
+                size = _check_field_count(layout, message, max_steps, is_txn=kv_kind == "txn")
+                call.reserve_memory(size)
+            request: Any = parse_canonical(kv_kind, message, max_steps) if kv_kind else None
+            if request is None:
+                request = parse_with_library(message)
+        except EtcdError as error:
+            send_error(call, error)
+            return
         except DecodeError as error:
             call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
             return
@@ -97,8 +114,6 @@ def make_unary_method(
 
 
 def _select_parser(request_type: type[Message]) -> Callable[[bytes], Any]:
-    if request_type is pb.PutRequest:
-        return parse_put
     if not request_type.DESCRIPTOR.fields:
         # For a type without fields, the C parser accepts a field with the number 0, which is
         # malformed. An etcd member that finds this in the log crashes.

@@ -26,7 +26,9 @@ from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
-from kvorum.member.server.kv.put_parser import SimplePutRequest
+from kvorum.member.server.kv.request_types import (
+    KvRequest,
+)
 from kvorum.member.server.kv.txn import DeferredResponse
 
 AuthorizeCallback = Callable[[str, Any, Principal], None]
@@ -142,7 +144,9 @@ class Applier:
             self.index = entry.index
             self.term = entry.term
             # A simple put is always fast. Others may copy megabytes, or scan all keys.
-            if proposal is None or isinstance(proposal.request, SimplePutRequest):
+            if proposal is None or (
+                isinstance(proposal.request, KvRequest) and proposal.request.is_simple_put()
+            ):
                 continue
             # Compactions wait for an unfinished response only once its batch has been published.
             if isinstance(proposal.outcome, DeferredResponse) or perf_counter() >= deadline:

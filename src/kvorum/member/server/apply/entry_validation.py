@@ -20,7 +20,11 @@ from kvorum.member.raft.types import NONE, ConfChangeType, Entry, EntryType
 from kvorum.member.server.apply.v2request import is_v2_request, parse_v2_request
 from kvorum.member.server.consensus.proposer import Proposal, Proposer
 from kvorum.member.server.errors import ApplyError
-from kvorum.member.server.kv.txn_flatten import EMPTY_OP, RANGE, TxnSteps
+from kvorum.member.server.kv.request_types import (
+    EmptyOp,
+    KvRequest,
+    RangeOp,
+)
 from kvorum.pb import etcdserverpb as pb
 
 
@@ -68,13 +72,15 @@ def _validate_conf_change(entry: Entry) -> None:
         raise ValueError("it adds member 0")
 
 
-def _validate_txn_ops(steps: TxnSteps) -> None:
+def _validate_txn_ops(request: KvRequest) -> None:
     """Raise ValueError for a transaction with an empty operation, or with a range that is sorted by
     an unknown field. These also crash etcd's members."""
-    for kind, request, _ in steps:
+    for step in request.steps:
         # This member would reject such a request from a client, but another member may have
         # accepted it.
-        if kind == EMPTY_OP or (kind == RANGE and request.sort_target not in _SORT_TARGETS):
+        if isinstance(step, EmptyOp) or (
+            isinstance(step, RangeOp) and step.sort_target not in _SORT_TARGETS
+        ):
             raise ValueError("a transaction has an invalid operation, on which etcd would crash")
 
 

@@ -24,14 +24,16 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.server.apply.auth_applier import AuthApplier
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
-from kvorum.member.server.kv.key_access import NO_LEASE
 from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.put_parser import SimplePutRequest
 from kvorum.member.server.kv.quota import (
     LEASE_COST_BYTES,
     BackendQuota,
-    put_quota_cost,
-    txn_quota_cost,
+    compute_quota_cost,
+)
+from kvorum.member.server.kv.request_types import (
+    DeleteOp,
+    KvRequest,
+    PutOp,
 )
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
@@ -40,7 +42,6 @@ from kvorum.member.server.kv.txn import (
     execute_put,
     execute_write_txn,
 )
-from kvorum.member.server.kv.txn_flatten import TxnSteps
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
@@ -86,6 +87,7 @@ class StateMachine:
         a transaction can skip its reads."""
         self.call: ServerCall | None = None
         """That client's call, if it has a memory budget. It affects only the response."""
+        self._has_lease = self.lessor.has_lease
         self.load_alarms()
 
     def build_handlers(self) -> dict[str, EntryHandler]:
@@ -147,7 +149,7 @@ class StateMachine:
         if self.corrupt and kind in _BLOCKED_BY_CORRUPT_ALARM:
             raise errors.Corrupt
         if self.no_space and (
-            kind in ("put", "lease_grant") or (kind == "txn" and txn_quota_cost(request))
+            kind in ("put", "lease_grant") or (kind == "txn" and compute_quota_cost(request))
         ):
             raise errors.NoSpace
         self.permissions.check(kind, request, principal)
@@ -158,61 +160,61 @@ class StateMachine:
         if self.corrupt:
             raise errors.Corrupt
 
-    def _apply_put(self, request: SimplePutRequest | pb.PutRequest) -> bytes | DeferredResponse:
+    def _apply_put(self, request: KvRequest) -> bytes | DeferredResponse:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # Like etcd, also apply the request that exceeds the quota, and raise the alarm afterwards.
         # The alarm is an entry in the log, so all members reject the same requests from that point
         # on. The size of the database differs between members, so it must not decide what is
         # written.
-        within_quota = self.quota.has_headroom or self.quota.allows(put_quota_cost(request))
+        within_quota = self.quota.has_headroom or self.quota.allows(compute_quota_cost(request))
         body: bytes | DeferredResponse = b""
-        if isinstance(request, SimplePutRequest):
-            self.store.put(request.key, request.value, NO_LEASE)
-        elif request.prev_kv or request.ignore_value or request.ignore_lease:
-            # These need the previous value of the key.
-            check_put_preconditions(self.store, request, self.lessor.has_lease)
+        put = request.steps[0]
+        assert isinstance(put, PutOp)
+        check_put_preconditions(self.store, put, self._has_lease)
+        if put.reads_previous():
             old_revision = self.store.rev
             txn = self.store.begin_write()
-            body = execute_put(txn, request, self.call)
+            body = execute_put(txn, put, self.call)
             new_revision = txn.end()
             assert new_revision == old_revision + 1, (old_revision, new_revision)
         else:
-            lease = request.lease
-            if lease and not self.lessor.has_lease(LeaseID(lease)):
-                raise errors.LeaseNotFound
-            self.store.put(request.key, request.value, LeaseID(lease))
+            self.store.put(put.key, put.value, put.lease)
         if not within_quota:
             raise errors.NoSpace
         return body
 
-    def prepare_delete_range(self, request: pb.DeleteRangeRequest, deadline: float) -> bool:
+    def prepare_delete_range(self, request: KvRequest, deadline: float) -> bool:
         """Prepare a range deletion, and return False if it is not ready by ``deadline``
         (perf_counter). Between calls, the member responds to its peers, so that they need not wait.
         """
-        if request.range_end and not self.corrupt:
-            while not self.store.index.prepare_delete(request.key, request.range_end):
+        delete = request.steps[0]
+        assert isinstance(delete, DeleteOp)
+        if delete.range_end and not self.corrupt:
+            while not self.store.index.prepare_delete(delete.key, delete.range_end):
                 if perf_counter() >= deadline:
                     return False
         return True
 
-    def _apply_delete_range(self, request: pb.DeleteRangeRequest) -> bytes | DeferredResponse:
+    def _apply_delete_range(self, request: KvRequest) -> bytes | DeferredResponse:
         self._raise_if_corrupt()
-        return execute_delete(self.store, request, self.call)
+        delete = request.steps[0]
+        assert isinstance(delete, DeleteOp)
+        return execute_delete(self.store, delete, self.call)
 
-    def _apply_txn(self, steps: TxnSteps) -> bytes | DeferredResponse:
+    def _apply_txn(self, request: KvRequest) -> bytes | DeferredResponse:
         self._raise_if_corrupt()
         within_quota = True
         # A transaction without puts costs nothing, because it may delete keys to free space.
         if self.no_space or not self.quota.has_headroom:
-            cost = txn_quota_cost(steps)
+            cost = compute_quota_cost(request)
             if cost and self.no_space:
                 raise errors.NoSpace
             within_quota = self.quota.allows(cost)
         body = execute_write_txn(
             self.store,
-            steps,
-            self.lessor.has_lease,
+            request,
+            self._has_lease,
             needs_response=self.needs_response,
             call=self.call,
         )

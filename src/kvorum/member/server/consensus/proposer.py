@@ -26,7 +26,13 @@ from kvorum.member.server.consensus.request_codec import (
     encode_without_unknown_fields,
     is_auth_name_within_limit,
 )
-from kvorum.member.server.kv.put_parser import SimplePutRequest
+from kvorum.member.server.kv.request_parser import (
+    KINDS_BY_MESSAGE_TYPE,
+    from_message,
+)
+from kvorum.member.server.kv.request_types import (
+    KvRequest,
+)
 from kvorum.member.server.kv.txn import DeferredResponse
 from kvorum.pb.varint import read_varint
 
@@ -178,7 +184,7 @@ class Proposer:
 
         Args:
             kind: the name of the request's field in InternalRaftRequest, such as ``put``.
-            request: the message, a `SimplePutRequest`, or for a transaction, its steps.
+            request: the message, or a `KvRequest`.
             caller: receives the reply or the error, now or later.
             leader_only: if this member stops leading before Raft has received the request, the
                 request fails instead of being forwarded to the next leader.
@@ -192,8 +198,10 @@ class Proposer:
         ):
             self._reject_request(caller)
             return
+        if not isinstance(request, KvRequest) and type(request) in KINDS_BY_MESSAGE_TYPE:
+            request = from_message(request)
         # The module `request_codec` explains why a client's bytes are not simply passed on.
-        if isinstance(request, SimplePutRequest):
+        if isinstance(request, KvRequest):
             message = request.encoded
         elif is_auth_name_within_limit(request):
             message = encode_without_unknown_fields(request)

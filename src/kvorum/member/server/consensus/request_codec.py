@@ -2,8 +2,9 @@
 
 A log entry contains an InternalRaftRequest: a header with the request's id and the user who made
 it, and one request of one kind. Every member must be able to read it, including members that run
-etcd, and Go's protobuf parser rejects some bytes that the parser used here accepts. So clients'
-requests are encoded again before they are proposed (`encode_without_unknown_fields`).
+etcd, and Go's protobuf parser rejects some bytes that the parser used here accepts. So a client's
+request is encoded again (`encode_without_unknown_fields`), unless it is known to be in canonical
+form (`KvRequest`).
 
 The most frequent forms of entries have fast functions that need no protobuf objects. These
 functions recognize exactly the bytes that a protobuf encoder writes. For anything else they return
@@ -20,8 +21,16 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.types import ANONYMOUS, MemberID, Principal
 from kvorum.member.auth import check_authenticated
-from kvorum.member.server.kv.put_parser import SimplePutRequest, parse_put
-from kvorum.member.server.kv.txn_flatten import TXN, TxnSteps, flatten_txn
+from kvorum.member.server.kv.request_parser import (
+    KINDS_BY_MESSAGE_TYPE,
+    MAX_UNCHECKED_DEPTH,
+    from_message,
+    parse_canonical,
+)
+from kvorum.member.server.kv.request_types import (
+    KvRequest,
+    TxnIf,
+)
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
 from kvorum.pb.varint import VARINT_PREFIXES, encode_varint, read_bounded_varint
@@ -83,23 +92,13 @@ class RequestIdGenerator:
         return request_id, VARINT_PREFIXES[count & 16383] + self._upper_bytes
 
 
-def encode_without_unknown_fields(request: Message | TxnSteps) -> bytes:
+def encode_without_unknown_fields(message: Message) -> bytes:
     """Encode a request again, with only the fields that are known here, each in its shortest form.
 
     Anything else could crash every member that runs etcd, each time it starts, because Go's parser
     also checks unknown fields. For example, it rejects a varint whose tenth byte is above 1, which
     the parser used here accepts.
     """
-    if not isinstance(request, list):
-        message = request
-    else:
-        message = request[0][1]
-        if _may_be_deeply_nested(request):
-            # Handle each nested transaction separately, because the library descends only 64 levels
-            # per call.
-            for kind, nested, _ in request:
-                if kind == TXN:
-                    nested.DiscardUnknownFields()
     message.DiscardUnknownFields()
     return message.SerializeToString()
 
@@ -110,7 +109,7 @@ _MAX_NAME_BYTES: Final = 32768
 names."""
 
 
-def is_auth_name_within_limit(request: Message | TxnSteps) -> bool:
+def is_auth_name_within_limit(request: Message | KvRequest) -> bool:
     """Whether every member can store what the request creates. A longer name crashes each etcd
     member that applies it, again at every start."""
     return (
@@ -119,27 +118,31 @@ def is_auth_name_within_limit(request: Message | TxnSteps) -> bool:
     )
 
 
-def _may_be_deeply_nested(steps: TxnSteps) -> bool:
-    """Whether a transaction may have unknown fields below 64 levels, where the protobuf library
-    does not look for them. Each nested transaction takes two levels."""
-    return (
-        len(steps) > _MAX_SHALLOW_TXNS
-        and sum(kind == TXN for kind, _, _ in steps) > _MAX_SHALLOW_TXNS
-    )
-
-
-_MAX_SHALLOW_TXNS: Final = 30
-
-
 def canonicalize_forwarded_entry(data: bytes, request: Any) -> bytes:
     """Return the bytes of an entry that another member has proposed, in the form that
     `encode_without_unknown_fields` produces. ``request`` is the decoded request of the entry."""
-    # Only `decode_request_fast` returns these, and only if the header has the usual form, too.
-    if isinstance(request, SimplePutRequest):
-        return data
-    if isinstance(request, list) and _may_be_deeply_nested(request):
-        return lenient_decoder.decode_leniently(pb.InternalRaftRequest, data).SerializeToString()
+    if isinstance(request, KvRequest):
+        if _is_canonical_entry(data, request):
+            return data
+        # The protobuf library does not look for unknown fields at such a depth.
+        if sum(isinstance(step, TxnIf) for step in request.steps) > MAX_UNCHECKED_DEPTH:
+            entry = lenient_decoder.decode_leniently(pb.InternalRaftRequest, data)
+            return entry.SerializeToString()
     return encode_without_unknown_fields(parse_internal_raft_request(data))
+
+
+def _is_canonical_entry(data: bytes, request: KvRequest) -> bool:
+    """Whether an entry consists of exactly the canonical request and a header of the usual form."""
+    if data[0] not in _PARSERS_BY_TAG:
+        return False
+    field = b"%b%b%b" % (data[:1], encode_varint(len(request.encoded)), request.encoded)
+    if not data.startswith(field):
+        return False
+    try:
+        end = len(field)
+        return _is_id_only_header(data, end) or _decode_principal(data, end) is not None
+    except DecodeError:
+        return False
 
 
 def encode_request(
@@ -179,28 +182,18 @@ def _encode_principal(principal: Principal) -> bytes:
     return suffix
 
 
-def _parse_and_flatten_txn(message: bytes) -> TxnSteps:
-    return flatten_txn(pb.TxnRequest.FromString(message))
-
-
-_CUSTOM_PARSERS: Final[dict[str, Callable[[bytes], Any]]] = {
-    "put": parse_put,
-    "txn": _parse_and_flatten_txn,
-}
-_PARSERS_BY_TAG: Final = {
+_PARSERS_BY_TAG: Final[dict[int, tuple[str, Callable[[bytes], Any] | None]]] = {
     REQUEST_TAGS[name][0]: (
         name,
-        _CUSTOM_PARSERS.get(name) or getattr(pb, field.message_type.name).FromString,
+        None
+        if name in KINDS_BY_MESSAGE_TYPE.values()
+        else getattr(pb, field.message_type.name).FromString,
     )
     for name, field in _REQUEST_FIELDS.items()
     if len(REQUEST_TAGS[name]) == 1 and field.message_type is not None
 }
-"""Name and parser of each kind whose protobuf key is a single byte, by this byte."""
-
-_CONTINUATION_MASKS: Final = tuple(int.from_bytes(b"\x80" * n, "little") for n in range(11))
-"""For each length of a varint: the highest bit of every byte, as a number. The bit is set if
-another byte follows."""
-
+"""Name and parser of each kind whose protobuf key is a single byte, by this byte. The parser
+is None for the kinds that `parse_canonical` handles."""
 
 _USER_HEADER_PATTERN: Final = re.compile(
     re.escape(_HEADER_TAG) + rb"(.)\x08([\x80-\xff]{9}\x01|[\x80-\xff]{0,8}[\x00-\x7f])(\x12.*)",
@@ -228,12 +221,14 @@ def decode_request_fast(data: bytes) -> tuple[str, Any, int, Principal] | None:
         return None
     size, start = _read_length_varint(data, 1)
     end = start + size
-    if _is_id_only_header(data, end):
-        return parser[0], parser[1](data[start:end]), end + 4, ANONYMOUS
-    principal = _decode_principal(data, end)  # the header may also name a user
+    principal = ANONYMOUS if _is_id_only_header(data, end) else _decode_principal(data, end)
     if principal is None:
         return None
-    return parser[0], parser[1](data[start:end]), end + 4, principal
+    kind, parse = parser
+    request: Any = (
+        parse_canonical(kind, data[start:end]) if parse is None else parse(data[start:end])
+    )
+    return None if request is None else (kind, request, end + 4, principal)
 
 
 def _decode_principal(data: bytes, offset: int) -> Principal | None:
@@ -262,12 +257,11 @@ def _is_id_only_header(data: bytes, offset: int) -> bool:
     id_size = len(data) - offset - 4
     if not 0 < id_size <= 10 or data[offset : offset + 4] != _ANONYMOUS_HEADER_PREFIXES[id_size]:
         return False
-    mask = _CONTINUATION_MASKS[id_size]
-    # The highest bit must be set in all bytes except the last one.
-    if int.from_bytes(data[offset + 4 :], "little") & mask != mask >> 8:
-        return False  # the id ends earlier, and something else follows it
+    for position in range(offset + 4, len(data) - 1):
+        if data[position] < 0x80:
+            return False  # the id ends here, and something else follows it
     # The tenth byte of a varint contains only one bit of a 64-bit number.
-    return id_size < 10 or data[-1] == 1
+    return data[-1] < 0x80 if id_size < 10 else data[-1] == 1
 
 
 def _read_length_varint(data: bytes, offset: int) -> tuple[int, int]:
@@ -295,8 +289,8 @@ def parse_internal_raft_request(data: bytes) -> pb.InternalRaftRequest:
 
 
 def decode_request(data: bytes) -> tuple[int, str, Any, Principal]:
-    """Decode any entry. Return the id, the kind, the message, and the principal. A transaction is
-    returned as its steps.
+    """Decode any entry. Return the id, the kind, the message, and the principal. A put, delete or
+    transaction is returned as a `KvRequest`.
 
     Raises:
         ValueError: the entry contains no request, or more than one.
@@ -314,7 +308,7 @@ def decode_request(data: bytes) -> tuple[int, str, Any, Principal]:
     user = header.username
     revision = header.auth_revision
     principal = Principal(user, revision) if user or revision else ANONYMOUS
-    if kind == "txn":
-        message = flatten_txn(message)
+    if type(message) in KINDS_BY_MESSAGE_TYPE:
+        message = from_message(message)
     # Old entries have the id outside the header.
     return header.ID or request.ID, kind, message, principal

@@ -52,7 +52,7 @@ class PermissionChecker:
         if not auth.enabled:
             return
         if kind in KV_REQUEST_KINDS:
-            self.check_key_accesses(get_key_accesses(kind, request), principal)
+            self.check_key_accesses(get_key_accesses(request), principal)
         elif kind == "auth_user_get":
             # All users may query their own user and roles.
             if request.name != principal.user:

@@ -5,9 +5,13 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from kvorum.member.server.kv.put_parser import SimplePutRequest
-from kvorum.member.server.kv.txn_flatten import ELSE, END, PUT, TXN, TxnSteps
-from kvorum.pb import etcdserverpb as pb
+from kvorum.member.server.kv.request_types import (
+    KvRequest,
+    PutOp,
+    TxnElse,
+    TxnEnd,
+    TxnIf,
+)
 
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 KEY_OVERHEAD_BYTES: Final = 256
@@ -60,27 +64,22 @@ class BackendQuota:
         return self.has_headroom or cost == 0 or self._get_used_bytes() + cost < self.limit
 
 
-def put_quota_cost(put: SimplePutRequest | pb.PutRequest) -> int:
-    """Return the cost of a put, in bytes."""
-    return KEY_OVERHEAD_BYTES + len(put.key) + len(put.value)
-
-
-def txn_quota_cost(steps: TxnSteps) -> int:
-    """Return the cost of a transaction, in bytes. For each transaction in it, the more expensive
-    branch counts, as in etcd."""
+def compute_quota_cost(request: KvRequest) -> int:
+    """Return the cost of a request, in bytes. For each transaction in it, the more expensive branch
+    counts, as in etcd."""
     # For each transaction around the current one: the cost of its first branch, and that of its
     # current branch so far.
     stack: list[tuple[int, int]] = []
     then_cost = cost = 0
-    for kind, request, _ in steps:
-        if kind == PUT:
-            cost += put_quota_cost(request)
-        elif kind == TXN:
+    for step in request.steps:
+        if isinstance(step, PutOp):
+            cost += KEY_OVERHEAD_BYTES + len(step.key) + len(step.value)
+        elif isinstance(step, TxnIf):
             stack.append((then_cost, cost))
             cost = 0
-        elif kind == ELSE:
+        elif isinstance(step, TxnElse):
             then_cost, cost = cost, 0
-        elif kind == END:
+        elif isinstance(step, TxnEnd):
             max_cost = max(then_cost, cost)
             then_cost, cost = stack.pop()
             cost += max_cost

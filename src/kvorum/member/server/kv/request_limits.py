@@ -34,7 +34,7 @@ once."""
 
 
 def get_max_txn_steps(max_txn_ops: int) -> int:
-    """Return the maximum number of steps that a transaction may consist of (`txn_flatten`)."""
+    """Return the maximum number of steps that a transaction may consist of (`request_types`)."""
     return max(MAX_TOTAL_TXN_OPS, 4 * max_txn_ops)
 
 

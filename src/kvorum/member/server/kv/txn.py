@@ -32,19 +32,19 @@ from kvorum.member.server.kv.range_requests import (
     is_large_range,
     read_records_in_steps,
 )
+from kvorum.member.server.kv.request_types import (
+    DeleteOp,
+    EmptyOp,
+    KvRequest,
+    PutOp,
+    RangeOp,
+    Step,
+    TxnElse,
+    TxnEnd,
+    TxnIf,
+)
 from kvorum.member.server.kv.response_header import encode_revision_only_header
 from kvorum.member.server.kv.txn_compares import CompareEvaluator
-from kvorum.member.server.kv.txn_flatten import (
-    DELETE,
-    ELSE,
-    EMPTY_OP,
-    END,
-    PUT,
-    RANGE,
-    TXN,
-    TxnSteps,
-)
-from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 LeaseCheck = Callable[[LeaseID], bool]
@@ -122,38 +122,46 @@ _PREV_KVS_TAG: Final = b"\x1a"
 """The key of the field ``prev_kvs`` of a DeleteRangeResponse."""
 
 
-def choose_txn_branches(store: Store, steps: TxnSteps) -> tuple[TxnSteps, int]:
+class BranchTaken(Step):
+    """Replaces a `TxnIf` once its compares have been evaluated."""
+
+    def __init__(self, *, succeeded: bool) -> None:
+        self.field = b"\x10\x01" if succeeded else b""
+        """The encoded field ``succeeded`` of the TxnResponse."""
+
+
+_SUCCEEDED: Final = BranchTaken(succeeded=True)
+_FAILED: Final = BranchTaken(succeeded=False)
+
+
+def choose_txn_branches(store: Store, request: KvRequest) -> tuple[list[Step], int]:
     """Return the steps that will be executed, and the number of compares that were evaluated. In
-    the result, the third element of a TXN step is 1 if its compares succeeded and 0 otherwise, and
-    there are no ELSE steps."""
-    chosen: TxnSteps = []
+    the result, each transaction starts with a `BranchTaken` and has no `TxnElse`."""
+    steps = request.steps
+    chosen: list[Step] = []
     compared = index = 0
     evaluator = CompareEvaluator(store)
     while index < len(steps):
         step = steps[index]
-        kind, request, end = step
-        if kind == TXN:
-            succeeded = True
-            for compare in request.compare[:]:
+        if isinstance(step, TxnIf):
+            branch = _SUCCEEDED
+            for compare in step.compares:
                 compared += 1
                 if not evaluator.evaluate(compare):
-                    succeeded = False
-                    index = end
-                    # As in etcd, one failed compare decides.
+                    branch, index = _FAILED, step.else_index
                     break
-            chosen.append((TXN, request, int(succeeded)))
-        elif kind == ELSE:
-            # The ELSE is reached only at the end of a first branch that was taken. A failed compare
-            # jumps past it.
-            index = end - 1
+            chosen.append(branch)
+        elif isinstance(step, TxnElse):
+            # A failed compare jumps past this step, so the first branch was taken.
+            index = step.end_index - 1
         else:
-            assert kind != EMPTY_OP, "an empty operation passed the check"
+            assert not isinstance(step, EmptyOp), "an empty operation passed the check"
             chosen.append(step)
         index += 1
     return chosen, compared
 
 
-def check_chosen_ops(store: Store, chosen: TxnSteps, has_lease: LeaseCheck) -> None:
+def check_chosen_ops(store: Store, chosen: list[Step], has_lease: LeaseCheck) -> None:
     """Check for every reason why the chosen operations could fail.
 
     Raises:
@@ -161,20 +169,20 @@ def check_chosen_ops(store: Store, chosen: TxnSteps, has_lease: LeaseCheck) -> N
         errors.LeaseNotFound: a put refers to an unknown lease.
         errors.KeyNotFound: a put must keep the value or lease of a key that does not exist.
     """
-    for kind, request, _ in chosen:
-        if kind == RANGE:
-            _check_revision(store, request.revision)
-        elif kind == PUT:
-            check_put_preconditions(store, request, has_lease)
+    for step in chosen:
+        if isinstance(step, RangeOp):
+            _check_revision(store, step.revision)
+        elif isinstance(step, PutOp):
+            check_put_preconditions(store, step, has_lease)
 
 
-def check_put_preconditions(store: Store, put: pb.PutRequest, has_lease: LeaseCheck) -> None:
+def check_put_preconditions(store: Store, put: PutOp, has_lease: LeaseCheck) -> None:
     """Check a put against the current state.
 
     Raises:
         errors.LeaseNotFound, errors.KeyNotFound: as for `check_chosen_ops`.
     """
-    if put.lease and not has_lease(LeaseID(put.lease)):
+    if put.lease and not has_lease(put.lease):
         raise errors.LeaseNotFound
     # Only these depend on the existing key-value pair.
     if not (put.ignore_value or put.ignore_lease):
@@ -193,7 +201,7 @@ def check_put_preconditions(store: Store, put: pb.PutRequest, has_lease: LeaseCh
 
 def execute_write_txn(
     store: Store,
-    steps: TxnSteps,
+    request: KvRequest,
     has_lease: LeaseCheck,
     *,
     needs_response: bool = True,
@@ -206,7 +214,7 @@ def execute_write_txn(
     Raises:
         errors.EtcdError: as for `check_chosen_ops`. Nothing was written.
     """
-    chosen, compared = choose_txn_branches(store, steps)
+    chosen, compared = choose_txn_branches(store, request)
     if compared:
         store.operations.count_reads(compared)
     check_chosen_ops(store, chosen, has_lease)
@@ -219,27 +227,25 @@ def execute_write_txn(
 
 
 def execute_read_txn(
-    store: Store, steps: TxnSteps, call: ServerCall | None = None
+    store: Store, request: KvRequest, call: ServerCall | None = None
 ) -> bytes | DeferredResponse:
     """Execute a transaction that only reads. It needs no log entry.
 
     Raises:
         errors.FutureRev, errors.Compacted: a range requests a revision that does not exist.
     """
-    chosen, compared = choose_txn_branches(store, steps)
-    reads = [request for kind, request, _ in chosen if kind == RANGE]
+    chosen, compared = choose_txn_branches(store, request)
+    reads = [step for step in chosen if isinstance(step, RangeOp)]
     store.operations.count_reads(compared + len(reads))
-    for request in reads:
-        _check_revision(store, request.revision)
+    for read in reads:
+        _check_revision(store, read.revision)
     budget = InlineReadBudget(call)
-    responses = [
-        _build_range_op_response(store, store.snapshot, request, budget) for request in reads
-    ]
+    responses = [_build_range_op_response(store, store.snapshot, read, budget) for read in reads]
     return _build_txn_response(store, chosen, responses)
 
 
 def _build_txn_response(
-    store: Store, chosen: TxnSteps, responses: list[OpResponse]
+    store: Store, chosen: list[Step], responses: list[OpResponse]
 ) -> bytes | DeferredResponse:
     """Build the response from those of the chosen operations, which are in the same order."""
     if any(isinstance(response, DeferredTxnOpResponse) for response in responses):
@@ -249,11 +255,14 @@ def _build_txn_response(
         return DeferredResponse(
             _read_deferred_responses(chosen, responses), store.snapshot(), memory
         )
+    branch = chosen[0]
+    if isinstance(branch, BranchTaken) and len(chosen) == len(responses) + 2:  # nothing is nested
+        return branch.field + b"".join(cast(list[bytes], responses))
     parts = _nest_op_responses(chosen, [[response] for response in cast(list[bytes], responses)])
     return b"".join(cast(list[bytes], parts))
 
 
-def _read_deferred_responses(chosen: TxnSteps, responses: list[OpResponse]) -> ReadSteps:
+def _read_deferred_responses(chosen: list[Step], responses: list[OpResponse]) -> ReadSteps:
     """Read the responses that were postponed, and build the complete response."""
     complete: list[ResponseParts] = []
     for response in responses:
@@ -268,7 +277,7 @@ def _read_deferred_responses(chosen: TxnSteps, responses: list[OpResponse]) -> R
     return _nest_op_responses(chosen, complete)
 
 
-def _nest_op_responses(chosen: TxnSteps, responses: list[ResponseParts]) -> ResponseParts:
+def _nest_op_responses(chosen: list[Step], responses: list[ResponseParts]) -> ResponseParts:
     """Nest the responses in the same way as the operations. Return the body of the outermost
     response in parts, so that nothing is copied, no matter how large or deeply nested the responses
     are."""
@@ -278,12 +287,12 @@ def _nest_op_responses(chosen: TxnSteps, responses: list[ResponseParts]) -> Resp
     stack: list[tuple[int, int]] = []
     size = 0
     remaining = iter(responses)
-    for kind, _, succeeded in chosen:
-        if kind == TXN:
+    for step in chosen:
+        if isinstance(step, BranchTaken):
             stack.append((len(parts), size))
-            parts.append(b"\x10\x01" if succeeded else b"")  # the field ``succeeded``
+            parts.append(step.field)
             size = len(parts[-1])
-        elif kind == END:
+        elif isinstance(step, TxnEnd):
             first, outer_size = stack.pop()
             if stack:
                 # etcd leaves the header empty in the response to a nested transaction.
@@ -297,9 +306,7 @@ def _nest_op_responses(chosen: TxnSteps, responses: list[ResponseParts]) -> Resp
     return parts
 
 
-def execute_put(
-    write: WriteTxn, put: pb.PutRequest, call: ServerCall | None
-) -> bytes | DeferredResponse:
+def execute_put(write: WriteTxn, put: PutOp, call: ServerCall | None) -> bytes | DeferredResponse:
     """Execute a put. Return the body of the PutResponse, which contains the previous key-value pair
     if it was requested."""
     store, previous = write.store, _apply_put(write, put)
@@ -312,11 +319,11 @@ def execute_put(
     return DeferredResponse(_read_prev_kv_in_steps(store, previous), store.snapshot())
 
 
-def _apply_put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
+def _apply_put(write: WriteTxn, put: PutOp) -> RevKey | None:
     """Execute a put. Return the revision of the previous key-value pair, if it was requested and
     exists."""
     value, lease, previous = put.value, put.lease, None
-    if put.prev_kv or put.ignore_value or put.ignore_lease:
+    if put.reads_previous():
         write.ranges += 1
         store = write.store
         previous = store.index.current_revision(put.key)
@@ -325,13 +332,13 @@ def _apply_put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
                 0
             ]
             value = prev_kv.value if put.ignore_value else value
-            lease = prev_kv.lease if put.ignore_lease else lease
-    write.put(put.key, value, LeaseID(lease))
+            lease = LeaseID(prev_kv.lease) if put.ignore_lease else lease
+    write.put(put.key, value, lease)
     return previous if put.prev_kv else None
 
 
 def execute_delete(
-    store: Store, delete: pb.DeleteRangeRequest, call: ServerCall | None
+    store: Store, delete: DeleteOp, call: ServerCall | None
 ) -> bytes | DeferredResponse:
     """Delete a range in a separate transaction. Return the body of the DeleteRangeResponse."""
     old_rev = store.rev
@@ -350,7 +357,7 @@ def _read_deferred_with_prefix(response: DeferredTxnOpResponse) -> ReadSteps:
 
 
 def _apply_delete_range(
-    write: WriteTxn, delete: pb.DeleteRangeRequest, budget: InlineReadBudget | None
+    write: WriteTxn, delete: DeleteOp, budget: InlineReadBudget | None
 ) -> OpResponse:
     """Delete a range. The response contains the number of deleted keys, and the previous key-value
     pairs if they were requested. If there is no ``budget`` left for them, they are read later. If
@@ -379,7 +386,7 @@ def _apply_delete_range(
 
 
 def _read_deleted_kvs_in_steps(
-    store: Store, snapshot: StoreSnapshot, delete: pb.DeleteRangeRequest
+    store: Store, snapshot: StoreSnapshot, delete: DeleteOp
 ) -> ReadSteps:
     # The keys have been deleted, but still exist in the snapshot.
     slices = snapshot.iter_revision_batches(
@@ -405,7 +412,7 @@ def _check_revision(store: Store, revision: int) -> None:
 
 
 def _execute_txn_ops(
-    write: WriteTxn, chosen: TxnSteps, budget: InlineReadBudget | None
+    write: WriteTxn, chosen: list[Step], budget: InlineReadBudget | None
 ) -> list[OpResponse]:
     """Execute the chosen operations, and return their responses. Without ``budget``, nothing is
     read that only the responses would need."""
@@ -414,22 +421,22 @@ def _execute_txn_ops(
     # All puts in a transaction have the same revision, so their responses are equal, and encoded
     # only once.
     put_response = b""
-    for kind, request, _ in chosen:
-        if kind == PUT:
-            previous = _apply_put(write, request)
+    for step in chosen:
+        if isinstance(step, PutOp):
+            previous = _apply_put(write, step)
             if previous is not None and budget is not None:
                 responses.append(_build_put_op_response(store, previous, budget))
                 continue
             put_response = put_response or _encode_response_op(_PUT_FIELD, b"", store.rev)
             responses.append(put_response)
-        elif kind == RANGE:
+        elif isinstance(step, RangeOp):
             if budget is not None:
                 write.ranges += 1
                 responses.append(
-                    _build_range_op_response(store, write.snapshot, request, budget, in_write=True)
+                    _build_range_op_response(store, write.snapshot, step, budget, in_write=True)
                 )
-        elif kind == DELETE:
-            deleted = _apply_delete_range(write, request, budget)
+        elif isinstance(step, DeleteOp):
+            deleted = _apply_delete_range(write, step, budget)
             if isinstance(deleted, bytes):
                 deleted = _encode_response_op(_DELETE_FIELD, deleted, store.rev)
             responses.append(deleted)
@@ -456,13 +463,14 @@ def _read_prev_kv_in_steps(store: Store, previous: RevKey) -> ReadSteps:
 def _build_range_op_response(
     store: Store,
     get_snapshot: Callable[[int], StoreSnapshot],
-    request: pb.RangeRequest,
+    read: RangeOp,
     budget: InlineReadBudget,
     *,
     in_write: bool = False,
 ) -> OpResponse:
     """Return the response to a range, which is read later if the request has used up its
     ``budget``. All later writes wait for a range ``in_write``, so it may read less at once."""
+    request = read.to_message()
     lookup_cost = RANGE_LOOKUP_COST_KEYS if request.range_end else 0
     if budget.can_read_keys(lookup_cost + 1):
         budget.consume(lookup_cost, 0)

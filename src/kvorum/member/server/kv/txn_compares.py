@@ -16,12 +16,14 @@ from kvorum.common.types import RevKey
 from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.member.server.kv.request_types import (
+    Compare,
+)
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 
-# For each target, the field of KeyValue to compare. The oneof member of Compare with the client's
-# value has the same name.
-_TARGET_FIELDS: Final = {
+# For each target, the field of KeyValue to compare.
+_TARGET_FIELDS: Final[dict[int, str]] = {
     pb.Compare.VERSION: "version",
     pb.Compare.CREATE: "create_revision",
     pb.Compare.MOD: "mod_revision",
@@ -46,14 +48,14 @@ class CompareEvaluator:
         """The key-value pairs read so far, by revision, grouped by how many bytes of the value were
         read."""
 
-    def evaluate(self, compare: pb.Compare) -> bool:
+    def evaluate(self, compare: Compare) -> bool:
         """Whether a compare succeeds."""
         # As in etcd, an unknown target compares as equal, and an unknown result always succeeds.
         op = _COMPARE_OPERATORS.get(compare.result, _always_true)
         field = _TARGET_FIELDS.get(compare.target)
         if field is None:
             return op(0, 0)
-        expected = getattr(compare, field)
+        expected: object = compare.value if field == "value" else compare.number
         if compare.range_end:
             # The compare of a range succeeds if it succeeds for every key.
             has_keys = False
@@ -73,13 +75,13 @@ class CompareEvaluator:
                 return op(self._read_field_values([rev], field, expected)[0], expected)
         # As in etcd, an empty range is treated like a missing key. The numbers of a missing key are
         # 0, and it has no value, so it is not even equal to an empty one.
-        return compare.target != pb.Compare.VALUE and op(0, expected)
+        return field != "value" and op(0, expected)
 
     def _read_field_values(self, revs: list[RevKey], field: str, expected: Any) -> list[Any]:
         """Return the compared field of some key-value pairs."""
         if field == "mod_revision":
             # The revision itself says when a pair was modified, so no record is read.
-            return list(map(main_revision, revs))
+            return [main_revision(rev) for rev in revs]
         # One byte more than the client's value is enough to decide the result. Rounding up to a
         # power of two lets compares with values of similar length share what was read.
         max_value_bytes = 1 << len(expected).bit_length() if field == "value" else 0

@@ -3,11 +3,11 @@ so that a request with several mistakes gets the same error."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.key_ranges import KeyRangeSet
+from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.kv.request_limits import (
     MAX_COMPARED_KEYS,
     MAX_DELETED_KEYS,
@@ -19,15 +19,16 @@ from kvorum.member.server.kv.request_limits import (
     TooManyComparedKeysError,
     TooManyDeletedKeysError,
 )
-from kvorum.member.server.kv.txn_flatten import (
-    DELETE,
-    ELSE,
-    EMPTY_OP,
-    END,
-    PUT,
-    RANGE,
-    TXN,
-    TxnSteps,
+from kvorum.member.server.kv.request_types import (
+    DeleteOp,
+    EmptyOp,
+    KvRequest,
+    PutOp,
+    RangeOp,
+    Step,
+    TxnElse,
+    TxnEnd,
+    TxnIf,
 )
 from kvorum.pb import etcdserverpb as pb
 
@@ -35,7 +36,7 @@ _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
 
 
-def validate_range_request(request: pb.RangeRequest) -> None:
+def validate_range_request(request: RangeOp | pb.RangeRequest) -> None:
     """Raise EmptyKey or InvalidSortOption for an invalid range."""
     if not request.key:
         raise errors.EmptyKey
@@ -43,7 +44,7 @@ def validate_range_request(request: pb.RangeRequest) -> None:
         raise errors.InvalidSortOption
 
 
-def validate_put_request(request: pb.PutRequest) -> None:
+def _validate_put(request: PutOp) -> None:
     """Raise EmptyKey, ValueProvided or LeaseProvided for an invalid put."""
     if not request.key:
         raise errors.EmptyKey
@@ -53,15 +54,15 @@ def validate_put_request(request: pb.PutRequest) -> None:
         raise errors.LeaseProvided
 
 
-def validate_delete_request(request: pb.DeleteRangeRequest) -> None:
+def _validate_delete(request: DeleteOp) -> None:
     """Raise EmptyKey for a delete without a key."""
     if not request.key:
         raise errors.EmptyKey
 
 
-def validate_txn_request(steps: TxnSteps, max_ops: int) -> None:
-    """Check a transaction. Raise TooManyOps, EmptyKey, DuplicateKey, or the error of an invalid
-    operation.
+def validate_request(request: KvRequest, max_ops: int) -> None:
+    """Check a put, delete or transaction. Raise TooManyOps, EmptyKey, DuplicateKey, or the error of
+    an invalid operation.
 
     ``max_ops`` is ``--max-txn-ops``, the limit for each of a transaction's three lists. For nested
     transactions, the limit is reduced by the length of the longest list of the surrounding
@@ -70,54 +71,59 @@ def validate_txn_request(steps: TxnSteps, max_ops: int) -> None:
     outer_limits: list[int] = []  # the limits of the surrounding transactions
     limit = max_ops
     may_collide = False  # whether any branch has several operations, which could write the same key
-    for kind, request, _ in steps:
-        if kind == PUT:
-            validate_put_request(request)
-        elif kind == RANGE:
-            validate_range_request(request)
-        elif kind == DELETE:
-            validate_delete_request(request)
-        elif kind == TXN:
-            success, failure = len(request.success), len(request.failure)
+    for step in request.steps:
+        if isinstance(step, PutOp):
+            _validate_put(step)
+        elif isinstance(step, RangeOp):
+            validate_range_request(step)
+        elif isinstance(step, DeleteOp):
+            _validate_delete(step)
+        elif isinstance(step, TxnIf):
             # As in etcd, the longest list counts, not the sum.
-            count = max(len(request.compare), success, failure)
+            count = max(len(step.compares), step.longest_branch)
             if count > limit:
                 raise errors.TooManyOps
             outer_limits.append(limit)
             limit -= count
             # Checking for duplicate keys is the most expensive check, and most transactions have
             # only one operation in each branch.
-            may_collide |= success > 1 or failure > 1
-            for compare in request.compare[:]:
+            may_collide = may_collide or step.longest_branch > 1
+            for compare in step.compares:
                 if not compare.key:
                     raise errors.EmptyKey
-        elif kind == END:
+        elif isinstance(step, TxnEnd):
             limit = outer_limits.pop()
-        elif kind == EMPTY_OP:
+        elif isinstance(step, EmptyOp):
             raise errors.KeyNotFound  # etcd's response to an empty operation
-    if may_collide:
+    if may_collide and not _writes_only_distinct_puts(request.steps):
         # Last, as in etcd: a request with two mistakes gets the other error.
-        _check_duplicate_keys(steps)
+        _check_duplicate_keys(request.steps)
 
 
-def check_txn_cost_limits(
-    steps: TxnSteps,
-    count_keys: Callable[[bytes, bytes], int],
-    record_size: Callable[[bytes], int],
-    live_size: Callable[[bytes, bytes], tuple[int, int]],
-) -> int:
-    """Return how many keys the transaction compares or deletes. Raise one of the errors in
+def _writes_only_distinct_puts(steps: list[Step]) -> bool:
+    """Whether nothing is deleted and no key is put twice, whichever branches are taken."""
+    keys: set[bytes] = set()
+    for step in steps:
+        if isinstance(step, DeleteOp) or (isinstance(step, PutOp) and step.key in keys):
+            return False
+        if isinstance(step, PutOp):
+            keys.add(step.key)
+    return True
+
+
+def check_cost_limits(request: KvRequest, store: StoreReader) -> int:
+    """Return how many keys a request compares or deletes. Raise one of the errors in
     `request_limits` if it would keep all other clients waiting for too long, because writes cannot
-    be interrupted. ``count_keys`` returns the number of keys in a range, and ``record_size`` the
-    size of a key's current record in bytes. ``live_size`` is the index's method of that name."""
+    be interrupted."""
+    index = store.index
     compared = compared_bytes = deleted = deleted_bytes = tombstones = rewritten_bytes = 0
-    for kind, request, _ in steps:
+    for step in request.steps:
         # Each of these checks ends the loop early, because the loop itself can take long.
-        if kind == DELETE:
-            keys = count_keys(request.key, request.range_end) if request.range_end else 1
+        if isinstance(step, DeleteOp):
+            keys = index.estimate_keys_to_scan(step.key, step.range_end)
             deleted += keys
-            if request.range_end and keys and deleted <= 2 * MAX_DELETED_KEYS:
-                live, long_bytes = live_size(request.key, request.range_end)
+            if step.range_end and keys and deleted <= 2 * MAX_DELETED_KEYS:
+                live, long_bytes = index.count_keys_and_long_key_bytes(step.key, step.range_end)
                 deleted_bytes += long_bytes
                 # The tombstones of one range do not count, so that a range can be deleted in parts.
                 tombstones = max(tombstones, min(keys - live, MAX_DELETED_KEYS))
@@ -125,14 +131,14 @@ def check_txn_cost_limits(
                 raise TooManyDeletedKeysError
             if deleted_bytes > MAX_PROCESSED_BYTES:
                 raise DeletedKeysTooLargeError
-        elif kind == PUT and request.ignore_value:
-            rewritten_bytes += record_size(request.key)
+        elif isinstance(step, PutOp) and step.ignore_value:
+            rewritten_bytes += store.get_record_size(step.key)
             if rewritten_bytes > MAX_PROCESSED_BYTES:
                 raise IgnoreValueTooLargeError
-        elif kind == TXN:
+        elif isinstance(step, TxnIf):
             # Both branches are counted, because it is not known yet which one will be taken.
-            for compare in request.compare[:]:
-                keys = count_keys(compare.key, compare.range_end) if compare.range_end else 1
+            for compare in step.compares:
+                keys = index.estimate_keys_to_scan(compare.key, compare.range_end)
                 compared += max(keys, MIN_RANGE_COST_KEYS) if compare.range_end else 1
                 # No more than this is read of each stored value.
                 compared_bytes += keys * len(compare.value)
@@ -180,7 +186,7 @@ class _BranchWriteSet:
         seen.add(key)
 
 
-def _check_duplicate_keys(steps: TxnSteps) -> None:
+def _check_duplicate_keys(steps: list[Step]) -> None:
     """Check that a transaction does not put a key twice, or both put and delete it. A transaction
     has one revision, in which a key has one value. The two branches of a nested transaction may
     write the same keys, because only one of them is executed.
@@ -196,20 +202,20 @@ def _check_duplicate_keys(steps: TxnSteps) -> None:
     stack: list[tuple[_BranchWriteSet, set[bytes], KeyRangeSet]] = []
     then_puts: set[bytes] = set()
     then_deletes = branch.deletes
-    for kind, request, _ in steps:
-        if kind == PUT:
-            branch.puts.append(request.key)
-        elif kind == DELETE:
-            branch.deletes.add(request.key, request.range_end or request.key + b"\0")
-        elif kind == TXN:
+    for step in steps:
+        if isinstance(step, PutOp):
+            branch.puts.append(step.key)
+        elif isinstance(step, DeleteOp):
+            branch.deletes.add(step.key, step.range_end or step.key + b"\0")
+        elif isinstance(step, TxnIf):
             stack.append((branch, then_puts, then_deletes))
             branch = _BranchWriteSet()
-        elif kind == ELSE:
+        elif isinstance(step, TxnElse):
             # The first branch is complete. Its keys are kept until the second one is complete as
             # well.
             then_puts, then_deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
             branch = _BranchWriteSet()
-        elif kind == END:
+        elif isinstance(step, TxnEnd):
             else_puts, deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
             deletes.update(then_deletes)
             inner = then_puts, else_puts, deletes
