@@ -94,6 +94,9 @@ class ChecksummedIndexTable:
 
         This speeds up lookups of new keys, which often follow each other.
         """
+        self._last_key = self._last_value = b""
+        """The last row that `get` has found. Transactions look up a key to compare it, and again to
+        write it."""
 
     def row_count(self) -> int:
         """Return the number of rows."""
@@ -104,6 +107,8 @@ class ChecksummedIndexTable:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
+        if key == self._last_key:
+            return self._last_value
         if self._gap_start < key < self._gap_end:
             return None
         try:
@@ -118,7 +123,8 @@ class ChecksummedIndexTable:
             return None
         if crc32(key + stored, self._seed) != _CRC_RESIDUE:
             raise self._report_corruption(WRONG_CHECKSUM_REASON)
-        return stored[:-_CHECKSUM_BYTES]
+        self._last_key, self._last_value = key, stored[:-_CHECKSUM_BYTES]
+        return self._last_value
 
     def _verify_row(self, row: KeyValuePair) -> KeyValuePair:
         """Return a row without its checksum, after verifying it."""
@@ -289,8 +295,8 @@ class ChecksummedIndexTable:
         """Write rows. If they are in ascending order and above all existing ones, set
         ``ascending``, which is faster and uses less space."""
         seed = self._seed
-        # The new rows may be between the two keys that `get` has saved.
-        self._gap_start = self._gap_end = b""
+        # What `get` has cached may become outdated.
+        self._gap_start = self._gap_end = self._last_key = b""
         for chunk in self._throttle(split_into_chunks(iter(rows), WRITE_CHUNK_ROWS)):
             stored = [
                 (key, value + crc32(key + value, seed).to_bytes(_CHECKSUM_BYTES, "little"))
@@ -300,6 +306,7 @@ class ChecksummedIndexTable:
 
     def delete(self, keys: Iterable[bytes]) -> None:
         """Delete the rows with these keys, if they exist."""
+        self._last_key = b""
         db, delete = self._db, self._txn.delete
         for chunk in self._throttle(split_into_chunks(iter(keys), WRITE_CHUNK_ROWS)):
             for key in chunk:

@@ -14,8 +14,9 @@ MAX_CACHE_BYTES: Final = 32 << 20
 """The maximum size of the cache, in bytes. If it grows larger, it is cleared."""
 ENTRY_OVERHEAD_BYTES: Final = 150
 """The overhead of each cached record, in bytes."""
-MAX_SINGLE_RECORD_BYTES: Final = 4096
-"""The maximum size of a record that a single-key read adds to the cache."""
+MAX_RECORD_BYTES: Final = 4096
+"""Records are cached only up to this average size, because larger ones would fill the cache before
+they are read again."""
 MAX_BATCH_RECORDS: Final = 10_000
 """If more records than this are missing at once, they are not cached.
 
@@ -40,7 +41,7 @@ class RecordCache:
 
     def put(self, rev: bytes, record: bytes) -> None:
         """Cache a single record, unless it is large."""
-        if len(record) <= MAX_SINGLE_RECORD_BYTES:
+        if len(record) <= MAX_RECORD_BYTES:
             self._bytes += len(record) + ENTRY_OVERHEAD_BYTES
             if self._bytes > MAX_CACHE_BYTES:
                 self.clear()
@@ -68,7 +69,10 @@ class RecordCache:
 
     def _put_many(self, revs: Sequence[bytes], records: list[bytes]) -> None:
         """Cache ``records``, or clear the cache if it becomes too large."""
-        self._bytes += sum(map(len, records)) + ENTRY_OVERHEAD_BYTES * len(records)
+        size = sum(map(len, records))
+        if size > MAX_RECORD_BYTES * len(records):
+            return
+        self._bytes += size + ENTRY_OVERHEAD_BYTES * len(records)
         if self._bytes > MAX_CACHE_BYTES:
             self.clear()
             return

@@ -30,7 +30,7 @@ def append_checksums(rows: Mapping[bytes, bytes]) -> Iterator[KeyValuePair]:
     """Iterate over the rows, with a checksum appended to each value."""
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
-    checksums = map(_pack_checksum, map(value, map(add, rows, data)))
+    checksums = map(_pack_checksum, map(extend, map(value, rows), data))
     stored: Any = zip(
         rows, map(add, data, checksums), strict=True
     )  # mypyc would unpack a typed one

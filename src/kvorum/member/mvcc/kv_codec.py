@@ -18,20 +18,10 @@ import re
 from typing import Any, Final
 
 from kvorum.pb.varint import (
-    SHORT_VARINTS,
-    VARINT_PREFIXES,
     encode_int64_varint,
     encode_varint,
     read_varint,
 )
-
-# Encoded numbers with their tags: the length of a key, the version, and the length of a value.
-# These lists are created at every start, so they cover only common values.
-_KEY_PREFIXES: Final = [b"\x0a" + v for v in SHORT_VARINTS[:1024]]
-_VERSION_FIELDS: Final = [b"\x20" + v for v in SHORT_VARINTS[:4096]]
-_VALUE_PREFIXES: Final = [b"\x2a" + v for v in SHORT_VARINTS[:4096]]
-_VALUE_PREFIXES[0] = b""  # an empty value is omitted, including its tag
-
 
 _METADATA_PATTERN: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
@@ -51,38 +41,17 @@ def encode_key_value(
     key: bytes, create: int, mod: int, version: int, value: bytes, lease: int
 ) -> bytes:
     """Encode the record of a put. All numbers except the lease must be at least 1."""
-    # Most revisions take three or four bytes, which two lookups provide without a function call.
-    use_tables = 1 << 14 <= mod < 1 << 28
-    mod_bytes = (
-        VARINT_PREFIXES[mod & 0x3FFF] + SHORT_VARINTS[mod >> 14]
-        if use_tables
-        else encode_varint(mod)
-    )
-    create_bytes = mod_bytes if create == mod else encode_varint(create)
-    try:
-        key_prefix, version_field, value_prefix = (
-            _KEY_PREFIXES[len(key)],
-            _VERSION_FIELDS[version],
-            _VALUE_PREFIXES[len(value)],
-        )
-    except IndexError:  # one of the numbers is beyond the end of its list
-        key_prefix = b"\x0a" + encode_varint(len(key))
-        version_field = b"\x20" + encode_varint(version)
-        value_prefix = b"\x2a" + encode_varint(len(value)) if value else b""
-    parts = (
-        key_prefix,
+    mod_bytes = encode_varint(mod)
+    return b"\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
+        encode_varint(len(key)),
         key,
-        b"\x10",
-        create_bytes,
-        b"\x18",
+        mod_bytes if create == mod else encode_varint(create),
         mod_bytes,
-        version_field,
-        value_prefix,
+        encode_varint(version),
+        b"\x2a" + encode_varint(len(value)) if value else b"",
         value,
+        b"\x30" + encode_int64_varint(lease) if lease else b"",
     )
-    if lease:
-        return b"".join((*parts, b"\x30", encode_int64_varint(lease)))
-    return b"".join(parts)
 
 
 def encode_tombstone_prefix(size: int) -> bytes:

@@ -60,7 +60,11 @@ def is_tombstone(key: bytes) -> bool:
 
 def main_revision(key: bytes) -> Revision:
     """Return the main revision in ``key``, which is the number of its transaction."""
-    return cast(Revision, int.from_bytes(key[:8], "big"))
+    # Compiled, this is several times as fast as `int.from_bytes`.
+    main = 0
+    for offset in range(min(len(key), 8)):
+        main = (main << 8) | key[offset]
+    return cast(Revision, main)
 
 
 def is_valid_next_revision(previous: bytes, rev: bytes, compact_rev: int) -> bool:

@@ -150,6 +150,7 @@ class Store(StoreReader):
         self.in_write_txn = False
         """Whether a `WriteTxn` is open."""
         self.max_record_size = 0
+        self.cached_counts.clear()
 
     def restore(self) -> None:
         """Read the state from the backend, at startup or after its content was replaced.

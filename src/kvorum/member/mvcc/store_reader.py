@@ -31,6 +31,9 @@ The record of a delete contains only the key.
 
 MAX_READ_BYTES: Final = 4 * 1024 * 1024
 """How many bytes of records can be read at once, which takes about 2 ms."""
+MAX_CACHED_COUNTS: Final = 1024
+MAX_CACHED_RANGE_BYTES: Final = 2048
+"""Limits of `StoreReader.cached_counts`: its entries, and the size of a range's two keys."""
 NO_COMPACTION: Final = Revision(-1)
 """The ``compact_rev`` of a store that was never compacted."""
 
@@ -71,6 +74,25 @@ class StoreSnapshot:
         """
         return self._store.index.iter_revision_batches(key, end, self.bound, size)
 
+    def get_known_count(self, key: bytes, end: bytes) -> int | None:
+        """Return the number of keys in a range, or None if they would have to be scanned."""
+        store = self._store
+        if self.bound == rev_lower_bound(store.rev + 1):
+            return store.index.count(key, end)
+        return store.cached_counts.get((key, end, self.bound))
+
+    def cache_count_after(self, record: bytes, end: bytes, count: int) -> None:
+        """Remember that ``count`` keys follow the last record of a page.
+
+        Each page of a list reports how many keys are left, and the index can only count current
+        keys. Without this, every page would scan the rest of the list.
+        """
+        counts, key = self._store.cached_counts, decode_key(record) + b"\0"
+        if len(key) + len(end) <= MAX_CACHED_RANGE_BYTES:
+            if len(counts) >= MAX_CACHED_COUNTS:
+                del counts[next(iter(counts))]
+            counts[key, end, self.bound] = count
+
 
 class StoreReader:
     """Reads keys and their history.
@@ -87,6 +109,8 @@ class StoreReader:
         self.rev = Revision(1)
         self.compact_rev = NO_COMPACTION
         self.max_record_size = 0
+        self.cached_counts: dict[tuple[bytes, bytes, bytes], int] = {}
+        """The number of keys, by range and `StoreSnapshot.bound`. History never changes."""
 
     def load_compaction_markers(self) -> tuple[int, int]:
         """Set ``rev`` and ``compact_rev`` from the backend. Return the revisions of the last

@@ -68,7 +68,7 @@ class ChunkedReadHarness:
         self.reads = ChunkedReadScheduler(self.store, self.header, self.loop)
 
     def compute_expected_response(self, request: pb.RangeRequest) -> bytes:
-        body, revision = execute_range(self.store, request)
+        body, revision = execute_range(self.store, request), self.store.rev
         return self.header.encode(revision) + body
 
     def submit_read(self, request: pb.RangeRequest, call: FakeCall) -> None:

@@ -110,7 +110,7 @@ def test_random_ranges_match_model(modeled_store: StoreWithModel) -> None:
             with pytest.raises(expected):
                 execute_range(modeled_store.store, request)
             continue
-        body, revision = execute_range(modeled_store.store, request)
+        body, revision = execute_range(modeled_store.store, request), modeled_store.store.rev
         assert pb.RangeResponse.FromString(body) == expected, request
         assert revision == modeled_store.model.rev
         snapshot = modeled_store.snapshot_at(request.revision)
@@ -190,7 +190,7 @@ def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
     write.delete_range(b"003", b"098")
     write.end()
     request = pb.RangeRequest(key=b"0", range_end=b"099", sort_order=2, limit=3)
-    response = pb.RangeResponse.FromString(execute_range(store, request)[0])
+    response = pb.RangeResponse.FromString(execute_range(store, request))
     assert [kv.key for kv in response.kvs] == [b"098", b"002", b"001"]
     assert (response.more, response.count) == (True, 4)
 
@@ -206,7 +206,7 @@ def test_range_applies_filters_then_sort_then_limit(state: StoreFixture) -> None
     request.sort_target = pb.RangeRequest.VALUE
 
     def run_query() -> tuple[list[bytes], bool, int]:
-        response = pb.RangeResponse.FromString(execute_range(store, request)[0])
+        response = pb.RangeResponse.FromString(execute_range(store, request))
         return [kv.key for kv in response.kvs], response.more, response.count
 
     # If no sort order is given, the limit is applied first. Only three key-value pairs (the limit

@@ -62,7 +62,8 @@ from kvorum.member.server.kv.validate import (
 )
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
+from kvorum.pb.varint import encode_varint
+from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 KEY_COST_BYTES: Final = 1024
 """Each key that a write has to visit counts as this many bytes of its request. So a connection has
@@ -160,7 +161,7 @@ class KVService:
         started_at = latency.start_range_timer(end)
         if not (end and is_large_range(store, request)):
             try:
-                body, revision = execute_range(store, request)
+                message = execute_range(store, request, self._header.encode(store.rev))
             except EtcdError as error:
                 latency.record_failure(started_at, waited)
                 send_error(call, error)
@@ -170,8 +171,7 @@ class KVService:
             except (ReadTooLargeError, CorruptRecordError):
                 self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
                 return
-            if _fits_memory_budget(call, len(body)):
-                message = self._header.encode(revision) + body
+            if _fits_memory_budget(call, len(message)):
                 call.reply(message)
                 seconds = latency.record_success(started_at, end, waited)
                 if seconds > self._slow_threshold:
@@ -520,11 +520,11 @@ class _RangeStream:
         if more:
             request.key = decode_key(kvs[-1]) + b"\0"
         is_last = not more or self._sent_pairs == self._max_pairs
-        body = encode_kvs(kvs)
-        self._call.send(
-            encode_delimited(1, self._encode_final_chunk(body, more) if is_last else body)
-        )
-        request.limit = min(self._compute_next_limit(len(body)), self._max_pairs - self._sent_pairs)
+        header, trailer = self._encode_final_fields(more) if is_last else (b"", b"")
+        size = sum(1 + len(encode_varint(len(kv))) + len(kv) for kv in kvs)
+        prefix = encode_delimited_header(1, len(header) + size + len(trailer))
+        self._call.send(encode_kvs(kvs, before=prefix + header, after=trailer))
+        request.limit = min(self._compute_next_limit(size), self._max_pairs - self._sent_pairs)
         return is_last
 
     def _compute_next_limit(self, size: int) -> int:
@@ -535,12 +535,12 @@ class _RangeStream:
             return limit * 2
         return max(1, limit // 2) if size > target_bytes * 2 else limit
 
-    def _encode_final_chunk(self, body: bytes, more: bool) -> bytes:
-        """Return the last chunk with the fields that are sent only once: header, more and count."""
+    def _encode_final_fields(self, more: bool) -> tuple[bytes, bytes]:
+        """Return the fields that only the last chunk has: the header, and then more and count."""
         header, count = self._state.header.encode(self._revision), self._sent_pairs
         if not more:
-            return b"%b%b%b" % (header, body, encode_int64_field(4, count))
+            return header, encode_int64_field(4, count)
         # The limit excludes the remaining pairs, but the count includes them.
         request = self._request
         count += self._store.count(request.key, request.range_end, request.revision).count
-        return b"%b%b%b%b" % (header, body, MORE_FIELD, encode_int64_field(4, count))
+        return header, MORE_FIELD + encode_int64_field(4, count)

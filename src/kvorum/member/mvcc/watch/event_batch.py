@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version
+from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.store_reader import KeyChange
 from kvorum.member.mvcc.watch.response_encoding import (
     encode_delete_event,
@@ -27,8 +28,8 @@ compacted."""
 class EncodedWatchResponse:
     """A response with events, but without the watch_id, which is different for each watcher.
 
-    ``header`` is the encoded header field. ``events`` contains the encoded events, and ``body`` the
-    same bytes joined together. ``first_rev`` is the revision of the first event.
+    ``header`` is the encoded header field. ``events`` contains the encoded events, and ``size`` is
+    their size in bytes. ``first_rev`` is the revision of the first event.
 
     A response without events is a placeholder for those from ``first_rev`` on, which were too large
     to be encoded now. If ``is_too_large`` is set, they can never be.
@@ -37,9 +38,21 @@ class EncodedWatchResponse:
     def __init__(self, header: bytes, events: list[bytes], first_rev: int) -> None:
         self.header = header
         self.events = events
-        self.body = events[0] if len(events) == 1 else b"".join(events)
+        self.size = sum(len(event) for event in events)
         self.first_rev = first_rev
         self.is_too_large = False
+        self._id_field = self._message = self._body = b""
+
+    def encode(self, id_field: bytes) -> bytes:
+        """Return the complete message for a watcher. Most streams have only one watcher, so their
+        IDs are equal, and they share a single copy of the events."""
+        if not self._message:
+            self._id_field = id_field
+            self._message = b"".join([self.header, id_field, *self.events])
+        if id_field == self._id_field:
+            return self._message
+        self._body = self._body or self._message[-self.size :]
+        return b"%b%b%b" % (self.header, id_field, self._body)
 
 
 class EventBatch:
@@ -73,7 +86,7 @@ class EventBatch:
 
     def revision_at(self, i: int) -> int:
         """Return the main revision of the change at position ``i`` in the batch."""
-        return int.from_bytes(self._changes[i][0][:8], "big")
+        return main_revision(self._changes[i][0])
 
     def get_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedWatchResponse]:
         """Return the responses to the changes at ``positions``, for watchers with these ``flags``.
@@ -89,7 +102,7 @@ class EventBatch:
         if responses is None:
             responses = self._cache[key] = self._build_responses(flags, positions)
             for response in responses:
-                self.encoded_bytes += len(response.body)
+                self.encoded_bytes += response.size
         return responses
 
     def _build_responses(self, flags: int, positions: Sequence[int]) -> list[EncodedWatchResponse]:

@@ -236,16 +236,11 @@ class WatchHub:
                 if unsent is not None:
                     blocked.append((watcher, unsent.first_rev))
             return
-        header, body = response.header, response.body
-        message = (
-            header + body
-        )  # shared by all watchers with ID 0, which is the first ID of a stream
-        already_blocked, size = len(blocked), len(message)
+        already_blocked, size = len(blocked), len(response.header) + response.size
         for watcher in watchers:
             if self._step_bytes_left > 0 and watcher.writable(size):
                 self._step_bytes_left -= size
-                id_field = watcher.id_field
-                watcher.send(header + id_field + body if id_field else message)
+                watcher.send(response.encode(watcher.id_field))
             else:
                 blocked.append((watcher, response.first_rev))
         # All watchers received the response, except those just added to ``blocked``.
@@ -264,7 +259,7 @@ class WatchHub:
             if response.is_too_large and watcher.writable(0):
                 self._cancel_oversized_watch(watcher, response.first_rev)
                 return response
-            size = len(response.body)
+            size = response.size
             if not size or self._step_bytes_left <= 0 or not watcher.writable(size):
                 return response
             # A delayed response is treated like one that the sink refused, and is read from history
@@ -272,14 +267,14 @@ class WatchHub:
             if failpoint.active and watcher.stream.should_delay_for_failpoint():
                 return response
             self._step_bytes_left -= size
-            header = response.header + watcher.id_field
             if watcher.flags & FRAGMENT:
+                header = response.header + watcher.id_field
                 for fragment in split_into_fragments(
                     header, response.events, self.limits.fragment_bytes
                 ):
                     watcher.send(fragment)
             else:
-                watcher.send(header + response.body)
+                watcher.send(response.encode(watcher.id_field))
             self.sent_total += 1
             self.event_total += len(response.events)
         return None

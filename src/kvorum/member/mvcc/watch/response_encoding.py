@@ -53,9 +53,12 @@ def encode_put_event(kv: bytes) -> bytes:
 
 def encode_put_event_with_prev(kv: bytes, prev: bytes) -> bytes:
     """Encode the ``events`` field for a put, with the record that it replaced."""
-    return encode_delimited(
-        11, b"%b%b%b%b%b%b" % (_KV_TAG, encode_varint(len(kv)), kv, *_encode_prev_kv_parts(prev))
+    kv_prefix, prev_prefix = (
+        _KV_TAG + encode_varint(len(kv)),
+        _PREV_KV_TAG + encode_varint(len(prev)),
     )
+    length = encode_varint(len(kv_prefix) + len(kv) + len(prev_prefix) + len(prev))
+    return b"%b%b%b%b%b%b" % (_EVENT_TAG, length, kv_prefix, kv, prev_prefix, prev)
 
 
 def encode_delete_event(tombstone: bytes, rev: int, prev: bytes | None) -> bytes:
@@ -65,13 +68,7 @@ def encode_delete_event(tombstone: bytes, rev: int, prev: bytes | None) -> bytes
     """
     kv = b"%b%b%b" % (tombstone, _MOD_REVISION_TAG, encode_varint(rev))
     body = b"%b%b%b%b" % (_DELETE_TYPE_FIELD, _KV_TAG, encode_varint(len(kv)), kv)
-    return encode_delimited(
-        11, body if prev is None else b"%b%b%b%b" % (body, *_encode_prev_kv_parts(prev))
-    )
-
-
-def _encode_prev_kv_parts(prev: bytes) -> tuple[bytes, bytes, bytes]:
-    return _PREV_KV_TAG, encode_varint(len(prev)), prev
+    return encode_delimited(11, body if prev is None else body + encode_delimited(3, prev))
 
 
 def encode_cancel_body(

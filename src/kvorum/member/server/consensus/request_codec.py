@@ -163,9 +163,8 @@ def encode_request(
     else:
         suffix = b""
         prefix = _ANONYMOUS_HEADER_PREFIXES[len(request_id)]
-    return b"".join(
-        (REQUEST_TAGS[kind], encode_varint(len(message)), message, prefix, request_id, suffix)
-    )
+    tag, length = REQUEST_TAGS[kind], encode_varint(len(message))
+    return b"%b%b%b%b%b%b" % (tag, length, message, prefix, request_id, suffix)
 
 
 def _encode_principal(principal: Principal) -> bytes:

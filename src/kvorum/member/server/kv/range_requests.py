@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
@@ -36,9 +36,8 @@ KEYS_PER_STEP: Final = 1000
 BYTES_PER_STEP: Final = 1 << 20
 """Size of the records that one step of a long range reads, in bytes. This takes a millisecond or
 two. A put has to wait for several steps."""
-MAX_DISTINCT_SIZES: Final = 4
-"""If the records of a response have at most this many different sizes, neighboring records probably
-have the same size, and are encoded in runs."""
+MIN_SCAN_KEYS: Final = 100
+"""Even a short page scans this many keys per step, because many of them may be deleted."""
 # A revision in the index starts with its main revision, in 8 bytes.
 _MAIN_REVISION_BYTES: Final = 8
 # Sorts after every revision.
@@ -136,9 +135,8 @@ def has_revision_filters(request: pb.RangeRequest) -> bool:
     )
 
 
-def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revision]:
-    """Execute a range at once. Return the body of the RangeResponse (fields 2 to 4, without the
-    header) and the revision for its header.
+def execute_range(store: Store, request: pb.RangeRequest, header: bytes = b"") -> bytes:
+    """Execute a range at once. Return ``header``, followed by fields 2 to 4 of the RangeResponse.
 
     Raises:
         errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
@@ -150,18 +148,18 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
     # The index knows the count, so no record is read.
     if request.count_only:
         result = store.count(key, end, rev)
-        return encode_int64_field(4, result.count), store.rev
+        return header + encode_int64_field(4, result.count)
     keys_only, has_filters = request.keys_only, has_revision_filters(request)
     if not (end or keys_only or has_filters):
         # A single key has no order or limit, and reading each field takes 1% of such a request.
         result = store.range_kvs(key, end, limit=0, rev=rev)
-        return encode_kvs(result.kvs) + encode_int64_field(4, result.count), store.rev
+        return encode_kvs(result.kvs, before=header, after=encode_int64_field(4, result.count))
     # Fetch one key more than the limit, to find out whether there are more.
     limit = request.limit
     fetch_limit = limit + 1 if 0 < limit < _NO_LIMIT else 0
     if has_filters or not has_default_order(request):
         if not (fetch_limit and _is_constant_time_range(request, store.rev)):
-            return _execute_range_without_yielding(store, request)
+            return header + _execute_range_without_yielding(store, request)
         result = store.range_descending(key, end, fetch_limit)
     else:
         result = store.range_kvs(key, end, limit=fetch_limit, rev=rev)
@@ -170,7 +168,10 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
     if 0 < limit < len(kvs):
         kvs = kvs[:limit]
         more = MORE_FIELD
-    return b"%b%b%b" % (encode_kvs(kvs), more, encode_int64_field(4, result.count)), store.rev
+        # The revision of an open transaction is not complete yet.
+        if has_default_order(request) and not store.in_write_txn:
+            store.snapshot(rev).cache_count_after(kvs[-1], end, result.count - limit)
+    return encode_kvs(kvs, before=header, after=more + encode_int64_field(4, result.count))
 
 
 def read_first_kvs(store: Store, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
@@ -219,9 +220,7 @@ def _is_constant_time_range(request: pb.RangeRequest, current_rev: Revision) -> 
     )
 
 
-def _execute_range_without_yielding(
-    store: Store, request: pb.RangeRequest
-) -> tuple[bytes, Revision]:
+def _execute_range_without_yielding(store: Store, request: pb.RangeRequest) -> bytes:
     """Execute a range with `_iter_range_steps` without a pause, for ranges that are known to be
     short."""
     slices = store.iter_revision_batches(request.key, request.range_end, request.revision)
@@ -230,7 +229,7 @@ def _execute_range_without_yielding(
         try:
             step = next(steps)
         except StopIteration as stop:
-            return join_response_parts(stop.value), store.rev
+            return join_response_parts(stop.value)
         if isinstance(step, CorruptRecordError):
             raise step
 
@@ -240,8 +239,44 @@ def execute_range_in_steps(
 ) -> ReadSteps:
     """Execute any range on a snapshot, in steps of a millisecond or two. ``max_record_size`` is the
     size of the largest record in the store, in bytes."""
+    batch_size = compute_records_per_step(max_record_size)
+    is_page = request.limit > 0 and has_default_order(request) and not has_revision_filters(request)
+    if is_page and not request.count_only:
+        return _iter_page_steps(snapshot, request, load, batch_size)
     slices = snapshot.iter_revision_batches(request.key, request.range_end, KEYS_PER_STEP)
-    return _iter_range_steps(request, slices, load, compute_records_per_step(max_record_size))
+    return _iter_range_steps(request, slices, load, batch_size)
+
+
+def _iter_page_steps(
+    snapshot: StoreSnapshot, request: pb.RangeRequest, load: RecordLoader, batch_size: int
+) -> ReadSteps:
+    """Read the first keys of a range. The rest is only scanned if its count is unknown."""
+    key, end, limit = request.key, request.range_end, request.limit
+    known_count = snapshot.get_known_count(key, end)
+    page: list[RevKey] = []
+    count = 0
+    step_keys = (
+        KEYS_PER_STEP if known_count is None else min(max(limit, MIN_SCAN_KEYS), KEYS_PER_STEP)
+    )
+    for revs in snapshot.iter_revision_batches(key, end, step_keys):
+        count += len(revs)
+        taken = revs[: limit - len(page)]
+        page += taken
+        yield len(taken) * KEY_MEMORY_BYTES
+        if known_count is not None and len(page) == limit:
+            count = known_count
+            break
+    parts = yield from read_records_in_steps(
+        split_into_chunks(iter(page), batch_size),
+        lambda revs: _apply_keys_only(request, load(revs)),
+    )
+    if count > limit:
+        last: list[bytes] = yield from retry_after_repair(partial(load, page[-1:]))
+        snapshot.cache_count_after(last[0], end, count - limit)
+        parts.append(MORE_FIELD)
+    parts.append(encode_int64_field(4, count))
+    yield -len(page) * KEY_MEMORY_BYTES
+    return parts
 
 
 def compute_records_per_step(max_record_size: int) -> int:
@@ -417,14 +452,19 @@ def read_records_in_steps(
     return parts
 
 
-def encode_kvs(kvs: list[bytes], prefix: bytes = b"\x12") -> bytes:
-    """Encode records as a repeated protobuf field, in which each record follows a key and its
-    length."""
-    # Most responses have a single key-value pair.
+def encode_kvs(
+    kvs: list[bytes], tag: bytes = b"\x12", *, before: bytes = b"", after: bytes = b""
+) -> bytes:
+    """Encode records as a repeated protobuf field with this ``tag``. Other fields can be added
+    ``before`` and ``after`` it, which saves copying the result again."""
     if len(kvs) == 1:
-        return b"%b%b%b" % (prefix, encode_varint(len(kvs[0])), kvs[0])
-    prefixes = {length: prefix + encode_varint(length) for length in set(map(len, kvs))}
-    if len(prefixes) > MAX_DISTINCT_SIZES:
-        return b"".join([part for kv in kvs for part in (prefixes[len(kv)], kv)])
-    # Tables often have values of the same size. A run of such records is joined in one call.
-    return b"".join([prefixes[size] + prefixes[size].join(run) for size, run in groupby(kvs, len)])
+        return b"%b%b%b%b%b" % (before, tag, encode_varint(len(kvs[0])), kvs[0], after)
+    parts, size, prefix = [before], -1, b""
+    for kv in kvs:
+        if len(kv) != size:
+            size = len(kv)
+            prefix = tag + encode_varint(size)
+        parts.append(prefix)
+        parts.append(kv)
+    parts.append(after)
+    return b"".join(parts)

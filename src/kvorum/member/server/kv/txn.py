@@ -45,6 +45,7 @@ from kvorum.member.server.kv.request_types import (
 )
 from kvorum.member.server.kv.response_header import encode_revision_only_header
 from kvorum.member.server.kv.txn_compares import CompareEvaluator
+from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 LeaseCheck = Callable[[LeaseID], bool]
@@ -485,9 +486,9 @@ def _build_range_op_response(
         )
         if budget.can_read_keys(key_count) and not may_be_large:
             with suppress(ReadTooLargeError, CorruptRecordError):
-                body, revision = execute_range(store, request)
+                body = execute_range(store, request)
                 if budget.try_retain(key_count, len(body)):
-                    return _encode_response_op(_RANGE_FIELD, body, revision)
+                    return _encode_response_op(_RANGE_FIELD, body, store.rev)
             budget.consume(0, MAX_READ_BYTES)  # charge for the wasted read
     # Within a write, this includes the operations before the range, and none after it.
     snapshot = get_snapshot(request.revision)
@@ -500,10 +501,10 @@ def _build_range_op_response(
 def _encode_response_op_prefix(field_number: int, size: int) -> bytes:
     """Return the bytes that precede an operation's response of ``size`` bytes in a TxnResponse."""
     prefix = encode_delimited_header(field_number, size)
-    return encode_delimited_header(3, len(prefix) + size) + prefix
+    return b"\x1a%b%b" % (encode_varint(len(prefix) + size), prefix)  # the field ``responses``
 
 
 def _encode_response_op(field_number: int, body: bytes, revision: Revision) -> bytes:
-    return encode_delimited(
-        3, encode_delimited(field_number, encode_revision_only_header(revision) + body)
-    )
+    header = encode_revision_only_header(revision)
+    prefix = _encode_response_op_prefix(field_number, len(header) + len(body))
+    return b"%b%b%b" % (prefix, header, body)
