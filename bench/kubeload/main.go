@@ -1,0 +1,100 @@
+// Kubeload sends the requests of kube-apiserver to etcd or Kvorum through etcd's Go client, checks
+// the responses and watch events, and prints its measurements as JSON. See ../README.md.
+package main
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"strings"
+)
+
+const usage = `Usage: kubeload COMMAND [FLAGS]
+
+  fill     create objects until there are -keys of them
+  create   create -total objects
+  update   fill, then update -total times, with one watcher per connection
+  list     fill, then read all objects -total times on each connection, in pages
+  stream   like list, but with RangeStream
+
+`
+
+// metrics maps the names in ../round_metrics.py to their values.
+type metrics map[string]float64
+
+// result is the last line of the output.
+type result struct {
+	Operations int     `json:"operations"`
+	Metrics    metrics `json:"metrics"`
+}
+
+type options struct {
+	endpoints  []string
+	pause      bool
+	keys       int
+	valueBytes int
+	total      int
+}
+
+var commands = map[string]func(context.Context, options) (result, error){
+	"fill":   runFill,
+	"create": runCreate,
+	"update": runUpdate,
+	"list":   runList,
+	"stream": runStream,
+}
+
+// ballast makes garbage collections rare while the heap is small, which leaves more CPU time for
+// the servers. It is never touched, so it uses no physical memory.
+var ballast = make([]byte, 64<<20)
+
+func main() {
+	log.SetFlags(0)
+	debug.SetGCPercent(200)
+	command, opts := parseArguments()
+	outcome, err := commands[command](context.Background(), opts)
+	if err != nil {
+		log.Fatal(err)
+	}
+	printJSON(outcome)
+	runtime.KeepAlive(ballast)
+}
+
+func parseArguments() (command string, opts options) {
+	endpoints := flag.String("endpoints", "127.0.0.1:2379", "client addresses, separated by commas")
+	flag.BoolVar(&opts.pause, "pause", false, "wait for a line of input between setup and measurement")
+	flag.IntVar(&opts.keys, "keys", 50000, "number of objects")
+	flag.IntVar(&opts.valueBytes, "value-bytes", 450, "size of an object")
+	flag.IntVar(&opts.total, "total", 1, "number of writes, or of lists per connection")
+	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
+		fmt.Fprint(os.Stderr, usage)
+		flag.PrintDefaults()
+		os.Exit(2)
+	}
+	flag.CommandLine.Parse(os.Args[2:]) // exits on errors
+	opts.endpoints = strings.Split(*endpoints, ",")
+	return os.Args[1], opts
+}
+
+// finishSetup lets the caller read the server's CPU time, or attach a profiler, if -pause is set.
+func (opts options) finishSetup() {
+	if !opts.pause {
+		return
+	}
+	printJSON(map[string]bool{"ready": true})
+	if !bufio.NewScanner(os.Stdin).Scan() {
+		log.Fatal("the input was closed before the measurement")
+	}
+}
+
+func printJSON(message any) {
+	if err := json.NewEncoder(os.Stdout).Encode(message); err != nil {
+		log.Fatal(err)
+	}
+}
