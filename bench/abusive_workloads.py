@@ -21,7 +21,8 @@ from bench.loadgen.http2_connection import UNKNOWN, BufferingResponseSink, Strea
 from bench.loadgen.http2_frames import add_grpc_prefix, encode_data_frames, split_grpc_messages
 from bench.loadgen.request_templates import sequential_key_numbers
 from bench.loadgen.socket_loop import LoadError
-from bench.server_process import ServerUnderTest, get_process_cpu_seconds
+from bench.process_usage import get_process_cpu_seconds
+from bench.server_process import ServerUnderTest
 from bench.workloads import send_requests
 from kvorum.pb import etcdserverpb as pb
 

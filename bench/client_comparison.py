@@ -21,9 +21,10 @@ from bench.loadgen.load_generators import (
 )
 from bench.loadgen.request_templates import make_put_source
 from bench.loadgen.socket_loop import EpollLoop, LoadError
+from bench.process_usage import get_machine_cpu_seconds
 from bench.round_metrics import RoundMetrics
 from bench.runner import EXPECTED_ERRORS, ProgressLogger, WorkloadResult
-from bench.server_process import MemberProcess, ServerExecutable, get_machine_cpu_seconds
+from bench.server_process import MemberProcess, ServerExecutable
 from bench.workloads import BenchmarkSettings
 from tests.harness.build_cache import ensure_virtualenv
 

@@ -12,11 +12,11 @@ from google.protobuf.message import Message
 
 from bench.loadgen.grpc_client import STATUS, GrpcClient, RpcError
 from bench.loadgen.socket_loop import LoadError
+from bench.process_usage import MemoryUsage, sum_memory_usage
 from bench.server_process import (
     POLL_INTERVAL_SECONDS,
     START_TIMEOUT_SECONDS,
     MemberProcess,
-    MemoryUsage,
     ServerExecutable,
 )
 from kvorum.pb import etcdserverpb as pb
@@ -67,6 +67,10 @@ class Cluster:
     def ports(self) -> Sequence[int]:
         """The client ports of all members, starting with the leader's."""
         return [self.port, *(member.port for member in self.followers)]
+
+    @property
+    def pids(self) -> Sequence[int]:
+        return [member.pid for member in self.members]
 
     def start(self) -> float:
         """Start all members, and return how many seconds it took for all of them to serve a
@@ -124,19 +128,12 @@ class Cluster:
             member.stop_and_delete()
         shutil.rmtree(self._root, ignore_errors=True)
 
-    def cpu_seconds(self) -> float:
-        """Return the total CPU time of all members."""
-        return sum(member.cpu_seconds() for member in self.members)
-
     def read_memory_usage(self) -> MemoryUsage:
-        """Return the total memory usage of all members. The peak is the sum of the individual
-        peaks, which may have occurred at different times."""
-        usages = [member.read_memory_usage() for member in self.members]
-        return MemoryUsage(
-            sum(usage.resident for usage in usages),
-            sum(usage.peak for usage in usages),
-            sum(usage.anonymous for usage in usages),
-        )
+        """Return the total memory usage of all members."""
+        return sum_memory_usage(member.read_memory_usage() for member in self.members)
+
+    def read_database_sizes(self) -> dict[str, float]:
+        return self.leader.read_database_sizes()
 
     def add_learner(self) -> tuple[int, MemberProcess]:
         """Add a learner to the cluster, but do not start its process. Return (member ID,

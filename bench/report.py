@@ -6,6 +6,7 @@ import json
 import math
 import os
 import platform
+import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,15 +16,14 @@ from typing import Any, Final
 from bench.round_metrics import GENERATOR_CPU_THRESHOLD, METRICS, MetricSpec
 from bench.runner import WorkloadResult
 from bench.stats import MetricSummary
+from tests.harness.result_files import describe_run
 
 OVERVIEW_METRICS: Final = ("rate", "p50_ms", "p99_ms", "server_us")
 HIDDEN_METRICS: Final = (
-    "generator_us",
     "generator_busy",
     "neighbor_busy",
     "others_busy",
     "late_p99_ms",
-    "anonymous_mib",
 )
 """Diagnostic metrics that appear only in the JSON report and in warnings."""
 
@@ -63,7 +63,7 @@ def build_metric_rows(result: WorkloadResult, labels: Sequence[str]) -> list[lis
         if name in HIDDEN_METRICS or not any(name in summary for summary in summaries):
             continue
         cells = [_format_summary_cell(summary.get(name), metric) for summary in summaries]
-        value = ratios.get(name, math.nan)
+        value = ratios.get(name, math.nan) if metric.better else math.nan
         table.append(
             [metric.title, *cells, _format_number(value, 2), _classify_ratio(value, metric)]
         )
@@ -86,7 +86,7 @@ def collect_warnings(result: WorkloadResult, labels: Sequence[str]) -> list[str]
         busy = summary.get("generator_busy")
         if busy is not None and busy.median > GENERATOR_CPU_THRESHOLD:
             warnings.append(
-                f"{label}: the load generator was the bottleneck ({busy.median:.0%} busy)"
+                f"{label}: the load generator may be the bottleneck ({busy.median:.0%} busy)"
             )
         others = summary.get("others_busy")
         if others is not None and others.median > OTHER_CPU_WARNING_CORES:
@@ -184,14 +184,18 @@ def measure_fsync_ms(root: Path, iterations: int = 200) -> float:
     return median(durations) * 1e3
 
 
+def _get_processor_name() -> str:
+    match = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    return match[1] if match else "unknown"
+
+
 def collect_machine_info(root: Path) -> dict[str, Any]:
-    """Return the properties of this machine that affect the results."""
+    """Return the date, the commit, and the properties of this machine that affect the results."""
     return {
-        "time": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
-        "cores": os.cpu_count(),
+        **describe_run(),
+        "processor": _get_processor_name(),
+        "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),
         "kernel": platform.release(),
-        "machine": platform.machine(),
-        "python": platform.python_version(),
         "filesystem": get_filesystem_type(root),
         "fdatasync_ms": round(measure_fsync_ms(root), 3),
         "load_average": os.getloadavg()[0],
@@ -234,4 +238,6 @@ def _replace_nan_with_none(values: dict[str, float]) -> dict[str, float | None]:
 def write_json(path: Path, document: dict[str, Any]) -> None:
     """Write the report, creating its directory if necessary."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps(document, indent=1) + "\n")
+    # Further digits are noise, and make a committed report hard to read.
+    rounded = json.loads(json.dumps(document), parse_float=lambda text: round(float(text), 4))
+    path.write_text(json.dumps(rounded, indent=1) + "\n")

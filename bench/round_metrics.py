@@ -4,13 +4,20 @@ load generator."""
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from bench.loadgen.load_generators import RequestTimings
 from bench.loadgen.socket_loop import LoadError
-from bench.server_process import ServerUnderTest, get_machine_cpu_seconds
+from bench.process_usage import (
+    CpuUsage,
+    get_machine_cpu_seconds,
+    read_cpu_usage,
+    sum_cpu_usage,
+    wait_for_deferred_work,
+)
+from bench.server_process import ServerUnderTest
 from bench.stats import percentile
 
 RoundMetrics = dict[str, float]
@@ -36,10 +43,16 @@ METRICS: Final = {
     "read_p99_ms": MetricSpec("reads p99 ms", 3, "lower"),
     "write_p50_ms": MetricSpec("writes p50 ms", 3, "lower"),
     "write_p99_ms": MetricSpec("writes p99 ms", 3, "lower"),
+    "watch_p99_ms": MetricSpec("watch delay p99 ms", 1, "lower"),
     "client_us": MetricSpec("client CPU us/op", 1, "lower"),
     "server_us": MetricSpec("server CPU us/op", 1, "lower"),
+    "main_thread_us": MetricSpec("  main thread (event loop)", 1, ""),
+    "other_threads_us": MetricSpec("  other threads", 1, ""),
+    "sidecar_us": MetricSpec("  sidecar", 1, ""),
+    "other_processes_us": MetricSpec("  other processes", 1, ""),
     "peak_mib": MetricSpec("peak memory MiB", 1, "lower"),
     "anonymous_mib": MetricSpec("anonymous MiB", 1, "lower"),
+    "children_mib": MetricSpec("  child processes", 1, ""),
     "resident_mib": MetricSpec("resident MiB", 1, "lower"),
     "seconds": MetricSpec("seconds", 2, "lower"),
     "stop_seconds": MetricSpec("stop, s", 2, "lower"),
@@ -67,6 +80,7 @@ METRICS: Final = {
     "attacks_refused": MetricSpec("attack rounds rejected", 0, ""),
     "refused": MetricSpec("requests refused", 0, "lower"),
     "database_mib": MetricSpec("database MiB", 1, "lower"),
+    "index_mib": MetricSpec("  index.mdb", 1, ""),
     "database_before_mib": MetricSpec("database before, MiB", 1, "lower"),
     "generator_us": MetricSpec("generator CPU us/op", 1, ""),
     "generator_busy": MetricSpec("generator CPU, cores", 2, ""),
@@ -82,7 +96,7 @@ GENERATOR_CPU_THRESHOLD: Final = 0.8
 @dataclass(frozen=True, slots=True)
 class _CpuReading:
     timestamp: float
-    server: float
+    server: CpuUsage
     generator: float
     machine: float
 
@@ -90,28 +104,71 @@ class _CpuReading:
 class CpuMeter:
     """Reads the CPU clocks when called. Call it at the start and end of a measurement."""
 
-    def __init__(self, member: ServerUnderTest) -> None:
-        self._member = member
+    def __init__(
+        self, server: ServerUnderTest, generator_clock: Callable[[], float] = time.process_time
+    ) -> None:
+        self._server = server
+        self._generator_clock = generator_clock
         self._readings: list[_CpuReading] = []
+        self._initial = self._read_clocks()
+        self._adjustments: list[CpuUsage] = []
 
     def __call__(self) -> None:
-        server, machine = self._member.cpu_seconds(), get_machine_cpu_seconds()
-        self._readings.append(
-            _CpuReading(time.perf_counter(), server, time.process_time(), machine)
-        )
+        self._readings.append(self._read_clocks())
+
+    def _read_server(self) -> CpuUsage:
+        return sum_cpu_usage(map(read_cpu_usage, self._server.pids))
+
+    def _read_clocks(self) -> _CpuReading:
+        server, machine = self._read_server(), get_machine_cpu_seconds()
+        return _CpuReading(time.perf_counter(), server, self._generator_clock(), machine)
+
+    def add_deferred_work(self) -> None:
+        """Wait until the server is idle, and count all of its work since the last reading."""
+        wait_for_deferred_work(self._server.pids)
+        self._adjustments.append(self._read_server().since(self._readings[-1].server))
+
+    def add_deferred_work_of_children(self) -> None:
+        """Like `add_deferred_work`, but for a measurement between a warm-up and a verification.
+
+        Child processes lag behind the requests, so their work since the creation of the meter is
+        divided between the warm-up and the measurement in proportion to the durations.
+        """
+        wait_for_deferred_work(self._server.pids)
+        first, last = self._readings
+        share = (last.timestamp - first.timestamp) / (last.timestamp - self._initial.timestamp)
+        total = self._read_server().since(self._initial.server)
+        counted = last.server.since(first.server)
+        sidecar = share * total.sidecar - counted.sidecar
+        others = share * total.other_processes - counted.other_processes
+        self._adjustments.append(CpuUsage(sidecar=sidecar, other_processes=others))
 
     def compute_cpu_metrics(self, operations: int) -> RoundMetrics:
         """Return the CPU time per operation and the CPU utilization between the two readings."""
         first, last = self._readings
         elapsed = last.timestamp - first.timestamp
-        server, generator = last.server - first.server, last.generator - first.generator
-        others = last.machine - first.machine - server - generator
+        server, generator = last.server.since(first.server), last.generator - first.generator
+        others = last.machine - first.machine - sum(server) - generator
+        parts = sum_cpu_usage([server, *self._adjustments])._asdict()
         return {
-            "server_us": server / operations * 1e6,
+            "server_us": sum(parts.values()) / operations * 1e6,
+            **{f"{name}_us": seconds / operations * 1e6 for name, seconds in parts.items()},
             "generator_us": generator / operations * 1e6,
             "generator_busy": generator / elapsed,
             "others_busy": max(0.0, others / elapsed),
         }
+
+
+def read_space_metrics(server: ServerUnderTest) -> RoundMetrics:
+    """Return the memory usage of all processes, and the size of one member's database."""
+    memory, files = server.read_memory_usage(), server.read_database_sizes()
+    return {
+        "peak_mib": memory.peak,
+        "anonymous_mib": memory.anonymous,
+        "children_mib": memory.children,
+        "database_mib": sum(files.values()),
+        "index_mib": files.get("index.mdb", 0.0),
+    }
 
 
 def compute_latency_percentiles(values: Sequence[float], prefix: str = "") -> RoundMetrics:
@@ -128,6 +185,7 @@ def compute_round_metrics(timings: RequestTimings, meter: CpuMeter) -> RoundMetr
     operations = len(timings.latencies)
     if not operations:
         raise LoadError("no request completed during the measurement")
+    meter.add_deferred_work_of_children()
     return {
         "rate": operations / timings.seconds,
         **compute_latency_percentiles(timings.latencies),

@@ -10,9 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from bench.auth_enabled_member import AuthEnabledMember
+from bench.cluster import Cluster
 from bench.loadgen.grpc_client import RpcError
 from bench.loadgen.socket_loop import LoadError
-from bench.round_metrics import METRICS, RoundMetrics
+from bench.process_usage import wait_for_deferred_work, wait_until_idle
+from bench.round_metrics import METRICS, RoundMetrics, read_space_metrics
 from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest, TlsMember
 from bench.stats import MetricSummary, ratio, summarize
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
@@ -74,6 +76,13 @@ def create_single_member(
     return classes.get(workload.name.rpartition("-")[2], MemberProcess)(program, root)
 
 
+def create_server(program: ServerExecutable, root: Path, workload: Workload) -> ServerUnderTest:
+    """Create a cluster if the workload requires one, and a single member otherwise."""
+    if getattr(workload, "member_count", 1) > 1:
+        return Cluster(program, root)
+    return create_single_member(program, root, workload)
+
+
 class WorkloadRunner:
     """Compares two server programs. ``make_server`` creates the servers, with temporary data
     directories under ``root``."""
@@ -84,7 +93,7 @@ class WorkloadRunner:
         root: Path,
         settings: BenchmarkSettings,
         log: ProgressLogger,
-        make_server: ServerFactory = create_single_member,
+        make_server: ServerFactory = create_server,
     ) -> None:
         self.programs = programs
         self.settings = settings
@@ -123,7 +132,7 @@ class WorkloadRunner:
                     members[index], result, lambda m: self._run_round(workload, m, result)
                 )
         for member in members:
-            self._try_step(member, result, lambda m: self._record_memory(m, result))
+            self._try_step(member, result, lambda m: self._record_space(m, result))
 
     def _try_step(
         self,
@@ -144,7 +153,9 @@ class WorkloadRunner:
 
     def _start_and_prepare(self, workload: Workload, member: ServerUnderTest) -> None:
         member.start()
+        wait_until_idle(member.pids)  # the sidecar is still starting
         workload.prepare(member)
+        wait_for_deferred_work(member.pids)
 
     def _run_round(
         self, workload: Workload, member: ServerUnderTest, result: WorkloadResult
@@ -153,12 +164,13 @@ class WorkloadRunner:
         os.sync()  # flush earlier writes, so that they do not slow down this round
         member.wait_until_stable()
         samples.append(workload.run_round(member, len(samples), self.settings))
+        member.read_memory_usage()  # records the peak of children that may exit soon
+        wait_until_idle(member.pids)  # leftover work must not slow down the other server
 
-    def _record_memory(self, member: ServerUnderTest, result: WorkloadResult) -> None:
-        memory = member.read_memory_usage()
+    def _record_space(self, member: ServerUnderTest, result: WorkloadResult) -> None:
+        metrics = read_space_metrics(member)
         for sample in result.samples.get(member.program.label, []):
-            sample["peak_mib"] = memory.peak
-            sample["anonymous_mib"] = memory.anonymous
+            sample.update(metrics)
 
     def _record_baseline_rate(self, result: WorkloadResult) -> None:
         baseline = self.programs[0].label

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import signal
@@ -10,6 +9,7 @@ import ssl
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
@@ -17,6 +17,7 @@ from typing import Final, Protocol
 from bench.loadgen.grpc_client import PUT, RANGE, GrpcClient, RpcError
 from bench.loadgen.socket_loop import LoadError
 from bench.loadgen.tls_and_auth import PortWithCredentials
+from bench.process_usage import MemoryUsage, list_descendants, read_cpu_usage, read_memory_usage
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.free_ports import free_port
@@ -24,10 +25,8 @@ from tests.harness.free_ports import free_port
 START_TIMEOUT_SECONDS: Final = 120.0
 STOP_TIMEOUT_SECONDS: Final = 60.0
 POLL_INTERVAL_SECONDS: Final = 0.002
-TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
-CPU_CLOCK: Final = 2
-"""The clock type for the CPU time of all threads in a process. It is combined with a PID to form a
-clock ID, as in clock_getcpuclockid(3)."""
+DATABASE_FILES: Final = ("db", "kvorum.mdb", "index.mdb")
+"""etcd's database, and Kvorum's database and index."""
 
 COMMON_FLAGS: Final = (
     "--snapshot-count=10000",
@@ -46,7 +45,7 @@ class ServerExecutable:
     command: tuple[str, ...]
 
     def get_version(self) -> str:
-        """Return the first line of ``--version``, or "unknown" if the command fails."""
+        """Return the versions that ``--version`` prints, or "unknown" if the command fails."""
         try:
             result = subprocess.run(
                 [*self.command, "--version"], capture_output=True, text=True, timeout=30
@@ -54,21 +53,12 @@ class ServerExecutable:
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"unknown ({error})"
         lines = (result.stdout or result.stderr).strip().splitlines()
-        return lines[0] if lines else "unknown"
+        return ", ".join(lines[:1] + [line for line in lines[1:] if "Kvorum" in line]) or "unknown"
 
     def get_major_minor(self) -> tuple[int, int]:
         """Return the major and minor version, or (0, 0) if the version is unknown."""
         match = re.search(r"\b(\d+)\.(\d+)\.", self.get_version())
         return (int(match[1]), int(match[2])) if match else (0, 0)
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryUsage:
-    """Resident memory in MiB: current, peak, and anonymous (not backed by files)."""
-
-    resident: float
-    peak: float
-    anonymous: float
 
 
 ReadinessProbe = Callable[[GrpcClient], object]
@@ -99,6 +89,11 @@ class ServerUnderTest(Protocol):
         """The client ports of all members."""
         ...
 
+    @property
+    def pids(self) -> Sequence[int]:
+        """The IDs of all members' main processes."""
+        ...
+
     def start(self) -> float: ...
     def stop(self) -> float: ...
 
@@ -107,7 +102,7 @@ class ServerUnderTest(Protocol):
         ...
 
     def stop_and_delete(self) -> None: ...
-    def cpu_seconds(self) -> float: ...
+    def read_database_sizes(self) -> dict[str, float]: ...
     def read_memory_usage(self) -> MemoryUsage: ...
 
 
@@ -137,6 +132,7 @@ class MemberProcess:
         self._cluster_state = "new"
         self._flags = flags
         self._process: subprocess.Popen[bytes] | None = None
+        self._peak_mib = 0.0  # remembered, because the peak of a child is lost when it exits
         root.mkdir(parents=True, exist_ok=True)
 
     @property
@@ -179,6 +175,7 @@ class MemberProcess:
 
     def spawn(self) -> None:
         """Start the process without waiting for it to become ready."""
+        self._peak_mib = 0.0
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 self.build_command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -224,6 +221,10 @@ class MemberProcess:
             raise LoadError(f"{self.program.label} is not running")
         return self._process.pid
 
+    @property
+    def pids(self) -> Sequence[int]:
+        return (self.pid,)
+
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
@@ -255,19 +256,27 @@ class MemberProcess:
         shutil.rmtree(self.root, ignore_errors=True)
 
     def cpu_seconds(self) -> float:
-        return get_process_cpu_seconds(self.pid)
+        """Return the CPU time of all of the member's processes."""
+        return sum(read_cpu_usage(self.pid))
 
     def reset_peak_memory(self) -> None:
         """Reset the kernel's record of the peak resident memory."""
-        Path(f"/proc/{self.pid}/clear_refs").write_text("5")
+        self._peak_mib = 0.0
+        for pid in (self.pid, *list_descendants(self.pid)):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                Path(f"/proc/{pid}/clear_refs").write_text("5")
 
     def read_memory_usage(self) -> MemoryUsage:
-        """Read the memory usage from /proc. Raises LoadError if the process has exited."""
+        """Return the memory usage of all processes. Raises LoadError if the member has exited."""
         self.raise_if_exited()
-        lines = _read_proc_file(f"/proc/{self.pid}/status").splitlines()
-        sizes = {line.split(":")[0]: line.split()[1] for line in lines if line.endswith(" kB")}
-        names = ("VmRSS", "VmHWM", "RssAnon")
-        return MemoryUsage(*(int(sizes[name]) / 1024 for name in names))
+        usage = read_memory_usage(self.pid)
+        self._peak_mib = max(self._peak_mib, usage.peak)
+        return usage._replace(peak=self._peak_mib)
+
+    def read_database_sizes(self) -> dict[str, float]:
+        """Return the disk space of each database file in MiB, excluding holes."""
+        paths = (self.data_dir / "member" / "snap" / name for name in DATABASE_FILES)
+        return {path.name: path.stat().st_blocks * 512 / 2**20 for path in paths if path.exists()}
 
 
 class TlsMember(MemberProcess):
@@ -286,25 +295,3 @@ class TlsMember(MemberProcess):
     @property
     def ports(self) -> Sequence[int]:
         return (self._tls_port,)
-
-
-def _read_proc_file(path: str) -> str:
-    try:
-        return Path(path).read_text()
-    except OSError as error:
-        raise LoadError(f"the server is gone: {error}") from error
-
-
-def get_process_cpu_seconds(pid: int) -> float:
-    """Return the user and system time of a process, including threads that have exited."""
-    try:
-        return time.clock_gettime(~pid << 3 | CPU_CLOCK)
-    except OSError as error:
-        raise LoadError(f"process {pid} is gone: {error}") from error
-
-
-def get_machine_cpu_seconds() -> float:
-    """Return the machine's non-idle CPU time since boot, summed over all cores."""
-    fields = [int(field) for field in _read_proc_file("/proc/stat").split("\n", 1)[0].split()[1:9]]
-    idle = fields[3] + fields[4]
-    return (sum(fields) - idle) / TICKS_PER_SECOND

@@ -470,7 +470,7 @@ class LoginWorkload:
         return {
             **sample,
             "rate": logins / timings.seconds,
-            "server_us": sample["server_us"] * len(timings.latencies) / max(1, logins),
+            **meter.compute_cpu_metrics(max(1, logins)),
         }
 
 
