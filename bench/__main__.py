@@ -11,11 +11,12 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
-from bench import client_comparison, report
+from bench import client_comparison, kubernetes_profiles, report
 from bench.client_comparison import ClientLibraryWorkload
 from bench.cluster import CLUSTER_FLAGS
 from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
@@ -65,6 +66,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if options.profile:
             return run_profile_command(options, root)
+        if options.kubernetes:
+            return compare_under_kubernetes(options, root)
         if options.clients:
             return compare_clients(options, client_workloads, root)
         return compare_servers(options, workloads, root)
@@ -88,7 +91,11 @@ def build_parser() -> argparse.ArgumentParser:
         type=parse_positive_int,
         help="rounds per workload (3; 2 for --slow-disk; 1 for --million, --neighbor)",
     )
-    add("--seconds", type=float, help="measured seconds per round (2; 4 for --neighbor)")
+    add(
+        "--seconds",
+        type=float,
+        help="seconds per round (2; 4 for --neighbor; 360 for --kubernetes)",
+    )
     add("--quick", action="store_true", help="one round of half a second: a smoke test")
     add("--million", action="store_true", help="benchmark a store with 1,000,000 keys")
     add("--keep", action="store_true", help="keep the --million store for later runs")
@@ -119,7 +126,18 @@ def build_parser() -> argparse.ArgumentParser:
     add("--kvorum", metavar="PATH", help="the kvorum binary (default: from this environment)")
     add("--data-root", type=Path, metavar="DIR", help="data directory, on a real disk (build/)")
     add("--profile", metavar="WORKLOAD", help="run one workload on Kvorum under cProfile")
+    add_kubernetes_options(parser)
     return parser
+
+
+def add_kubernetes_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("Kubernetes profiles").add_argument
+    add("--kubernetes", choices=kubernetes_profiles.PROFILES, help="imitate a control plane")
+    add("--scale", type=float, default=1.0, help="factor for the number of objects (1)")
+    add("--load", type=float, nargs="+", default=[1.0], help="factors for the write rates (1)")
+    add("--search", action="store_true", help="find the highest passing load, starting at --load")
+    add("--no-rereads", action="store_true", help="omit cache checks and the API server restart")
+    add("--server", choices=("etcd", "kvorum"), help="run only this server")
 
 
 def list_workloads(options: argparse.Namespace) -> list[Workload]:
@@ -215,7 +233,7 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
     programs = find_server_programs(options)
     settings = settings_from_options(options)
     labels = [program.label for program in programs]
-    context = collect_run_context(options, programs, root)
+    context = collect_run_context(options, programs, root, asdict(settings))
     if options.million:
         keys = options.keys or LARGE_STORE_KEYS
         results = compare_large_stores(
@@ -232,16 +250,43 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
     return 1 if any(result.errors or has_kvorum_lost_data(result) for result in results) else 0
 
 
+def compare_under_kubernetes(options: argparse.Namespace, root: Path) -> int:
+    """Run a --kubernetes profile. The exit code is 1 if the last server passes at no load."""
+    settings = kubernetes_profiles.ProfileSettings(
+        name=options.kubernetes,
+        scale=options.scale,
+        seconds=options.seconds or kubernetes_profiles.FULL_RUN_SECONDS,
+        loads=options.load,
+        search=options.search,
+        rereads=not options.no_rereads,
+    )
+    programs = [p for p in find_server_programs(options) if options.server in (None, p.label)]
+    labels = [program.label for program in programs]
+    context = collect_run_context(options, programs, root, asdict(settings))
+    results = kubernetes_profiles.run_profile(programs, root, settings, print_progress)
+    for result in results.values():
+        print(report.format_workload_table(result, labels), end="\n\n")
+    highest = {label: kubernetes_profiles.find_highest_load(results, label) for label in labels}
+    for label, load in highest.items():
+        print(f"{label}, highest passing: {settings.describe_load(load) if load else 'none'}")
+    document = report.build_json_report(list(results.values()), labels, context)
+    write_json_report(options, {"highest_passing_load": highest, **document})
+    return 0 if highest[labels[-1]] else 1
+
+
 def collect_run_context(
-    options: argparse.Namespace, programs: Sequence[ServerExecutable], root: Path
+    options: argparse.Namespace,
+    programs: Sequence[ServerExecutable],
+    root: Path,
+    settings: dict[str, Any],
 ) -> dict[str, Any]:
     """Print and return the machine details, settings and server versions of this run."""
-    settings = settings_from_options(options)
     context = report.collect_machine_info(root)
-    context["settings"] = {name: getattr(settings, name) for name in BenchmarkSettings.__slots__}
+    context["settings"] = settings
     context["flags"] = [
         *COMMON_FLAGS,
         *(CLUSTER_FLAGS if options.cluster or options.slow_disk else ()),
+        *(kubernetes_profiles.PROFILE_FLAGS if options.kubernetes else ()),
     ]
     context["versions"] = {program.label: program.get_version() for program in programs}
     if options.clients or not options.kvorum:
@@ -265,7 +310,7 @@ def compare_clients(
     """Run the --clients benchmark. Every client library is tested against the same server, which is
     selected with --kvorum."""
     server = find_kvorum_program(options)
-    context = collect_run_context(options, [server], root)
+    context = collect_run_context(options, [server], root, asdict(settings_from_options(options)))
     results = client_comparison.run_client_comparison(
         server, root, settings_from_options(options), client_workloads, print_progress
     )

@@ -28,7 +28,7 @@ OUTPUT_TIMEOUT_SECONDS: Final = 1200.0
 def build_go_program(name: str) -> Path:
     """Build a program unless it is already cached. Raises LoadError if the build fails."""
     try:
-        return build_go_binary(MODULE_DIR, name, GO_PACKAGES[name])
+        return Path(build_go_binary(MODULE_DIR, name, GO_PACKAGES[name]))
     except GoError as error:
         raise LoadError(f"cannot build {name}: {error}") from error
 

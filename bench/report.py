@@ -20,7 +20,6 @@ from tests.harness.result_files import describe_run
 
 OVERVIEW_METRICS: Final = ("rate", "p50_ms", "p99_ms", "server_us")
 HIDDEN_METRICS: Final = (
-    "generator_busy",
     "neighbor_busy",
     "others_busy",
     "late_p99_ms",

@@ -39,11 +39,19 @@ METRICS: Final = {
     "p50_ms": MetricSpec("p50 ms", 3, "lower"),
     "p99_ms": MetricSpec("p99 ms", 3, "lower"),
     "max_ms": MetricSpec("worst ms", 2, "lower"),
+    "worst_second_ms": MetricSpec("p99 ms in the worst second", 0, "lower"),
+    "worst_second": MetricSpec("  seconds after the start", 0, ""),
     "read_p50_ms": MetricSpec("reads p50 ms", 3, "lower"),
     "read_p99_ms": MetricSpec("reads p99 ms", 3, "lower"),
     "write_p50_ms": MetricSpec("writes p50 ms", 3, "lower"),
     "write_p99_ms": MetricSpec("writes p99 ms", 3, "lower"),
     "watch_p99_ms": MetricSpec("watch delay p99 ms", 1, "lower"),
+    "watch_max_ms": MetricSpec("longest watch delay, ms", 1, "lower"),
+    "list_p99_ms": MetricSpec("consistent lists p99 ms", 1, "lower"),
+    "reread_seconds": MetricSpec("longest full read, s", 2, "lower"),
+    "run_seconds": MetricSpec("duration, s", 1, ""),
+    "elections": MetricSpec("elections", 0, ""),
+    "server_busy": MetricSpec("server CPU, cores", 2, "lower"),
     "client_us": MetricSpec("client CPU us/op", 1, "lower"),
     "server_us": MetricSpec("server CPU us/op", 1, "lower"),
     "main_thread_us": MetricSpec("  main thread (event loop)", 1, ""),
@@ -51,6 +59,7 @@ METRICS: Final = {
     "sidecar_us": MetricSpec("  sidecar", 1, ""),
     "other_processes_us": MetricSpec("  other processes", 1, ""),
     "peak_mib": MetricSpec("peak memory MiB", 1, "lower"),
+    "peak_anonymous_mib": MetricSpec("peak anonymous MiB", 1, "lower"),
     "anonymous_mib": MetricSpec("anonymous MiB", 1, "lower"),
     "children_mib": MetricSpec("  child processes", 1, ""),
     "resident_mib": MetricSpec("resident MiB", 1, "lower"),
@@ -81,6 +90,9 @@ METRICS: Final = {
     "refused": MetricSpec("requests refused", 0, "lower"),
     "database_mib": MetricSpec("database MiB", 1, "lower"),
     "index_mib": MetricSpec("  index.mdb", 1, ""),
+    "in_use_mib": MetricSpec("database in use, MiB", 1, "lower"),
+    "last_growth_mib": MetricSpec("growth in last interval, MiB", 1, ""),
+    "data_dir_mib": MetricSpec("data directory MiB", 1, "lower"),
     "database_before_mib": MetricSpec("database before, MiB", 1, "lower"),
     "generator_us": MetricSpec("generator CPU us/op", 1, ""),
     "generator_busy": MetricSpec("generator CPU, cores", 2, ""),
@@ -110,14 +122,19 @@ class CpuMeter:
         self._server = server
         self._generator_clock = generator_clock
         self._readings: list[_CpuReading] = []
+        self._killed: list[CpuUsage] = []
         self._initial = self._read_clocks()
         self._adjustments: list[CpuUsage] = []
 
     def __call__(self) -> None:
         self._readings.append(self._read_clocks())
 
+    def remember_member(self, pid: int) -> None:
+        """Keep the CPU time of a member that is about to be killed and restarted."""
+        self._killed.append(read_cpu_usage(pid))
+
     def _read_server(self) -> CpuUsage:
-        return sum_cpu_usage(map(read_cpu_usage, self._server.pids))
+        return sum_cpu_usage([*self._killed, *map(read_cpu_usage, self._server.pids)])
 
     def _read_clocks(self) -> _CpuReading:
         server, machine = self._read_server(), get_machine_cpu_seconds()

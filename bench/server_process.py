@@ -278,6 +278,14 @@ class MemberProcess:
         paths = (self.data_dir / "member" / "snap" / name for name in DATABASE_FILES)
         return {path.name: path.stat().st_blocks * 512 / 2**20 for path in paths if path.exists()}
 
+    def read_data_dir_mib(self) -> float:
+        """Return the disk space of the whole data directory, including the log."""
+        blocks = 0
+        for path in self.data_dir.rglob("*"):
+            with suppress(FileNotFoundError):
+                blocks += path.stat().st_blocks
+        return blocks * 512 / 2**20
+
 
 class TlsMember(MemberProcess):
     """A member that also serves TLS. ``ports`` contains only the TLS port."""

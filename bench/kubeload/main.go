@@ -22,6 +22,7 @@ const usage = `Usage: kubeload COMMAND [FLAGS]
   update   fill, then update -total times, with one watcher per connection
   list     fill, then read all objects -total times on each connection, in pages
   stream   like list, but with RangeStream
+  profile  imitate the control plane that -spec describes, and decide whether the server keeps up
 
 `
 
@@ -32,6 +33,7 @@ type metrics map[string]float64
 type result struct {
 	Operations int     `json:"operations"`
 	Metrics    metrics `json:"metrics"`
+	Failure    string  `json:"failure,omitempty"` // why a profile did not pass
 }
 
 type options struct {
@@ -40,14 +42,16 @@ type options struct {
 	keys       int
 	valueBytes int
 	total      int
+	spec       string
 }
 
 var commands = map[string]func(context.Context, options) (result, error){
-	"fill":   runFill,
-	"create": runCreate,
-	"update": runUpdate,
-	"list":   runList,
-	"stream": runStream,
+	"fill":    runFill,
+	"create":  runCreate,
+	"update":  runUpdate,
+	"list":    runList,
+	"stream":  runStream,
+	"profile": runProfile,
 }
 
 // ballast makes garbage collections rare while the heap is small, which leaves more CPU time for
@@ -72,6 +76,7 @@ func parseArguments() (command string, opts options) {
 	flag.IntVar(&opts.keys, "keys", 50000, "number of objects")
 	flag.IntVar(&opts.valueBytes, "value-bytes", 450, "size of an object")
 	flag.IntVar(&opts.total, "total", 1, "number of writes, or of lists per connection")
+	flag.StringVar(&opts.spec, "spec", "", "the profile as JSON; see profileSpec")
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
 		fmt.Fprint(os.Stderr, usage)
 		flag.PrintDefaults()

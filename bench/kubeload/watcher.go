@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -52,16 +53,31 @@ type watcher struct {
 // start watches until ctx is canceled. It calls fail if the watch breaks or an event is wrong.
 func (w *watcher) start(ctx context.Context, fail func(error)) {
 	w.reached.Store(w.after)
-	responses := w.client.Watch(clientv3.WithRequireLeader(ctx), w.resource.prefix,
-		clientv3.WithPrefix(), clientv3.WithRev(w.after+1), clientv3.WithPrevKV(),
-		clientv3.WithProgressNotify())
+	open := func() clientv3.WatchChan {
+		return w.client.Watch(clientv3.WithRequireLeader(ctx), w.resource.prefix,
+			clientv3.WithPrefix(), clientv3.WithRev(w.reached.Load()+1), clientv3.WithPrevKV(),
+			clientv3.WithProgressNotify())
+	}
+	responses := open()
 	go func() {
-		for response := range responses {
-			if err := w.handle(response); err != nil && ctx.Err() == nil {
-				fail(fmt.Errorf("watch of %s: %w", w.resource.prefix, err))
-			}
+		err := w.receive(responses)
+		// A member cancels its watches if it has no leader for some time.
+		for isTemporary(err) && sleep(ctx, retryInterval) {
+			err = w.receive(open())
+		}
+		if ctx.Err() == nil {
+			fail(fmt.Errorf("watch of %s: %w", w.resource.prefix, err))
 		}
 	}()
+}
+
+func (w *watcher) receive(responses clientv3.WatchChan) error {
+	for response := range responses {
+		if err := w.handle(response); err != nil {
+			return err
+		}
+	}
+	return errors.New("closed unexpectedly")
 }
 
 func (w *watcher) handle(response clientv3.WatchResponse) error {

@@ -10,7 +10,7 @@ from typing import Final
 from tests.harness.build_cache import get_cache_dir, lock_directory
 
 GO_TIMEOUT_SECONDS: Final = 900.0
-_BUILD_FLAGS: Final = ("-trimpath", "-gcflags=all=-dwarf=false", "-ldflags=-w")
+BUILD_FLAGS: Final = ("-trimpath", "-gcflags=all=-dwarf=false", "-ldflags=-w")
 """These flags omit debug information to speed up builds."""
 
 
@@ -57,6 +57,6 @@ def build_go_binary(
     with lock_directory(binary.parent):
         if not binary.exists():
             partial = binary.with_suffix(".new")
-            run_go(module_dir, *command, *_BUILD_FLAGS, "-o", str(partial), package)
+            run_go(module_dir, *command, *BUILD_FLAGS, "-o", str(partial), package)
             partial.rename(binary)
     return binary
