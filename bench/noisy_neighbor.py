@@ -18,6 +18,7 @@ from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.load_generators import gc_disabled
 from bench.loadgen.request_templates import VALUE
 from bench.loadgen.socket_loop import EpollLoop, LoadError, ResponseWatchdog
+from bench.process_usage import get_process_cpu_seconds
 from bench.round_metrics import CpuMeter, RoundMetrics, compute_latency_percentiles
 from bench.runner import ProgressLogger, ServerFactory, WorkloadResult
 from bench.server_process import (
@@ -41,6 +42,10 @@ POLL_INTERVAL_SECONDS: Final = 0.01
 MAX_OVERTIME_SECONDS: Final = 6.0
 """How long a measurement may be extended to let the neighbor finish its first round."""
 
+IDLE_CPU_THRESHOLD: Final = 0.1
+"""A server that uses less than this fraction of a core is considered idle."""
+
+IDLE_TIMEOUT_SECONDS: Final = 20.0
 
 P99_LIMIT_MS: Final = 50.0
 MAX_LATENCY_MS: Final = 250.0
@@ -180,6 +185,7 @@ class NoisyNeighborWorkload:
             neighbor.stop()
         run_with_client(server, clients.verify_puts)
         self._log_failures(server, clients, neighbor)
+        _wait_until_idle(server)
         return {
             **clients.compute_metrics(),
             "attacks": float(neighbor.completed),
@@ -222,6 +228,19 @@ def _can_stop_measuring(neighbor: NoisyNeighborClient, overtime: float) -> bool:
     """Return whether the measurement can end. It is extended by up to `MAX_OVERTIME_SECONDS` if the
     neighbor has not finished its first round."""
     return overtime >= (0 if neighbor.poll_finished_rounds() else MAX_OVERTIME_SECONDS)
+
+
+def _wait_until_idle(member: ServerUnderTest) -> None:
+    """Wait until the server is idle, so that leftover work does not affect the next measurement.
+    This ignores the sidecar, which `bench.sidecar_fault_impact` puts into an endless loop."""
+    deadline = _clock() + IDLE_TIMEOUT_SECONDS
+    sampled_at, used = _clock(), sum(map(get_process_cpu_seconds, member.pids))
+    while _clock() < deadline:
+        time.sleep(0.2)
+        before = sampled_at, used
+        sampled_at, used = _clock(), sum(map(get_process_cpu_seconds, member.pids))
+        if used - before[1] < IDLE_CPU_THRESHOLD * (sampled_at - before[0]):
+            return
 
 
 def list_neighbor_workloads(keys: int, log: ProgressLogger) -> list[Workload]:

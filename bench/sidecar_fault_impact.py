@@ -144,7 +144,8 @@ def main() -> None:
             with run_member_with_sidecar_state(root, state) as member:
                 for workload in workloads:
                     sample = workload.run_round(member, number, settings)
-                    sample["anonymous_mib"] = member.read_memory_usage().anonymous
+                    memory = member.read_memory_usage()
+                    sample["anonymous_mib"] = memory.anonymous - memory.children
                     samples[workload.name][state].append(sample)
     finally:
         shutil.rmtree(root, ignore_errors=True)
