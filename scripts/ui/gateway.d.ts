@@ -897,6 +897,7 @@ interface SpaceResponse {
   counted?: string;
   retentions?: (Retention)[];
   since?: string;
+  estimated?: boolean;
 }
 
 interface Step {

@@ -1586,6 +1586,7 @@ class SpaceResponse(_message.Message):
     COUNTED_FIELD_NUMBER: _builtins.int
     RETENTIONS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
+    ESTIMATED_FIELD_NUMBER: _builtins.int
     live: _builtins.int
     """bytes of the newest version of each key"""
     history: _builtins.int
@@ -1600,6 +1601,10 @@ class SpaceResponse(_message.Message):
     """when live and history were counted"""
     since: _builtins.int
     """when the member started to record sizes"""
+    estimated: _builtins.bool
+    """Whether live, history and prefixes are estimates, because writes were sampled or history was
+    compacted since they were counted.
+    """
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1620,10 +1625,11 @@ class SpaceResponse(_message.Message):
         counted: _builtins.int | None = ...,
         retentions: _abc.Iterable[Global___Retention] | None = ...,
         since: _builtins.int | None = ...,
+        estimated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "full_in", b"full_in", "growth", b"growth", "header", b"header", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__counted: _TypeAlias = _typing.Literal["counted"]  # noqa: Y015
     _WhichOneofArgType__counted: _TypeAlias = _typing.Literal["_counted", b"_counted"]  # noqa: Y015

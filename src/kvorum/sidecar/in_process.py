@@ -30,6 +30,9 @@ class InProcessStoreReader:
     async def get_recent_store(self) -> Store:
         return self.store
 
+    def release_if_unused(self) -> None:
+        """Do nothing, because the server manages its own transactions."""
+
     def get_used_bytes(self) -> int:
         return self.store.backend.size_in_use()
 

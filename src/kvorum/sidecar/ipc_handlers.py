@@ -76,11 +76,14 @@ class SidecarIpcHandlers:
 
     def on_server_report(self, data: bytes) -> None:
         """Record a report from the server."""
+        started_at = time.thread_time()
         report = decode_activity_report(marshal.loads(data))
         self.insight.observe(report)
         if self._backups is not None:
             self._backups.on_server_report(report)
         self.server.notify("report_acked", report.sequence)
+        cost = time.thread_time() - started_at
+        self.insight.budget.earn(report.time, report.cpu, report_cost=cost)
 
     async def serve_dashboard_file(
         self, method: str, path: str, if_none_match: str, accept_encoding: str
@@ -105,6 +108,8 @@ class SidecarIpcHandlers:
 
     async def close(self) -> None:
         """Cancel all tasks. The sidecar process just exits instead."""
+        if self._tasks:  # otherwise, `start` was never called
+            self.insight.space_scheduler.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ from kvorum.sidecar.insight.sidecar_context import ServerProcessClient
 MAX_STALENESS_SECONDS: Final = 1.0
 """Seconds for which `MemberDatabaseReader.get_recent_store` returns the same state."""
 IDLE_RELEASE_SECONDS: Final = 10.0
-"""Seconds after which the files are released, because the database cannot reuse pages that are
+"""Seconds after a refresh until the files may be released. The database cannot reuse pages that are
 being read."""
 
 
@@ -29,9 +30,9 @@ class MemberDatabaseReader:
         self._directory = directory
         self._server = server
         self._reader: CrossProcessStoreReader | None = None
-        self._refreshed_at = -IDLE_RELEASE_SECONDS
+        self._refreshed_at = -inf
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._needed_until = -inf
 
     @property
     def store(self) -> StoreReader:
@@ -43,6 +44,9 @@ class MemberDatabaseReader:
 
     def open(self) -> None:
         """Open the database. The server makes sure that it is not replaced at the same time."""
+        # Concurrent refreshes each ask for this, but LMDB lets a process open a file only once.
+        if self._reader is not None and self._reader.is_database_current():
+            return
         database = ReadOnlyDatabase(self._directory / DB_FILE_NAME)
         if self._reader is None:
             self._reader = CrossProcessStoreReader(
@@ -50,10 +54,13 @@ class MemberDatabaseReader:
             )
         else:
             self._reader.switch_database(database)
+        self._refreshed_at = -inf
 
     async def refresh(self) -> StoreReader:
         await self._server.request("commit")
-        return await self._reload_store()
+        store = await self._reload_store()
+        self._needed_until = self._loop.time() + IDLE_RELEASE_SECONDS
+        return store
 
     @property
     def committed_revision(self) -> Revision:
@@ -70,17 +77,12 @@ class MemberDatabaseReader:
             await self._server.request("open files")
         self._reader.refresh()
         self._refreshed_at = self._loop.time()
-        if self._timer is None:
-            self._timer = self._loop.call_later(IDLE_RELEASE_SECONDS, self._release_if_idle)
         return self._reader.store
 
-    def _release_if_idle(self) -> None:
-        remaining = self._refreshed_at + IDLE_RELEASE_SECONDS - self._loop.time()
-        self._timer = (
-            self._loop.call_later(remaining, self._release_if_idle) if remaining > 0 else None
-        )
-        if self._timer is None:
-            self._require_reader().end_transactions()
+    def release_if_unused(self) -> None:
+        if self._reader is not None and self._loop.time() >= self._needed_until:
+            self._reader.end_transactions()
+            self._refreshed_at = -inf
 
     def get_used_bytes(self) -> int:
         return self._require_reader().database.sizes().in_use

@@ -101,7 +101,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     ),
     "insightpb.Step": _FieldVisibility("name seconds"),
     "insightpb.SpaceResponse": _FieldVisibility(
-        "header live history free quota full_in growth counted retentions since",
+        "header live history free quota full_in growth counted retentions since estimated",
         readers="prefixes",
     ),
     "insightpb.PrefixSize": _FieldVisibility(

@@ -11,6 +11,7 @@ from kvorum.common.request_error_log import log_request_error
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.sidecar.insight.cached_result import CachedResult
+from kvorum.sidecar.insight.cpu_budget import CpuBudget
 from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.handlers.backups import BackupProvider, BackupsHandler
@@ -34,7 +35,8 @@ from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
 from kvorum.sidecar.insight.peer_client import PeerClient
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
-from kvorum.sidecar.insight.space_tracker import SCAN_STEP_INTERVAL_SECONDS, SpaceUsageTracker
+from kvorum.sidecar.insight.space_scheduler import SpaceScheduler
+from kvorum.sidecar.insight.space_tracker import MIN_GROWTH_WINDOW_SECONDS, SpaceUsageTracker
 from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
 
 HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
@@ -69,12 +71,15 @@ class InsightService:
         self.health = HealthTracker(context)
         self.events = ClusterEventLog(context, last_logged_sequence)
         self.sizes = SpaceUsageTracker(context.files, context.unix_time)
+        self.budget = CpuBudget()
+        self.space_scheduler = SpaceScheduler(self.sizes, self.budget)
         self.disk = DiskAndCertStatus(context.config)
         self.backups: BackupProvider | None = None
         """The component that takes this member's backups, if enabled."""
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
         self._handlers = {handler.method: handler(self) for handler in _HANDLER_TYPES}
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
+        self._requests_in_flight = 0
 
     def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""
@@ -90,12 +95,22 @@ class InsightService:
     async def run_size_tracking(self) -> None:
         """Keep the database's size statistics up to date."""
         while True:
-            await asyncio.sleep(SCAN_STEP_INTERVAL_SECONDS)
             try:
-                await self.sizes.poll_and_scan()
+                await self.poll_sizes()
             except Exception as error:
                 log_request_error("count of stored data", error)
-                self.sizes.abort_scan()
+            await asyncio.sleep(MIN_GROWTH_WINDOW_SECONDS)
+
+    async def poll_sizes(self) -> None:
+        """Record the database's size, and update the other statistics if the budget allows it."""
+        status = await self.context.fetch_status()
+        self.sizes.record_db_size(status.used, status.revision)
+        await self.space_scheduler.update_within_budget(status.revision, status.compacted)
+        if self._requests_in_flight:
+            # They may still read the store, so replace its transactions instead of ending them.
+            await self.context.files.get_recent_store()
+        else:
+            self.context.files.release_if_unused()
 
     async def query(self, method: str, request: Message) -> Any:
         """Return the complete response, without its header. Raises EtcdError."""
@@ -103,7 +118,15 @@ class InsightService:
 
     async def handle_client_request(self, method: str, data: bytes, is_root: bool) -> bytes:
         """Return the part of the response that a client may see. Raises EtcdError."""
-        handler = self._handlers[method]
+        self._requests_in_flight += 1
+        try:
+            return await self._build_client_response(self._handlers[method], data, is_root)
+        finally:
+            self._requests_in_flight -= 1
+
+    async def _build_client_response(
+        self, handler: InsightHandler, data: bytes, is_root: bool
+    ) -> bytes:
         request = handler.request_type.FromString(data)
         if is_root:
             response = await handler.handle(request)

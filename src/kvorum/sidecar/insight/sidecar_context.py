@@ -40,7 +40,11 @@ class StoreProvider(Protocol):
         """The revision of the last `refresh`. Views have everything up to it."""
 
     async def get_recent_store(self) -> StoreReader:
-        """Return the store as it was at most a second ago. Raises EtcdError."""
+        """Return the store as it was at most a second ago. It can only be read until the caller's
+        next ``await``. Raises EtcdError."""
+
+    def release_if_unused(self) -> None:
+        """Let the server reuse the pages of ``store``, unless `refresh` was called recently."""
 
     def get_used_bytes(self) -> int:
         """Return the bytes that the database uses."""

@@ -7,9 +7,9 @@ the file, so that they add up to its size.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from time import perf_counter
 from typing import Final, NamedTuple
 
@@ -33,16 +33,10 @@ from kvorum.sidecar.insight.prefix_sizes import (
 from kvorum.sidecar.insight.sidecar_context import StoreProvider
 from kvorum.sidecar.insight.space_scan import SpaceUsageScan
 
-POLL_INTERVAL_SECONDS: Final = 1.0
-"""Seconds between polls for new writes."""
-SCAN_STEP_INTERVAL_SECONDS: Final = 0.1
-"""Seconds between two steps of a scan."""
-SCAN_STEP_SECONDS: Final = 0.01
-"""Duration of a step in seconds, so that a scan takes a tenth of a processor's time."""
 FIRST_SCAN_DELAY_SECONDS: Final = 10.0
 """Seconds between the start and the first scan, because a starting member is busy."""
-IDLE_FACTOR: Final = 20.0
-"""Minimum pause after a poll or a scan, as a multiple of the time that it took."""
+IDLE_FACTOR: Final = 200.0
+"""Minimum pause after a scan, as a multiple of the time that its steps took."""
 MIN_SCAN_INTERVAL_SECONDS: Final = 60.0
 
 MAX_SAMPLED_PREFIXES: Final = 128
@@ -54,13 +48,16 @@ SECONDS_PER_MINUTE: Final = 60
 MIN_GROWTH_WINDOW_SECONDS: Final = 5
 """Shortest time in seconds over which growth is measured. A database can fill up quickly."""
 
-LARGE_RECORD_BYTES: Final = 64 * 1024
-"""Records of at least this many bytes are always counted."""
-_SAMPLING_STRIDES: Final = (1, 3, 7, 17, 41, 97, 229, 541, 1279)
+_SAMPLING_STRIDES: Final = (3, 7, 17, 41, 97, 229, 541, 1279)
 """The sampling intervals: one in this many changes is sampled. These numbers are unlikely to
 coincide with a pattern in the clients' writes."""
-MAX_CHANGES_PER_POLL: Final = 2000
-"""Number of changes to sample in each poll."""
+EXACT_REVISIONS_PER_SECOND: Final = 2000
+"""Writes are sampled above this rate."""
+MAX_EXACT_REVISIONS: Final = 10_000
+"""Writes are also sampled if more revisions than this have accumulated."""
+SAMPLED_REVISIONS: Final = 2000
+"""The size of a sample, in revisions."""
+_REVISIONS_PER_CHUNK: Final = 4096
 
 
 class DbSizeSample(NamedTuple):
@@ -81,14 +78,12 @@ class PrefixSizeSample(NamedTuple):
 
 
 class SpaceUsageTracker:
-    """Tracks writes to the store, and scans it regularly. The owner calls `poll_and_scan` every
-    `SCAN_STEP_INTERVAL_SECONDS`.
+    """Tracks writes to the store, and scans it regularly. `space_scheduler` decides when.
 
     ``sizes`` has the sizes by prefix, and ``scanned_at`` is the time of the last scan, or None if
     there was none. ``minute_samples`` has the database's size for each minute of the last day, and
     ``recent_samples`` has it in finer steps for the last two minutes. ``prefix_samples`` has the
-    sizes of prefixes for the last day. If a scan ``has_failed``, `run_first_scan_now` does not
-    start another.
+    sizes of prefixes for the last day.
     """
 
     def __init__(
@@ -109,7 +104,7 @@ class SpaceUsageTracker:
             maxlen=SECONDS_PER_DAY // PREFIX_SAMPLE_INTERVAL_SECONDS + 1
         )
         self._clock = clock
-        self._next_poll_at = 0.0
+        self._processed_at = self._retry_at = 0.0
         self._reset()
 
     def _reset(self) -> None:
@@ -117,11 +112,32 @@ class SpaceUsageTracker:
         self.scanned_at: float | None = None
         self.last_scan: SpaceUsageScan | None = None
         self._scan: SpaceUsageScan | None = None
-        self._scan_started_at, self.has_failed = 0.0, False
+        self._scan_seconds, self._has_failed = 0.0, False
+        self._sampled_revision = 0
+        """The newest revision that was added as part of a sample."""
         self._next_scan_at = self._clock() + FIRST_SCAN_DELAY_SECONDS
         self._revision = 0
         """What was written up to this revision is in the sizes, or will be counted."""
         self.prefix_samples.clear()
+
+    @property
+    def is_scanning(self) -> bool:
+        return self._scan is not None
+
+    @property
+    def is_estimated(self) -> bool:
+        """Whether writes were sampled, or history was compacted, since the last scan started."""
+        last = self.last_scan
+        return last is not None and (
+            self._sampled_revision > last.revision or self.files.store.compact_rev != last.compacted
+        )
+
+    def has_work(self, revision: int, compacted: int) -> bool:
+        """Whether there is a reason to read a store that has these revisions."""
+        if self._clock() < self._retry_at:
+            return False
+        has_new_writes = self.scanned_at is not None and revision != self._revision
+        return has_new_writes or self.is_scanning or self._is_scan_due(revision, compacted)
 
     # Writes
 
@@ -131,20 +147,17 @@ class SpaceUsageTracker:
             self._reset()  # the leader has sent another database
         new_revisions, start = store.rev - self._revision, rev_lower_bound(self._revision + 1)
         self._revision = store.rev
-        if self._scan is None and self.scanned_at is None:
+        if not new_revisions or (self._scan is None and self.scanned_at is None):
             return
-        stride = next(
-            (
-                stride
-                for stride in _SAMPLING_STRIDES
-                if new_revisions <= stride * MAX_CHANGES_PER_POLL
-            ),
-            _SAMPLING_STRIDES[-1],
-        )
-        for position, (revision, record) in enumerate(store.reader.scan(Bucket.KEY, start)):
-            if len(record) >= LARGE_RECORD_BYTES:
-                self._add_record(store, RevKey(revision), record, 1)
-            elif position % stride == 0:
+        now = self._clock()
+        stride = _choose_stride(new_revisions, now - self._processed_at)
+        self._processed_at = now
+        if stride > 1:
+            self._sampled_revision = store.rev
+        revisions = chain.from_iterable(_list_revisions(store, start))
+        for revision in islice(revisions, 0, None, stride):
+            record = store.reader.get_revision(revision)
+            if record is not None:
                 self._add_record(store, RevKey(revision), record, stride)
 
     def _add_record(self, store: StoreReader, revision: RevKey, record: bytes, weight: int) -> None:
@@ -173,39 +186,26 @@ class SpaceUsageTracker:
 
     # Periodic work
 
-    async def poll_and_scan(self) -> None:
-        """Poll the store if that is due, and run the next step of a scan. This uses a small share
-        of the CPU, however much is written."""
-        started_at = self._clock()
-        if started_at >= self._next_poll_at:
-            store = await self.files.get_recent_store()
-            started_at = self._clock()
-            self.process_new_writes(store)
-            self.record_due_samples()
-            self._next_poll_at = started_at + max(
-                POLL_INTERVAL_SECONDS, IDLE_FACTOR * (self._clock() - started_at)
-            )
-        elif self._scan is not None:
-            self.process_new_writes(await self.files.get_recent_store())
-        self.advance_scan(SCAN_STEP_SECONDS)
-
-    def record_due_samples(self) -> None:
-        """Record the size samples that are due."""
+    def record_db_size(self, used: int, revision: int) -> None:
+        """Record the size samples that are due. This does not read the store."""
         now = self.unix_time()
         for samples, seconds in (
             (self.recent_samples, MIN_GROWTH_WINDOW_SECONDS),
             (self.minute_samples, SECONDS_PER_MINUTE),
         ):
             if not samples or now >= samples[-1].time + seconds:
-                samples.append(self.sample_db_size(now))
+                samples.append(DbSizeSample(now, used, revision))
+        if revision == self._revision:
+            self.sample_prefix_sizes_if_due()
+
+    def sample_prefix_sizes_if_due(self) -> None:
+        """Record the sizes of the prefixes. Call this only while they are up to date."""
+        now = self.unix_time()
         if (
             self.scanned_at is not None
             and now >= self.prefix_samples[-1].time + PREFIX_SAMPLE_INTERVAL_SECONDS
         ):
             self._sample_prefix_sizes(now)
-
-    def sample_db_size(self, now: float) -> DbSizeSample:
-        return DbSizeSample(now, self.files.get_used_bytes(), self.files.store.rev)
 
     def _sample_prefix_sizes(self, now: float) -> None:
         totals = {name: ScalarSum(total.size) for name, total in self.sizes.items()}
@@ -218,35 +218,35 @@ class SpaceUsageTracker:
     def advance_scan(self, seconds: float) -> None:
         """Continue a scan for this many seconds, if one is due."""
         if self._scan is None:
-            if self._clock() < self._next_scan_at or not self._has_changed_since_scan():
+            store = self.files.store
+            if not self._is_scan_due(store.rev, store.compact_rev):
                 return
-            self._scan_started_at = self._clock()
+            self._scan_seconds = 0.0
             self._scan = SpaceUsageScan(
-                self.files.store, self.files.get_used_bytes(), self._get_past_revisions()
+                store, self.files.get_used_bytes(), self._get_past_revisions()
             )
         deadline = self._clock() + seconds
+        self._scan_seconds += seconds
         for _ in self._scan.steps:
             if self._clock() >= deadline:
                 return
         self._finish_scan(self._scan)
 
-    def _has_changed_since_scan(self) -> bool:
-        """Whether anything has been written or compacted since the last scan."""
-        last, store = self.last_scan, self.files.store
-        return last is None or (last.revision, last.compacted) != (store.rev, store.compact_rev)
+    def _is_scan_due(self, revision: int, compacted: int) -> bool:
+        last = self.last_scan
+        has_changed = last is None or (last.revision, last.compacted) != (revision, compacted)
+        return has_changed and self._clock() >= self._next_scan_at
 
     def abort_scan(self) -> None:
         """Abort the scan, and schedule another one for later."""
-        self._scan, self.has_failed = None, True
-        self._next_scan_at = self._next_poll_at = self._clock() + MIN_SCAN_INTERVAL_SECONDS
+        self._scan, self._has_failed = None, True
+        self._next_scan_at = self._retry_at = self._clock() + MIN_SCAN_INTERVAL_SECONDS
+        self._sampled_revision = self._revision  # some writes may have been skipped
 
-    async def run_first_scan_now(self) -> None:
-        """Run the first scan now, because a request is waiting for it."""
-        self._next_scan_at = 0.0
-        while self.scanned_at is None and not self.has_failed:
-            self.process_new_writes(await self.files.get_recent_store())
-            self.advance_scan(SCAN_STEP_SECONDS)
-            await asyncio.sleep(0)
+    def skip_first_scan_delay(self) -> None:
+        """Make the first scan due now, unless it has already failed."""
+        if self.scanned_at is None and not self._has_failed:
+            self._next_scan_at = 0.0
 
     def _get_past_revisions(self) -> dict[int, int]:
         """Return the newest revision an hour ago and a day ago, if known."""
@@ -262,13 +262,28 @@ class SpaceUsageTracker:
 
     def _finish_scan(self, scan: SpaceUsageScan) -> None:
         now = self._clock()
-        self._next_scan_at = now + max(
-            MIN_SCAN_INTERVAL_SECONDS, IDLE_FACTOR * (now - self._scan_started_at)
-        )
+        self._next_scan_at = now + max(MIN_SCAN_INTERVAL_SECONDS, IDLE_FACTOR * self._scan_seconds)
         self._scan, self.last_scan = None, scan
         self.sizes = scan.sizes
         is_first = self.scanned_at is None
         self.scanned_at = self.unix_time()
         if is_first:
-            # `record_due_samples` needs the time of the last sample, so there must be one.
+            # `sample_prefix_sizes_if_due` needs the time of an earlier sample.
             self._sample_prefix_sizes(self.scanned_at)
+
+
+def _choose_stride(revisions: int, seconds: float) -> int:
+    """Return how many changes each sampled one represents, if the writes took ``seconds``."""
+    if revisions <= min(MAX_EXACT_REVISIONS, EXACT_REVISIONS_PER_SECOND * max(1.0, seconds)):
+        return 1
+    sufficient = (stride for stride in _SAMPLING_STRIDES if revisions <= stride * SAMPLED_REVISIONS)
+    return next(sufficient, _SAMPLING_STRIDES[-1])
+
+
+def _list_revisions(store: StoreReader, start: bytes) -> Iterator[list[bytes]]:
+    """Yield the revisions from ``start`` on in chunks, without reading values from the file."""
+    while chunk := store.reader.list_committed_revisions(start, _REVISIONS_PER_CHUNK):
+        yield chunk
+        start = chunk[-1] + b"\0"
+    # A sidecar in the server's process also sees uncommitted writes.
+    yield [revision for revision, _ in store.reader.scan(Bucket.KEY, start)]

@@ -16,7 +16,12 @@ from kvorum.member.mvcc.store import Store
 from kvorum.sidecar.in_process import InProcessStoreReader
 from kvorum.sidecar.insight.handlers.space_usage import SECONDS_PER_HOUR, estimate_growth_rate
 from kvorum.sidecar.insight.prefix_sizes import MAX_PREFIXES, estimate_size_on_disk
-from kvorum.sidecar.insight.space_tracker import SECONDS_PER_DAY, DbSizeSample, SpaceUsageTracker
+from kvorum.sidecar.insight.space_tracker import (
+    MAX_EXACT_REVISIONS,
+    SECONDS_PER_DAY,
+    DbSizeSample,
+    SpaceUsageTracker,
+)
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.random_seeds import get_session_seed
 
@@ -75,11 +80,11 @@ class SpaceTrackerHarness:
         )
 
     def run_scan_step(self) -> bool:
-        """Run one step of the initial scan, and return whether the scan has finished."""
+        """Run one step of a scan, and return whether the scan has finished."""
         self.tracker._next_scan_at = 0.0
         self.tracker.process_new_writes(self.store)
         self.tracker.advance_scan(0.001)
-        return self.tracker.scanned_at is not None
+        return not self.tracker.is_scanning
 
     def run_full_scan(self) -> None:
         while not self.run_scan_step():
@@ -96,7 +101,6 @@ def test_writes_during_and_after_scan_are_counted_once(tmp_path: Path) -> None:
             harness.delete(key)
         else:
             harness.put(key, rng.choice((0, 10, 300, 3000, 70_000)))
-        harness.tracker.record_due_samples()
 
     for _ in range(800):
         write_random_key()
@@ -147,20 +151,31 @@ def test_predicted_compaction_savings_are_exact(tmp_path: Path) -> None:
     assert last_scan.freed[seconds] == before - sum(harness.get_actual_usage()[1:]), seed
 
 
-@pytest.mark.slow
-def test_burst_of_changes_is_estimated_by_sampling(tmp_path: Path) -> None:
+def test_burst_is_estimated_from_sample_until_next_scan(tmp_path: Path) -> None:
     harness = SpaceTrackerHarness(tmp_path)
-    harness.put(b"/a/x", 0)
     harness.run_full_scan()
-    for _ in range(20):
-        harness.tracker.record_due_samples()
-        for number in range(5000):
-            harness.store.put(b"/b/%d" % (number % 9), b"x" * 100, LeaseID(0))
-        harness.notify_tracker()
-    keys, live, history = harness.get_tracked_usage(b"/b/")
-    expected = harness.get_actual_usage(b"/b/")
-    assert live + history == pytest.approx(sum(expected[1:]), rel=0.1)
-    assert keys < 200
+    for number in range(MAX_EXACT_REVISIONS + 1):
+        harness.store.put(b"/b/%d" % (number % 9), b"x" * 100, LeaseID(0))
+        if number == 9000:
+            harness.backend.commit_now()
+    harness.notify_tracker()
+    tracked, actual = harness.get_tracked_usage(), harness.get_actual_usage()
+    assert tracked != actual
+    assert sum(tracked[1:]) == pytest.approx(sum(actual[1:]), rel=0.01)
+    assert harness.tracker.is_estimated
+    harness.run_full_scan()
+    assert (harness.get_tracked_usage(), harness.tracker.is_estimated) == (actual, False)
+
+
+def test_sizes_are_estimates_after_compaction(tmp_path: Path) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
+    harness.run_full_scan()
+    harness.put(b"a", 1)
+    harness.put(b"a", 2)
+    assert not harness.tracker.is_estimated
+    harness.backend.commit_now()
+    run_compaction_sync(harness.store.compact(harness.store.rev))
+    assert harness.tracker.is_estimated
 
 
 def make_size_samples(*sizes: tuple[float, int]) -> list[DbSizeSample]:

@@ -82,7 +82,7 @@ async def test_burst_does_not_affect_growth_without_quota(tmp_path: Path) -> Non
     async with run_embedded_member(tmp_path, quota_backend_bytes=-1) as (member, client):
         tracker = (await get_sidecar_insight(member)).sizes
         now = tracker.unix_time()
-        used = tracker.sample_db_size(now).used
+        used = tracker.files.get_used_bytes()
         # Use very large sizes. The member writes a few pages after startup, and these must not
         # affect the result.
         tracker.minute_samples.extend(

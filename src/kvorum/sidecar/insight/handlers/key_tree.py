@@ -151,9 +151,9 @@ class KeyTreeHandler(InsightHandler):
     access_level = AccessLevel.READERS
 
     async def handle_local(self, request: pb.TreeRequest) -> pb.TreeResponse:
-        return await run_in_time_slices(
-            self._build_response(request, await self.context.files.refresh())
-        )
+        # This also refreshes the store.
+        await self.insight.space_scheduler.update_for_request()
+        return await run_in_time_slices(self._build_response(request, self.context.files.store))
 
     def _build_response(
         self, request: pb.TreeRequest, store: StoreReader

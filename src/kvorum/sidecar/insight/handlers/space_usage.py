@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvorum.member.ipc.key_truncation import Prefix
 from kvorum.pb import insightpb as pb
@@ -25,10 +24,6 @@ from kvorum.sidecar.insight.space_tracker import (
     SpaceUsageTracker,
 )
 
-if TYPE_CHECKING:
-    from kvorum.sidecar.insight.service import InsightService
-
-
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100
 SECONDS_PER_HOUR: Final = 3600
@@ -47,9 +42,6 @@ MIN_EXTRAPOLATION_SECONDS: Final = 600
 """Growth over fewer seconds than this is not extrapolated to a day."""
 MIN_SIZE_TO_ERROR_RATIO: Final = 8
 """A size is shown only if it exceeds this multiple of its maximum error."""
-FIRST_SCAN_WAIT_SECONDS: Final = 0.25
-"""Seconds that requests wait for the first scan, from its start. With a million keys, the scan
-takes longer."""
 
 
 class PrefixGrowthView:
@@ -157,35 +149,24 @@ class SpaceUsageHandler(FanOutHandler):
     method = "Space"
     request_type = pb.SpaceRequest
 
-    def __init__(self, insight: InsightService) -> None:
-        super().__init__(insight)
-        self._scan_task: asyncio.Future[None] | None = None
-        self._scan_started_at = 0.0
-
     async def handle_local(self, request: pb.SpaceRequest) -> pb.SpaceResponse:
-        tracker, now = self.insight.sizes, self.context.loop.time()
-        if tracker.scanned_at is None:
-            if self._scan_task is None or self._scan_task.done():
-                # The scan continues after the request, which is likely to be repeated.
-                self._scan_task = self.context.loop.create_task(tracker.run_first_scan_now())
-                self._scan_started_at = now
-            remaining = self._scan_started_at + FIRST_SCAN_WAIT_SECONDS - now
-            await asyncio.wait((self._scan_task,), timeout=max(0.0, remaining))
-        else:
-            tracker.process_new_writes(await self.context.files.refresh())
+        tracker = self.insight.sizes
+        await self.insight.space_scheduler.update_for_request()
         status = await self.context.fetch_status()
         response = pb.SpaceResponse(free=status.size - status.used, quota=max(0, status.quota))
-        self._add_growth_forecast(response)
+        self._add_growth_forecast(
+            response, DbSizeSample(tracker.unix_time(), status.used, status.revision)
+        )
         if tracker.minute_samples:
             response.since = int(tracker.minute_samples[0].time * 1000)
         if tracker.scanned_at is not None:
             response.counted = int(tracker.scanned_at * 1000)
+            response.estimated = tracker.is_estimated
             self._add_prefix_sizes(response, request)
         return response
 
-    def _add_growth_forecast(self, response: pb.SpaceResponse) -> None:
+    def _add_growth_forecast(self, response: pb.SpaceResponse, current: DbSizeSample) -> None:
         tracker = self.insight.sizes
-        current = tracker.sample_db_size(tracker.unix_time())
         quota = response.quota or inf
         # New data goes to free pages first, but the quota applies to the whole file.
         is_full = quota <= current.used + response.free

@@ -272,7 +272,7 @@ function FastestGrowth() {
     { header: "History", width: 77, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
     { header: "Per day", width: 89, isNumeric: true, cell: ({ growth: more }) => (more === undefined ? undefined : formatGrowth(more)) },
   ];
-  return html`<${Section} title="Fastest growth" more=${html`<a href="#/space">All space</a>`}>
+  return html`<${Section} title="Fastest growth" note=${state.response?.estimated ? "Estimated" : undefined} more=${html`<a href="#/space">All space</a>`}>
     <${QueryErrorBoundary} state=${state}>
       <${Table}
         label="Fastest growth"

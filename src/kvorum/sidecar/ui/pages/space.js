@@ -57,7 +57,7 @@ function SpaceUsage({ response = {} }) {
     { header: html`<span class="unseen">Command</span>`, width: 502, isWideOnly: true, cell: ({ command }) => (command ? html`<${Command} text=${command} />` : "") },
   ];
   const title = spaceFact?.answer ?? (secondsUntilFull === undefined ? "Space" : `Full in ${formatAge(secondsUntilFull)}`);
-  const note = quota && `${response.counted ? `${formatSize(used)} of ` : ""}${formatSize(toNumber(quota)).replace(".0", "")}${dailyGrowth === undefined ? "" : `, ${formatGrowth(dailyGrowth)} per day`}`;
+  const note = quota && `${response.counted ? `${response.estimated ? "About " : ""}${formatSize(used)} of ` : ""}${formatSize(toNumber(quota)).replace(".0", "")}${dailyGrowth === undefined ? "" : `, ${formatGrowth(dailyGrowth)} per day`}`;
   return html`<${Section} title=${title} note=${note}>
     <div class="filling" aria-hidden="true">
       ${parts.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / Math.max(1, quotaBytes ?? 0, used)}%` }}></span>`)}
@@ -94,7 +94,7 @@ function PrefixTable({ response, bySize }) {
       { name: "growth", text: "Growth", to: buildUrlWithParams({ sort: "growth" }) },
     ]}
   />`;
-  return html`<${Section} title="By prefix" more=${sorts}>
+  return html`<${Section} title="By prefix" note=${response?.estimated ? "Estimated" : undefined} more=${sorts}>
     <${Table}
       label="By prefix"
       columns=${columns}
