@@ -68,8 +68,8 @@ class ClusterEvent(NamedTuple):
     - `LEADER_CHANGED`: the leader's ID (0: none), the term, whether this member leads, and whether
       leadership was transferred to it
     - `RECORD_REPAIRED`: the revision of a corrupt record, and the member that supplied a copy
-    - `MANY_KEYS_CHANGED`: the number of keys that a request changed, the number of deletes among
-      the sampled keys, the size of the sample, and its first and last key
+    - `MANY_KEYS_CHANGED`: the number of keys that similar requests changed in a second, "wrote",
+      "deleted" or "changed", and the keys' common prefix. The other fields are the first request's
     """
 
     time: float

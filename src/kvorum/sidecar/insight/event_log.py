@@ -151,13 +151,8 @@ class ClusterEventLog:
     # Keys
 
     def _on_many_keys_changed(self, event: ClusterEvent) -> None:
-        count, deleted, sampled, first, last = event.content
-        verb = "deleted" if deleted == sampled else "changed" if deleted else "wrote"
-        prefix, user, now = (
-            truncate_key(_find_common_prefix(first, last)),
-            truncate_label(event.user),
-            event.time,
-        )
+        count, verb, name = event.content
+        prefix, user, now = truncate_key(name), truncate_label(event.user), event.time
         record = self._ongoing.get((verb, user, prefix))
         if (
             record is None
@@ -382,16 +377,6 @@ def _format_ms(seconds: float) -> str:
 
 def _get_first_address(urls: tuple[str, ...]) -> str:
     return urls[0].rpartition("/")[2] if urls else ""
-
-
-def _find_common_prefix(first: bytes, last: bytes) -> bytes:
-    """Return the common prefix of all keys from the first to the last, up to a slash if it has
-    one."""
-    length = 0
-    while first[length : length + 1] == last[length : length + 1] != b"":
-        length += 1
-    prefix = first[:length]
-    return prefix[: prefix.rfind(b"/") + 1] or prefix
 
 
 def _describe_key_changes(user: Label, verb: str, count: int, prefix: Prefix) -> str:

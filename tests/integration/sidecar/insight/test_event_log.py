@@ -10,7 +10,9 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.embed import Member as Embedded
+from kvorum.member.ipc.sidecar_messages import MANY_KEYS_CHANGED, decode_activity_report
 from kvorum.member.membership import ClusterMember
+from kvorum.member.server.sidecar.activity_reporter import MAX_BULK_PREFIXES
 from kvorum.pb import etcdserverpb as etcdpb
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight import event_log
@@ -82,6 +84,20 @@ async def test_repeated_bulk_writes_are_merged_into_one_event(tmp_path: Path) ->
             now += 50
             await client.call(TXN, success=make_put_ops([f"/app/{n}" for n in range(100)]))
         assert len(await get_event_texts(member)) == initial_count + 2
+
+
+@async_test
+@pytest.mark.interpreted_only  # patches the clock
+async def test_flood_of_bulk_writes_is_reported_in_few_events(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        member.server.reporter._unix_time = lambda: 1_797_800_000.0
+        with patch.object(member.server.sidecar, "send_report"):
+            for app in (*range(MAX_BULK_PREFIXES + 3), 0):
+                await client.call(TXN, success=make_put_ops([f"/{app}/{n}" for n in range(10)]))
+            report = decode_activity_report(member.server.reporter.take_report())
+        changes = [event.content for event in report.events if event.kind == MANY_KEYS_CHANGED]
+        assert len(changes) == MAX_BULK_PREFIXES + 1
+        assert (changes[0], changes[-1]) == ([20, "wrote", b"/0/"], [30, "wrote", b""])
 
 
 @async_test

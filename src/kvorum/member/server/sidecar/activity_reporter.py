@@ -36,6 +36,11 @@ BULK_CHANGE_MIN_KEYS: Final = 10
 """A request that changes at least this many keys is reported."""
 MAX_EXAMINED_CHANGES: Final = 1000
 """Maximum number of changes to examine in a request, to find what they have in common."""
+BULK_MERGE_SECONDS: Final = 1.0
+"""Similar bulk changes within this many seconds are reported as one."""
+MAX_BULK_PREFIXES: Final = 64
+"""Number of different bulk changes in a report, after which further ones are merged without their
+prefix. Otherwise, the sidecar might have to log an event for every request."""
 
 _KV_KINDS: Final = ("put", "delete_range", "txn", "range")
 _LEASE_KINDS: Final = ("lease_grant", "lease_revoke", "lease_checkpoint")
@@ -76,6 +81,8 @@ class ActivityReporter:
     def _reset_report(self) -> None:
         self._is_complete = True
         self._events: list[tuple[Any, ...]] = []
+        self._bulk_changes: dict[tuple[str, str, bytes], tuple[float, list[Any]]] = {}
+        """The time and the content of the latest event for each user, verb and prefix."""
         self._leases: list[tuple[int, int, int, str]] = []
         self._syncs: list[float] = []
 
@@ -181,9 +188,22 @@ class ActivityReporter:
                 deleted = sum(is_tombstone(change[0]) for change in sample)
                 # Comparing whole keys could take long. Their prefixes are in the same order.
                 keys = [change[1][:MAX_PREFIX_BYTES] for change in sample]
-                content = (end - start, deleted, len(sample), min(keys), max(keys))
-                self._record_event(MANY_KEYS_CHANGED, content, request)
+                verb = "deleted" if deleted == len(sample) else "changed" if deleted else "wrote"
+                prefix = _find_common_prefix(min(keys), max(keys))
+                self._add_bulk_change(request, end - start, verb, prefix)
             start = end
+
+    def _add_bulk_change(self, request: Proposal, count: int, verb: str, prefix: bytes) -> None:
+        user, now, known = _get_user_name(request), self._unix_time(), self._bulk_changes
+        if len(known) >= MAX_BULK_PREFIXES and (user, verb, prefix) not in known:
+            prefix = b""
+        earlier = known.get((user, verb, prefix))
+        if earlier is not None and now - earlier[0] <= BULK_MERGE_SECONDS:
+            earlier[1][0] += count
+        else:
+            content: list[Any] = [count, verb, prefix]
+            known[user, verb, prefix] = now, content
+            self._record_event(MANY_KEYS_CHANGED, content, request)
 
     def _record_lease_change(self, request: Proposal) -> None:
         # As in etcd, a lease is granted even over quota, although the client gets an error.
@@ -200,6 +220,16 @@ class ActivityReporter:
             lease = self._lessor.get(id)
             ttl = request.request.TTL if lease is None else lease.ttl
         self._leases.append((int(request.revision), id, ttl, _get_user_name(request)))
+
+
+def _find_common_prefix(first: bytes, last: bytes) -> bytes:
+    """Return the common prefix of all keys from the first to the last, up to a slash if it has
+    one."""
+    length, limit = 0, min(len(first), len(last))
+    while length < limit and first[length] == last[length]:
+        length += 1
+    prefix = first[:length]
+    return prefix[: prefix.rfind(b"/") + 1] or prefix
 
 
 def _get_user_name(request: Proposal) -> str:
