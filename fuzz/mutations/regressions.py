@@ -202,13 +202,13 @@ def _close_watches_at_once() -> None:
 @register_mutation("uncounted-fields", target="floods", seed=515)
 def _remove_field_count_limit() -> None:
     """Remove the limit on the number of fields in a request."""
-    patch_everywhere(unary, "_check_field_count", lambda *_, **__: 0)
+    patch_everywhere(unary, "check_field_count", lambda *_: 0)
 
 
 @register_mutation("proxy-rewrites-at-once", target="proxy", seed=582)
 def _remove_proxy_rewrite_limits() -> None:
     """Make the proxy block its event loop while it adds the namespace to a very large request."""
-    patch_everywhere(unary, "_check_field_count", lambda *_, **__: 0)
+    patch_everywhere(unary, "check_field_count", lambda *_: 0)
     patch_attribute(incremental_rewriter, "MAX_INLINE_MESSAGES", lambda _: sys.maxsize)
     patch_attribute(proxy, "MAX_NESTED_MESSAGES", lambda _: sys.maxsize)
 

@@ -45,7 +45,8 @@ COMPILED_MODULES = {
     "member/api/rpc": "kv unary watch",
     "member/auth": "range_perms",
     "member/backend": (
-        "backend derived_index_file read_view reader record_cache row_checksums write_buffer"
+        "backend derived_index_file read_view reader record_cache record_compression"
+        " row_checksums write_buffer"
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",
@@ -102,6 +103,9 @@ FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
 """-O1 halves the build time. It is sufficient because most of the speedup from compiling comes from
 cheaper function calls. Omitting debug information cuts the build time by another 20%, and profilers
 can still show function names."""
+
+DIRECT_CALL_FLAGS = ("-fvisibility=hidden", "-fno-plt")
+"""Without these, every call between compiled functions goes through the dynamic linker's table."""
 
 MYPY_REQUIREMENT = "mypy==2.4.1"
 """This must match the version in requirements.lock, because mypy versions differ in which code they
@@ -209,6 +213,9 @@ class BuildExtensionsCommand(build_ext):
         setuptools only parallelizes across extensions. One extension contains nearly all source
         files, so compile its files in parallel too.
         """
+        if sys.platform == "linux":
+            for extension in self.extensions:
+                extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALL_FLAGS]
         self.parallel = cores = os.cpu_count() or 1
         compile_serially = self.compiler.compile
         with ThreadPoolExecutor(cores) as pool:

@@ -48,7 +48,11 @@ def encode_int64_varint(n: int) -> bytes:
 
 def varint_size(value: int) -> int:
     """Return the size of ``value`` as a varint, in bytes."""
-    return (value.bit_length() + 6) // 7 or 1
+    size = 1
+    while value > 0x7F:
+        value >>= 7
+        size += 1
+    return size
 
 
 def read_varint(data: bytes, offset: int) -> tuple[int, int]:

@@ -15,6 +15,9 @@ from kvorum.cli.utl.data_dir_files import check_exists, get_snap_dir, translate_
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
+from kvorum.member.backend.record_compression import (
+    decompress_record,
+)
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
@@ -79,7 +82,7 @@ def _repair_records_from(path: Path, source: Path) -> str:
     )
     # Either the record or its checksum must match, or the source may be from another cluster.
     copies = {
-        rev: copy[:-CHECKSUM_BYTES]
+        rev: decompress_record(copy, CHECKSUM_BYTES)
         for rev, copy in source_records.items()
         if checksum_matches(rev, copy)
         and (

@@ -47,6 +47,9 @@ from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
 from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader
 from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
+from kvorum.member.backend.record_compression import (
+    compress_record,
+)
 
 DB_FILE_NAME: Final = "kvorum.mdb"
 """The name of the database file.
@@ -165,6 +168,7 @@ class Backend(BackendReader):
         buffer = self._buffers[bucket]
         if buffer is self._key_buffer:
             buffer.add_revs((key,))
+            value = compress_record(value)
         else:
             self.on_change(bucket, key, value)
         buffer.overlay[key] = value
@@ -183,9 +187,11 @@ class Backend(BackendReader):
         """Put a record into bucket ``key``. Every put by a client passes through here."""
         # This does the same as `put`, in fewer steps.
         buffer = self._key_buffer
-        buffer.overlay[rev_key] = record
+        # Not in the commit thread, which would wait for the interpreter lock after each record.
+        stored = compress_record(record)
+        buffer.overlay[rev_key] = stored
         buffer.revs.append(rev_key)
-        self.uncommitted_bytes += len(record) + RECORD_OVERHEAD_BYTES
+        self.uncommitted_bytes += len(stored) + RECORD_OVERHEAD_BYTES
         self.pending_ops = pending = self.pending_ops + 1
         # The first write starts the committer's timer. Reaching the limit starts a commit.
         if pending == 1 or pending == self._batch_limit:

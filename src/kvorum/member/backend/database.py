@@ -30,6 +30,9 @@ from kvorum.member.backend.errors import (
     DatabaseOpenError,
 )
 from kvorum.member.backend.mmap_control import release_mapped_pages
+from kvorum.member.backend.record_compression import (
+    compress_record,
+)
 from kvorum.member.backend.row_checksums import append_checksums
 
 T = TypeVar("T")
@@ -244,7 +247,7 @@ class Database:
             checksum_deltas: Counter[Bucket] = Counter()
             for bucket, items in batches:
                 if bucket is Bucket.KEY:
-                    self._put_records(txn, dict(items))
+                    self._put_records(txn, {rev: compress_record(record) for rev, record in items})
                 else:
                     checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, dict(items))
             bucket_checksums.update_bucket_checksums(txn, self.totals_db, self.dbs, checksum_deltas)

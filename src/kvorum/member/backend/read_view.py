@@ -26,6 +26,10 @@ from kvorum.member.backend.errors import (
     CorruptRecordError,
     ViewClosedError,
 )
+from kvorum.member.backend.record_compression import (
+    decompress_record,
+    decompress_rows,
+)
 from kvorum.member.backend.row_checksums import (
     OnCorruptRow,
     checksum_matches,
@@ -58,7 +62,7 @@ def iter_committed_range(
     Raises CorruptDatabaseError, CorruptRecordError."""
     # Revisions are short and therefore stored unchanged, which makes reading them twice as fast.
     if bucket is Bucket.KEY:
-        return iter_verified_rows(txn, source, bucket, lo=lo, hi=hi)
+        return decompress_rows(iter_verified_rows(txn, source, bucket, lo=lo, hi=hi))
     # Long keys with the same prefix are sorted by their hashes, so the first one may be anywhere.
     return _filter_key_range(
         decode_lmdb_items(
@@ -231,9 +235,9 @@ class ReadView:
         if value is None:
             return None
         on_corrupt = make_corrupt_row_reporter(self._database, bucket)
-        return decode_lmdb_item(*next(verify_and_strip_checksums([(lmdb_key, value)], on_corrupt)))[
-            1
-        ]
+        row = next(verify_and_strip_checksums([(lmdb_key, value)], on_corrupt))
+        _, stored = decode_lmdb_item(*row)
+        return decompress_record(stored) if bucket == Bucket.KEY else stored
 
     def chunks(
         self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None

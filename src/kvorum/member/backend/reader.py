@@ -20,9 +20,12 @@ from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError, CorruptRecordError
 from kvorum.member.backend.read_view import ReadViewSource
 from kvorum.member.backend.record_cache import RecordCache
+from kvorum.member.backend.record_compression import (
+    decompress_record,
+    decompress_rows,
+)
 from kvorum.member.backend.row_checksums import (
     CHECKSUM_BYTES,
-    all_checksums_match,
     checksum_matches,
 )
 from kvorum.member.backend.write_buffer import MISSING, BucketWriteBuffer
@@ -60,7 +63,8 @@ class BackendReader:
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        return self._buffers[bucket].get(self._txn, key)
+        value = self._buffers[bucket].get(self._txn, key)
+        return decompress_record(value) if value and bucket == Bucket.KEY else value
 
     def get_revision(self, rev_key: bytes) -> bytes | None:
         """Return the record of a revision, or None if it does not exist. Used to read single
@@ -72,7 +76,20 @@ class BackendReader:
             value = buffer.frozen.get(rev_key, MISSING)
             if value is MISSING:
                 return self._read_committed_record(rev_key)
-        return value
+        return None if value is None else decompress_record(value)
+
+    def get_stored_size(self, rev: bytes) -> int | None:
+        """Return the size of a record after compression, or None if it does not exist. This is for
+        statistics, and does not verify the checksum."""
+        for layer in (self._key_buffer.overlay, self._key_buffer.frozen):
+            if rev in layer:
+                value = layer[rev]
+                return None if value is None else len(value)
+        try:
+            stored = self._get(rev)
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+        return None if stored is None else len(stored) - CHECKSUM_BYTES
 
     def _read_committed_record(self, rev: bytes) -> bytes | None:
         """Return the committed record of a revision."""
@@ -84,7 +101,7 @@ class BackendReader:
             return None
         if not checksum_matches(rev, stored):
             raise self._key_buffer.source.report_corruption(CorruptRecordError([rev]))
-        return stored[:-CHECKSUM_BYTES]
+        return decompress_record(stored, CHECKSUM_BYTES)
 
     def require_revision(self, rev_key: bytes) -> bytes:
         """Like `get_revision`, for a revision in the index. Raises CorruptDatabaseError if its
@@ -122,22 +139,28 @@ class BackendReader:
                 [k for k, record in zip(rev_keys, uncommitted, strict=True) if not record]
             )
         )
-        return [record or next(stored) for record in uncommitted]
+        return [decompress_record(record) if record else next(stored) for record in uncommitted]
 
     def _read_committed_records(self, revs: Sequence[bytes]) -> list[bytes]:
         """Return the records of committed revisions."""
-        try:
-            values = list(map(self._get, revs))
-        except lmdb.Error as error:
-            raise self.report_corruption(error) from error
-        if None in values:
-            raise self._report_missing_record(revs[values.index(None)])
-        if not all_checksums_match(revs, values):  # type: ignore[arg-type] # None was excluded
+        records: list[bytes] = []
+        corrupt_revs: list[bytes] = []
+        # All steps run for one record at a time, while it is in the CPU's cache.
+        for rev in revs:
+            try:
+                stored: bytes | None = self._get(rev)
+            except lmdb.Error as error:
+                raise self.report_corruption(error) from error
+            if stored is None:
+                raise self._report_missing_record(rev)
+            if checksum_matches(rev, stored):
+                records.append(decompress_record(stored, CHECKSUM_BYTES))
+            else:
+                corrupt_revs.append(rev)
+        if corrupt_revs:
             # Report all of them, so that they are repaired together.
-            rows = zip(revs, values, strict=True)
-            corrupt_revs = [rev for rev, stored in rows if not checksum_matches(rev, stored or b"")]
             raise self._key_buffer.source.report_corruption(CorruptRecordError(corrupt_revs))
-        return [stored[:-CHECKSUM_BYTES] for stored in values]  # type: ignore[index]
+        return records
 
     def get_revision_if_intact(self, rev_key: bytes) -> bytes | None:
         """Like `get_revision`, but also return None if the record is corrupt."""
@@ -219,4 +242,5 @@ class BackendReader:
         Finish the iteration before anything is written, and before the event loop continues: a
         commit ends the LMDB transaction that this reads from.
         """
-        return self._buffers[bucket].scan(self._txn, lo, hi)
+        rows = self._buffers[bucket].scan(self._txn, lo, hi)
+        return decompress_rows(rows) if bucket == Bucket.KEY else rows

@@ -9,6 +9,8 @@ LMDB       committed
 A read uses the first layer that contains the key, from top to bottom. For example::
 
     overlay  {b: None}      frozen  {a: 2}      LMDB  {a: 1, b: 1, c: 1}      reads see a=2, c=1
+
+All layers hold records in their stored form: see ``record_compression.py``.
 """
 
 from __future__ import annotations

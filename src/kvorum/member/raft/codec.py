@@ -64,7 +64,6 @@ def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
 # bytes of its varint. These two bytes come from a table, and the bytes around them from a cache.
 
 # The tag and length of an entry's data, by its length in bytes.
-_DATA_PREFIXES: Final = [b"\x22" + length for length in SHORT_VARINTS[: 1 << 12]]
 
 # The maximum sizes of the caches below. Without a limit, peers could fill them with different keys.
 _MAX_CACHED_ENTRY_HEADERS: Final = 64
@@ -106,10 +105,7 @@ def encode_entry(entry: Entry) -> bytes:
     data = entry.data
     if not data:
         return header
-    length = len(data)
-    if length < 1 << 12:
-        return header + _DATA_PREFIXES[length] + data
-    return b"".join((header, b"\x22", encode_varint(length), data))
+    return b"%b\x22%b%b" % (header, encode_varint(len(data)), data)
 
 
 def decode_entry(buf: bytes, start: int = 0, end: int | None = None) -> Entry:

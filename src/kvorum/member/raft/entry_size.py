@@ -2,8 +2,6 @@
 
 This is the size in etcd 3.7's protobuf encoding: a tag and a varint each for the term, the index
 and the length of the data; the data itself; and two bytes for the type of a configuration change.
-Every entry is counted several times. Therefore a typical batch (one term, no configuration changes)
-needs only one pass over the lengths.
 """
 
 from __future__ import annotations
@@ -26,29 +24,7 @@ def entry_size(entry: Entry) -> int:
 
 def entries_size(entries: Sequence[Entry]) -> int:
     """Return the encoded size of consecutive entries, in bytes."""
-    count = len(entries)
-    if count > 4:
-        size = _compute_uniform_entries_size(entries, count)
-        if size:
-            return size
-    return sum([entry_size(entry) for entry in entries])
-
-
-def _compute_uniform_entries_size(entries: Sequence[Entry], count: int) -> int:
-    """Return the encoded size of normal entries from one term whose varints have equal lengths.
-
-    Returns 0 for all other entries, which must be counted one by one.
-    """
-    first, last = entries[0], entries[-1]
-    lengths = [len(entry.data) for entry in entries if not entry.type]
-    # Indexes only increase, so if the sizes are equal at both ends, they are also equal in between.
-    index_width = varint_size(last.index)
-    if len(lengths) != count or first.term != last.term:
-        return 0
-    shortest, width = min(lengths), varint_size(max(lengths))
-    if not shortest or varint_size(shortest) != width or varint_size(first.index) != index_width:
-        return 0
-    return sum(lengths) + count * (3 + varint_size(last.term) + index_width + width)
+    return sum(entry_size(entry) for entry in entries)
 
 
 def payload_size(entries: Sequence[Entry]) -> int:

@@ -86,10 +86,10 @@ class SpaceUsageScan:
     ) -> None:
         """Add some versions of a key, the newest first. ``next_version`` is the version after them,
         or None if they start with the latest one."""
-        read = self._store.reader.get_revision
+        get_size = self._store.reader.get_stored_size
         for rev in revs:
-            record = read(rev)  # None if it has been compacted in the meantime
-            size = 0 if record is None else estimate_size_on_disk(len(record))
+            stored_size = get_size(rev)  # None if it has been compacted in the meantime
+            size = 0 if stored_size is None else estimate_size_on_disk(stored_size)
             if next_version is None and not is_tombstone(rev):
                 usage.live, usage.keys = size, 1
             else:

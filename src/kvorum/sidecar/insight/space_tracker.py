@@ -162,12 +162,10 @@ class SpaceUsageTracker:
 
     def _add_record(self, store: StoreReader, revision: RevKey, record: bytes, weight: int) -> None:
         previous = store.index.previous_revision(revision)
-        new_size, old_size = estimate_size_on_disk(len(record)), 0
+        new_size, old_size = estimate_size_on_disk(store.reader.get_stored_size(revision) or 0), 0
         if previous is not None:
-            previous_record = store.reader.get_revision(previous)
-            old_size = (
-                new_size if previous_record is None else estimate_size_on_disk(len(previous_record))
-            )
+            stored_size = store.reader.get_stored_size(previous)
+            old_size = new_size if stored_size is None else estimate_size_on_disk(stored_size)
         if is_tombstone(revision):
             delta = PrefixStorageUsage(-weight, -old_size * weight, (old_size + new_size) * weight)
         else:

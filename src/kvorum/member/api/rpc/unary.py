@@ -21,10 +21,11 @@ from kvorum.member.server.kv.request_parser import (
     from_message,
     parse_canonical,
 )
+from kvorum.member.server.kv.request_types import KvRequest
 from kvorum.member.server.task_manager import TaskCoroutine, TaskManager
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
-from kvorum.pb.field_count import NestedFieldSchema, count_fields, get_message_layout
+from kvorum.pb.field_count import count_fields, get_message_layout
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -40,6 +41,8 @@ TASK_MEMORY_BYTES: Final = 12288
 """Memory used by a task that serves a call, including its coroutines and futures."""
 _SMALL_REQUEST_BYTES: Final = 512
 """The fields of a request of this size are not worth counting."""
+_SMALL_TXN_STEPS: Final = 16
+"""Neither are those of a transaction with this many steps, however large its values are."""
 
 RequestHandler = Callable[[ServerCall, Any, bytes], None]
 """Executes a request. It replies to the call, immediately or later, or raises an `EtcdError`. The
@@ -59,14 +62,9 @@ def check_field_count(
     if len(message) <= _SMALL_REQUEST_BYTES:
         return 0
     layout = get_message_layout(request_type.DESCRIPTOR)
-    return _check_field_count(layout, message, max_steps, is_txn=request_type is pb.TxnRequest)
-
-
-def _check_field_count(
-    layout: NestedFieldSchema, message: bytes, max_steps: int, *, is_txn: bool
-) -> int:
     if layout.is_flat:
         return 0
+    is_txn = request_type is pb.TxnRequest
     max_fields = max_steps * MAX_FIELDS_PER_TXN_STEP if is_txn else MAX_FIELDS
     count = count_fields(layout, message, max_fields)
     if count > max_fields:
@@ -83,7 +81,11 @@ def make_unary_method(
     layout = get_message_layout(request_type.DESCRIPTOR)
     kv_kind = KINDS_BY_MESSAGE_TYPE.get(request_type, "")
 
-    def parse_with_library(message: bytes) -> Any:
+    def count_and_parse(call: ServerCall, message: bytes) -> Any:
+        if not layout.is_flat and len(message) > _SMALL_REQUEST_BYTES:
+            call.reserve_memory(check_field_count(request_type, message, max_steps))
+        if kv_kind and (canonical := parse_canonical(kv_kind, message, max_steps)) is not None:
+            return canonical
         try:
             request = parse(message)
         except DecodeError as error:
@@ -93,12 +95,9 @@ def make_unary_method(
 
     def parse_and_handle(call: ServerCall, message: bytes) -> None:
         try:
-            if not layout.is_flat and len(message) > _SMALL_REQUEST_BYTES:
-                size = _check_field_count(layout, message, max_steps, is_txn=kv_kind == "txn")
-                call.reserve_memory(size)
-            request: Any = parse_canonical(kv_kind, message, max_steps) if kv_kind else None
+            request: Any = _parse_small_kv_request(kv_kind, message) if kv_kind else None
             if request is None:
-                request = parse_with_library(message)
+                request = count_and_parse(call, message)
         except EtcdError as error:
             send_error(call, error)
             return
@@ -111,6 +110,13 @@ def make_unary_method(
             send_error(call, error)
 
     return GrpcMethod(parse_and_handle, streaming=False)
+
+
+def _parse_small_kv_request(kind: str, message: bytes) -> KvRequest | None:
+    try:
+        return parse_canonical(kind, message, _SMALL_TXN_STEPS)
+    except errors.TooManyOps:
+        return None
 
 
 def _select_parser(request_type: type[Message]) -> Callable[[bytes], Any]:
