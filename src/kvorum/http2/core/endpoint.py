@@ -278,11 +278,11 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
             self._reserved_window = total - self.send_quota
 
     def _send_ready_streams(self) -> None:
-        """Send one frame from each stream with DATA and an open window, round robin, until
+        """Send frames from each stream with DATA and an open window, round robin, until
         ``send_quota`` is used up, so that a large response does not delay small ones."""
         ready = self.ready_streams
         while ready and self.send_quota > 0:
-            ready.popitem(last=False)[0].send_next_frame()
+            ready.popitem(last=False)[0].send_next_frames()
 
     def _update_flow_control(self) -> None:
         """Renew the peer's connection window, and send what its new windows permit.

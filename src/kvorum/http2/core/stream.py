@@ -23,6 +23,7 @@ _pack_data_header: Final = Struct(
     ">IBIBI"
 ).pack  # the header of a DATA frame and the prefix of a message
 _CHUNK_OVERHEAD_BYTES: Final = 48  # the bytes of a Python object in a queue, without its data
+PRIORITY_FRAMES_PER_TURN: Final = 8
 
 
 def _chunk_memory_bytes(chunk: bytes | memoryview) -> int:
@@ -53,6 +54,9 @@ class Stream:
     awaits_message: bool
     # Bytes of a server's memory budget that this stream keeps until it is closed.
     retained: int
+    # Set for streams that must keep up with something, such as watches. They get most of the
+    # connection while a large response is being sent.
+    has_priority: bool = False
     # Bytes that were read from the stream, but not yet returned to the peer's window.
     _pending_credit: int
     # Whether the owner has paused reading, and the number of bytes that have arrived since.
@@ -171,20 +175,27 @@ class Stream:
             if conn.needs_wake and conn.send_quota > 0:
                 conn.wake()
 
-    def send_next_frame(self) -> None:
-        """Send one frame of the backlog. The connection calls this while it has quota left."""
+    def send_next_frames(self) -> None:
+        """Take a turn at sending the backlog. The connection calls this while it has quota left."""
         conn = self.conn
-        size = min(
-            conn.send_quota, conn.peer_window + self.window_delta, conn.peer_max_frame, self.backlog
-        )
+        max_frame = conn.peer_max_frame
+        frames = PRIORITY_FRAMES_PER_TURN if self.has_priority or not conn.ready_streams else 1
+        window = min(conn.send_quota, conn.peer_window + self.window_delta)
+        size = min(window, min(frames * max_frame, self.backlog))
         if size <= 0:
             return
         conn.send_quota -= size
         self.window_delta -= size
         self.backlog -= size
         conn.backlog -= size
-        conn.out.append(_pack_frame_header(size << 8, 0, self.sid))
-        self._move_to_output(size)
+        if size >= max_frame:
+            header = _pack_frame_header(max_frame << 8, 0, self.sid)
+            for _ in range(size // max_frame):
+                conn.out.append(header)
+                self._move_to_output(max_frame)
+        if rest := size % max_frame:
+            conn.out.append(_pack_frame_header(rest << 8, 0, self.sid))
+            self._move_to_output(rest)
         if self.backlog:
             self.mark_ready_to_send()
         elif self._final_frames is not None:
@@ -203,7 +214,7 @@ class Stream:
             first = queue.popleft()
             if len(first) > size:
                 # A view, so that a large message is not copied for each frame.
-                view = memoryview(first)
+                view = memoryview(first) if isinstance(first, bytes) else first
                 queue.appendleft(view[size:])
                 first = view[:size]
             else:

@@ -55,6 +55,8 @@ it."""
 MAX_BACKLOG_BYTES: Final = 1 << 20
 """Unsent bytes of a stream at which it is no longer `ServerCall.can_write`. This is enough for a
 burst."""
+MAX_PRIORITY_BACKLOG_BYTES: Final = 3 << 20
+"""The same for `Stream.has_priority`. A watch that has to stop must read its events again later."""
 CALL_MEMORY_BYTES: Final = 4096
 """The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
@@ -269,7 +271,8 @@ class ServerCall(Stream):
     def can_write(self, size: int) -> bool:
         """Whether to send ``size`` more bytes now. If not, because the client is behind or the
         memory budget is used up, ``on_writable`` will be called."""
-        return self.backlog < MAX_BACKLOG_BYTES and self.can_buffer(size)
+        limit = MAX_PRIORITY_BACKLOG_BYTES if self.has_priority else MAX_BACKLOG_BYTES
+        return self.backlog < limit and self.can_buffer(size)
 
     def can_buffer(self, size: int) -> bool:
         """Like ``can_write``, but check only the memory budget, not the stream's backlog."""

@@ -46,7 +46,7 @@ def decompress_record(stored: bytes, trailer_bytes: int = 0) -> bytes:
     if not (end and stored.startswith(_MARKER)):
         return stored[:end] if trailer_bytes else stored
     try:
-        record: bytes = decompress(stored[1:end])
+        record: bytes = decompress(memoryview(stored)[1:end])
     except (LZ4BlockError, ValueError) as error:
         raise CorruptDatabaseError("a record cannot be decompressed") from error
     return record

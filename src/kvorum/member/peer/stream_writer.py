@@ -23,6 +23,10 @@ BURST_BYTES: Final = 64 * 1024
 whether the socket accepts them. Until a message is encoded, it uses no memory, because it shares
 its entries with the log."""
 
+UNCOMMITTED_BURST_FACTOR: Final = 16
+"""Bursts are this much larger if clients wait for the entries. A busy leader has few iterations per
+second, so small bursts would limit the rate of large writes."""
+
 CATCH_UP_DELAY_FACTOR: Final = 48.0
 """The pause after a burst for a follower that is catching up, as a multiple of the burst's
 duration. Its entries are already committed, so no clients wait for them, and the event loop is free
@@ -119,7 +123,8 @@ class StreamWriter:
         for message in self._queue:
             size += encode(message, out)
             count += 1
-            if size >= BURST_BYTES:
+            is_new = bool(message.entries) and message.entries[-1].index > message.commit
+            if size >= BURST_BYTES * (UNCOMMITTED_BURST_FACTOR if is_new else 1):
                 break
         del self._queue[:count]
         self._peer_state.sent_bytes.value += size

@@ -37,7 +37,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.pb.varint import MAX_VARINT_BYTES, SHORT_VARINTS, VARINT_PREFIXES, encode_varint
+from kvorum.pb.varint import MAX_VARINT_BYTES, VARINT_PREFIXES, encode_varint
 
 _E = TypeVar("_E", bound=IntEnum)
 
@@ -62,8 +62,6 @@ def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
 #
 # Consecutive entries usually differ only in the lower 14 bits of the index, which are the first two
 # bytes of its varint. These two bytes come from a table, and the bytes around them from a cache.
-
-# The tag and length of an entry's data, by its length in bytes.
 
 # The maximum sizes of the caches below. Without a limit, peers could fill them with different keys.
 _MAX_CACHED_ENTRY_HEADERS: Final = 64

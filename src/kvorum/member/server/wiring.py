@@ -110,9 +110,9 @@ MAX_APPEND_BYTES: Final = 64 * 1024
 """Maximum size of the log entries in one append message to a follower, in bytes. A single larger
 entry is still sent. Encoding a message blocks the event loop, so this limits how long it is
 blocked."""
-MAX_APPLY_BATCH_BYTES: Final = 128 * 1024
-"""Maximum size of the committed entries that Raft hands over to be applied at once, in bytes. This
-is about 4,000 small entries, which take 20 ms."""
+MAX_APPLY_BATCH_BYTES: Final = 512 * 1024
+"""Maximum size of the committed entries that Raft hands over to be applied at once, in bytes. Small
+entries reach `raftnode.BATCH_ALIGNMENT` first."""
 MAX_INFLIGHT_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of the log entries sent to one follower but not yet acknowledged, in bytes. Sending
 more would not make a slow follower faster: the entries would only wait in its queues."""

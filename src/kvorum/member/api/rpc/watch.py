@@ -52,6 +52,7 @@ class WatchService:
         self._metrics = server.telemetry.client
 
     def watch(self, call: ServerCall) -> None:
+        call.has_priority = True
         stream = self._hub.open_stream(
             _GrpcWatchSink(call),
             lambda key, end: self._get_denial_reason(call, (False, key, end, NO_LEASE)),

@@ -129,7 +129,7 @@ class EventBatch:
         events: list[bytes] = []
         size = baseline = 0
         for index, position in enumerate(positions):
-            if size > limits.slice_bytes:
+            if size > 3 * limits.slice_bytes:  # a slice of updates usually doubles in size
                 rev = self.revision_at(position)
                 if rev != self.revision_at(positions[index - 1]):
                     return self._build_partial_responses(rev, events, positions)

@@ -117,8 +117,9 @@ class WatchLimits(NamedTuple):
     takes about 10 ms. The remaining watchers follow in later steps."""
     slice_changes: int = 400
     """How many changes one step of catching up reads. This takes about 2 ms on the event loop."""
-    slice_bytes: int = 4 << 20
-    """How many bytes one step of catching up reads.
+    slice_bytes: int = 1 << 20
+    """How many bytes one step of catching up reads. What does not fit into a client's backlog has
+    to be read again.
 
     The revision that reaches this limit or `slice_changes` is still read completely.
     """
