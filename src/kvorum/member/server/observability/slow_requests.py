@@ -21,9 +21,9 @@ from kvorum.member.server.kv.latency_metrics import (
 from kvorum.member.server.observability.request_log_format import build_request_stats_fields
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 
-MAX_MARKED_PROPOSALS: Final = 100
-"""Maximum number of proposals that are marked per check. The logger drops further lines of the same
-kind within a second anyway."""
+MAX_MARKED_PROPOSALS: Final = 10
+"""Maximum number of proposals that are marked per check. The logger keeps only 100 equal lines per
+second anyway, and preparing more would slow down a member that is already overloaded."""
 MAX_RESPONSE_BYTES: Final = 64 * 1024
 """Maximum size of a response that is decoded again for the log line, in bytes."""
 PROCESS_STALLED_STEP: Final = (

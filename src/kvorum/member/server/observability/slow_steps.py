@@ -53,11 +53,12 @@ class SlowStepTracker:
 
     def _sum_durations_since(self, since: float) -> list[tuple[str, float]]:
         totals: dict[str, float] = {}
-        for step in self._steps:
+        for step in reversed(self._steps):
+            if step.ended_at <= since:
+                break
             # Count only the part of the step after ``since``.
             seconds = step.ended_at - max(since, step.started_at)
-            if seconds > 0:
-                totals[step.name] = totals.get(step.name, 0.0) + seconds
+            totals[step.name] = totals.get(step.name, 0.0) + seconds
         ordered = sorted(totals.items(), key=lambda item: -item[1])
         return [(name, seconds) for name, seconds in ordered if seconds >= MIN_STEP_SECONDS]
 
