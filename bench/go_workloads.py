@@ -133,6 +133,7 @@ def list_kubernetes_workloads() -> list[KubernetesWorkload]:
         ("k8s-create-6k", "create 6 KB", "create", 6000, 0, 21_000),
         ("k8s-update-6k", "update 6 KB, 20,000 keys, 3 watchers", "update", 6000, 20_000, 21_000),
         ("k8s-list", "list 20,000 keys of 6 KB in pages of 500", "list", 6000, 20_000, 4),
+        ("k8s-list-large", "list 100,000 keys of 6 KB, beyond the cache", "list", 6000, 100_000, 1),
         ("k8s-list-stream", "list 20,000 keys of 6 KB with RangeStream", "stream", 6000, 20_000, 4),
     )
     workloads = [KubernetesWorkload(*row) for row in rows]

@@ -45,8 +45,8 @@ COMPILED_MODULES = {
     "member/api/rpc": "kv unary watch",
     "member/auth": "range_perms",
     "member/backend": (
-        "backend derived_index_file read_view reader record_cache record_compression"
-        " row_checksums write_buffer"
+        "backend derived_index_file large_record_cache read_view reader record_cache"
+        " record_compression row_checksums write_buffer"
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",

@@ -81,6 +81,9 @@ class MemoryBudget:
         self.evicted = 0
         self.logged_evictions = 0
         self.clock = clock
+        self.cache_limit = limit // 2
+        """Bytes that a cache may borrow. It must free them when `drop_cache` is called."""
+        self.drop_cache: Callback = _noop
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
         self.accounts: set[ConnectionMemoryAccount] = set()
@@ -160,6 +163,8 @@ class MemoryBudget:
         used = self.used
         self.peak = max(self.peak, used)
         self.object_heap = max(self.object_heap, used - self.buffered)
+        if used > self.limit // 4:
+            self.drop_cache()
         if used > self.limit:
             self._evict_connections(list(self.accounts), self.soft_limit)
         elif self.waiting or self._paused:

@@ -558,7 +558,7 @@ class Backend(BackendReader):
         database.on_corruption = self._call_corruption_hook
         self.end_read()
         # The new database may have different records for the same revisions.
-        self._record_cache.clear()
+        self.record_cache.clear()
         old, self.database = self.database, database
         for buffer in self._buffers.values():
             assert not buffer.frozen, "a commit is under way"

@@ -48,7 +48,7 @@ class BackendReader:
             b: BucketWriteBuffer(b, database) for b in Bucket
         }
         self._key_buffer = self._buffers[Bucket.KEY]
-        self._record_cache = RecordCache()
+        self.record_cache = RecordCache()
         self.begin_read(database)
 
     def begin_read(self, database: ReadViewSource) -> None:
@@ -106,12 +106,12 @@ class BackendReader:
     def require_revision(self, rev_key: bytes) -> bytes:
         """Like `get_revision`, for a revision in the index. Raises CorruptDatabaseError if its
         record does not exist."""
-        record = self._record_cache.get(rev_key)
+        record = self.record_cache.get(rev_key)
         if record is None:
             record = self.get_revision(rev_key)
             if record is None:
                 raise self._report_missing_record(rev_key)
-            self._record_cache.put(rev_key, record)
+            self.record_cache.put(rev_key, record)
         return record
 
     def get_revisions(self, rev_keys: Sequence[bytes]) -> list[bytes]:
@@ -121,7 +121,7 @@ class BackendReader:
         """
         if len(rev_keys) < MIN_RECORDS_TO_CACHE:
             return self.get_revisions_uncached(rev_keys)
-        return self._record_cache.get_many(rev_keys, self.get_revisions_uncached)
+        return self.record_cache.get_many(rev_keys, self.get_revisions_uncached)
 
     def get_revisions_uncached(self, rev_keys: Sequence[bytes]) -> list[bytes]:
         """Like `get_revisions`, but without caching.

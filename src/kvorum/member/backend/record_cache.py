@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvorum.member.backend.large_record_cache import ENTRY_OVERHEAD_BYTES, LargeRecordCache
+
 MAX_CACHE_BYTES: Final = 32 << 20
 """The maximum size of the cache, in bytes. If it grows larger, it is cleared."""
-ENTRY_OVERHEAD_BYTES: Final = 150
-"""The overhead of each cached record, in bytes."""
 MAX_RECORD_BYTES: Final = 4096
-"""Records are cached only up to this average size, because larger ones would fill the cache before
-they are read again."""
+"""Records above this average size would fill the cache before they are read again. Those of a list
+go to the `LargeRecordCache`."""
 MAX_BATCH_RECORDS: Final = 10_000
 """If more records than this are missing at once, they are not cached.
 
@@ -30,9 +30,14 @@ class RecordCache:
     def __init__(self) -> None:
         self._records: dict[bytes, bytes] = {}
         self._bytes = 0  # the size of `_records`, including overhead
+        self.large = LargeRecordCache()
 
     def clear(self) -> None:
         """Clear the cache, for example when the database is replaced."""
+        self.large.clear()
+        self._clear_small_records()
+
+    def _clear_small_records(self) -> None:
         self._records.clear()
         self._bytes = 0
 
@@ -44,7 +49,7 @@ class RecordCache:
         if len(record) <= MAX_RECORD_BYTES:
             self._bytes += len(record) + ENTRY_OVERHEAD_BYTES
             if self._bytes > MAX_CACHE_BYTES:
-                self.clear()
+                self._clear_small_records()
             self._records[rev] = record
 
     def get_many(
@@ -55,6 +60,8 @@ class RecordCache:
         `load` reads those that are not cached.
         """
         cached = list(map(self._records.get, revs))
+        if self.large.size:
+            cached = [record or self.large.get(revs[i]) for i, record in enumerate(cached)]
         if None not in cached:
             return cached  # type: ignore[return-value] # nothing is None, as was just checked
         missing = [rev for rev, record in zip(revs, cached, strict=True) if record is None]
@@ -71,9 +78,10 @@ class RecordCache:
         """Cache ``records``, or clear the cache if it becomes too large."""
         size = sum(map(len, records))
         if size > MAX_RECORD_BYTES * len(records):
+            self.large.offer(revs, records)
             return
         self._bytes += size + ENTRY_OVERHEAD_BYTES * len(records)
         if self._bytes > MAX_CACHE_BYTES:
-            self.clear()
+            self._clear_small_records()
             return
         self._records.update(zip(revs, records, strict=True))

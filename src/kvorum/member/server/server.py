@@ -19,7 +19,7 @@ from kvorum.config import ServerConfig
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.http2.server.http_messages import HttpHandler
 from kvorum.http2.server.memory_budget import MemoryBudget
-from kvorum.member.backend import BackendError, CorruptRecordError
+from kvorum.member.backend import BackendError, CorruptRecordError, large_record_cache
 from kvorum.member.ipc.exit_report import EXIT_REPORT_PATH
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.transport_interface import TransportFactory
@@ -196,6 +196,9 @@ class Server:
         every, autocompactor = self.tasks.call_every, self.maintenance.autocompactor
         every(self.config.tick_seconds, self._tick)
         every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
+        cache = self.state.backend.record_cache.large
+        cache.max_bytes, self.budget.drop_cache = self.budget.cache_limit, cache.clear
+        every(large_record_cache.EXPIRY_INTERVAL_SECONDS, cache.expire)
         every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
         every(EXPIRY_INTERVAL_SECONDS, self.coordinator.expire_leases)
         every(PURGE_INTERVAL_SECONDS, self._purge_old_files)

@@ -7,6 +7,8 @@ import pytest
 from kvorum.member.backend import record_cache
 from kvorum.member.backend.record_cache import RecordCache
 
+LARGE_BYTES = 10_000
+
 
 class FakeRecordLoader:
     """A fake record loader that tracks which revisions were requested."""
@@ -51,3 +53,45 @@ def test_records_are_reloaded_after_clear() -> None:
     cache.clear()
     cache.get_many(make_revs(1), loader.load)
     assert loader.requests == [make_revs(1)] * 2
+
+
+class LargeRecordLoader(FakeRecordLoader):
+    def load(self, revs: Sequence[bytes]) -> list[bytes]:
+        return [record.ljust(LARGE_BYTES) for record in super().load(revs)]
+
+
+def count_loads(cache: RecordCache, revs: list[bytes]) -> int:
+    loader = LargeRecordLoader()
+    assert cache.get_many(revs, loader.load) == LargeRecordLoader().load(revs)
+    assert cache.large.size <= cache.large.max_bytes
+    return sum(map(len, loader.requests))
+
+
+@pytest.fixture
+def cache() -> RecordCache:
+    """A cache with space for three large records."""
+    cache = RecordCache()
+    cache.large.max_bytes = 4 * LARGE_BYTES - 1
+    return cache
+
+
+def test_large_records_are_cached_on_second_read(cache: RecordCache) -> None:
+    assert [count_loads(cache, make_revs(1, 2)) for _ in range(3)] == [2, 2, 0]
+    cache.clear()
+    assert count_loads(cache, make_revs(1, 2)) == 2
+
+
+def test_list_that_exceeds_cache_still_gets_hits(cache: RecordCache) -> None:
+    assert [count_loads(cache, make_revs(1, 2, 3, 4, 5)) for _ in range(4)] == [5, 5, 2, 2]
+
+
+def test_unused_large_records_expire(cache: RecordCache) -> None:
+    for _ in range(2):
+        count_loads(cache, make_revs(1, 2))
+    for _ in range(2):
+        cache.large.expire()
+        assert count_loads(cache, make_revs(1)) == 0
+    assert count_loads(cache, make_revs(2)) == 1
+    cache.large.expire()
+    cache.large.expire()
+    assert cache.large.size == 0

@@ -30,6 +30,7 @@ from kvorum.member.server.kv.latency_metrics import (
 )
 from kvorum.member.server.kv.quota import compute_quota_cost
 from kvorum.member.server.kv.range_requests import (
+    KEYS_PER_STEP,
     MORE_FIELD,
     ReadSteps,
     encode_kvs,
@@ -213,9 +214,10 @@ class KVService:
         store = self._store
         if request.revision > 0:
             snapshot = store.snapshot(request.revision)
-        return execute_range_in_steps(
-            snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
-        )
+        # Pages are cached at any revision, but a larger read would displace everything else.
+        is_page = 0 < request.limit <= KEYS_PER_STEP and has_default_order(request)
+        load = store.backend.get_revisions if is_page else store.backend.get_revisions_uncached
+        return execute_range_in_steps(snapshot, request, load, store.max_record_size)
 
     def put(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
         if not self._admit(call, request, "/etcdserverpb.KV/Put"):
