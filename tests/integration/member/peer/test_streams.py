@@ -479,8 +479,8 @@ async def test_catch_up_appends_do_not_monopolize_event_loop(
         assert [m for m in node2.host.received if m.type is MsgType.APP] == [*old, *new]
         pause = stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005
         # There is no pause after the first burst, because the follower is not yet known to be
-        # catching up.
-        assert delays == pytest.approx([0, pause, 0, pause, 0, 0, 0])
+        # catching up. The uncommitted entries share the last burst.
+        assert delays == pytest.approx([0, pause, 0, pause, 0])
 
 
 # --- membership changes

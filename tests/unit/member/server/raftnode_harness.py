@@ -156,9 +156,9 @@ class FakeApplier:
                 if harness.apply_error is not None:
                     raise harness.apply_error
                 proposal: Any = entry.local
-                harness.events.append(f"apply {proposal.request.key.decode()}")
+                harness.events.append(f"apply {proposal.request.steps[0].key.decode()}")
                 assert harness.proposer.pop_pending(proposal.id) is proposal
-                proposal.caller.reply(proposal.request.key)
+                proposal.caller.reply(proposal.request.steps[0].key)
         batch = AppliedBatch()
         batch.counts = {"put": len(entries)}
         return batch
@@ -295,7 +295,7 @@ class RaftNodeHarness:
         """Return the keys in a batch that was written to the WAL. Batches are numbered from 0, in
         the order in which they were written."""
         _, entries = self.log.written[batch]
-        return [entry.local.request.key.decode() for entry in entries]  # type: ignore[attr-defined]
+        return [entry.local.request.steps[0].key.decode() for entry in entries]  # type: ignore[attr-defined]
 
 
 def make_storage(initial_entries: int, applied: int) -> MemoryStorage:

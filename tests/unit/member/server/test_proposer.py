@@ -49,7 +49,7 @@ def test_batch_wakes_once_and_preserves_order(harness: ProposerHarness) -> None:
     harness.propose_put(b"b")
     entries = harness.proposer.take_batch()
     assert [decode_request(e.data)[2].steps[0].key for e in entries] == [b"a", b"b"]  # type: ignore[index]
-    assert [e.local.request.key for e in entries] == [b"a", b"b"]  # type: ignore[attr-defined]
+    assert [e.local.request.steps[0].key for e in entries] == [b"a", b"b"]  # type: ignore[attr-defined]
     assert harness.wake_count == 1
     assert harness.proposer.take_batch() == []
     harness.propose_put()
