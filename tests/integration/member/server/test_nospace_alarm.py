@@ -13,6 +13,7 @@ from kvorum.common.types import ANONYMOUS
 from kvorum.http2.core import RpcError
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.lease import LeaseService
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
@@ -118,15 +119,15 @@ async def test_alarm_is_active_before_first_write_is_rejected(tmp_path: Path) ->
         server.state.quota.refresh_size()
         kv, lease = KVService(server), LeaseService(server)
         for handler, request in (
-            (kv.put, pb.PutRequest(key=b"x")),
-            (kv.txn, pb.TxnRequest(success=[txn_op("put", key=b"x")])),
+            (kv.put, from_message(pb.PutRequest(key=b"x"))),
+            (kv.txn, from_message(pb.TxnRequest(success=[txn_op("put", key=b"x")]))),
             (lease.lease_grant, pb.LeaseGrantRequest(TTL=60)),
         ):
             first_call: Any = AlarmRecordingCall(server)
-            handler(first_call, request, request.SerializeToString())
+            handler(first_call, request, b"")
             assert await first_call.outcome == (errors.NoSpace.message, True)
             second_call: Any = AlarmRecordingCall(server)
-            handler(second_call, request, request.SerializeToString())
+            handler(second_call, request, b"")
             assert second_call.outcome.done(), "later calls must fail immediately"
             fields = {"memberID": server.id, "alarm": pb.NOSPACE}
             await client.call(ALARM, action=pb.AlarmRequest.DEACTIVATE, **fields)
