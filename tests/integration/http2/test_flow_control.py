@@ -210,3 +210,16 @@ def test_data_for_finished_call_counts_against_connection_window() -> None:
     for _ in range(4):
         lines += driver.send(driver.build_data(1, bytes(16_000)))
     assert [line for line in lines if line.startswith("WINDOW_UPDATE 0 ")]
+
+
+def test_priority_stream_gets_eight_of_nine_frames() -> None:
+    driver = InMemoryHttp2Client()
+    driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 1_000_000}))
+    driver.send(driver.build_request(1, b"x", HOLD_PATH) + driver.build_headers(3, STREAM_PATH))
+    large_read, watch = driver.calls
+    watch.has_priority = True
+    large_read.reply(b"r" * 900_000)
+    driver.flush()  # uses up the connection's window
+    watch.send(b"w" * 900_000)
+    lines = driver.send(frames.encode_window_update(0, 18 * 16384)) + driver.flush()
+    assert (lines.count("DATA 1 16384 bytes"), lines.count("DATA 3 16384 bytes")) == (2, 16)

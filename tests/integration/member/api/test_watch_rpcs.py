@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvorum.common import errors
 from kvorum.http2.client.calls import StreamCall
+from kvorum.member.api.rpc.watch import _GrpcWatchSink
 from kvorum.member.mvcc.watch.hub import WatchLimits
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
@@ -196,3 +198,16 @@ async def test_large_responses_are_fragmented_on_request(tmp_path: Path) -> None
             fragments.append(await read_response(stream))
         assert max(fragment.ByteSize() for fragment in fragments) <= 100_000 + 512 * 1024
         assert [fragment.fragment for fragment in fragments[:1]] == [True]
+
+
+@pytest.mark.interpreted_only
+@async_test
+async def test_watch_has_priority_on_its_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_sink = Mock(wraps=_GrpcWatchSink)
+    monkeypatch.setattr("kvorum.member.api.rpc.watch._GrpcWatchSink", make_sink)
+    async with run_embedded_member(tmp_path) as (_, client):
+        await open_watch(client, key=b"k")
+        [call] = make_sink.call_args.args
+        assert call.has_priority

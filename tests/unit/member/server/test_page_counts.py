@@ -1,0 +1,80 @@
+"""Checks the counts that pages of a list pass on to each other against a model."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.kv.range_requests import (
+    execute_range,
+    execute_range_in_steps,
+    join_response_parts,
+)
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.compaction_runner import run_compaction_sync
+from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
+from tests.unit.member.server.kv_model import SAMPLE_KEYS, KVModel, evaluate_range
+from tests.unit.member.server.test_range_requests import (
+    LEASE_IDS,
+    add_random_txn_changes,
+    write_random_revision,
+)
+
+
+def read_during_writes(
+    rng: random.Random, store: Store, model: KVModel, request: pb.RangeRequest
+) -> bytes:
+    steps = execute_range_in_steps(store.snapshot(request.revision), request, store.read_records, 1)
+    while True:
+        if rng.random() < 0.3:
+            write_random_revision(rng, store, model)
+        try:
+            next(steps)
+        except StopIteration as end:
+            return join_response_parts(end.value)
+
+
+def check_list(rng: random.Random, store: Store, model: KVModel, request: pb.RangeRequest) -> None:
+    while True:
+        page = pb.RangeResponse.FromString(
+            execute_range(store, request)
+            if rng.random() < 0.3
+            else read_during_writes(rng, store, model, request)
+        )
+        assert page == evaluate_range(model, request), request
+        if not page.more:
+            return
+        request.key = page.kvs[-1].key + b"\0"
+        count = store.snapshot(request.revision).get_known_count(request.key, request.range_end)
+        assert count == page.count - len(page.kvs)
+        if rng.random() < 0.05 and request.revision > store.compact_rev:
+            run_compaction_sync(store.compact(request.revision))
+
+
+def test_page_counts_match_model_while_keys_change(tmp_path: Path, seed: int) -> None:
+    rng, model = random.Random(seed), KVModel()
+    with open_store_fixture(tmp_path) as state:
+        store = state.store
+        for lease in filter(None, LEASE_IDS):
+            state.lessor.grant(lease, 100)
+        for _ in range(50):
+            first_page = pb.RangeRequest(key=b"\0", range_end=b"\0", limit=1)
+            first_kvs = pb.RangeResponse.FromString(execute_range(store, first_page)).kvs
+            start = first_kvs[0].key + b"\0" if first_kvs else b"\0"
+            # A page in the middle of a transaction has a count that is true at no revision.
+            write = store.begin_write()
+            rev = model.rev + 1
+            add_random_txn_changes(rng, write, model)
+            execute_range(store, first_page)
+            write.put(b"zzz", b"", LEASE_IDS[0])
+            model.put(rev, b"zzz", b"", LEASE_IDS[0])
+            write.end()
+            for key, end in ((start, b"\0"), (b"\0", rng.choice(SAMPLE_KEYS)), (start, b"z")):
+                limit = rng.randint(2, 4)
+                request = pb.RangeRequest(key=key, range_end=end, limit=limit, revision=rev)
+                write_random_revision(rng, store, model)
+                check_list(rng, store, model, request)
+            write = store.begin_write()
+            write.delete_range(b"zzz", b"")
+            model.delete(write.end(), b"zzz")
