@@ -15,9 +15,7 @@ from kvorum.cli.utl.data_dir_files import check_exists, get_snap_dir, translate_
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
-from kvorum.member.backend.record_compression import (
-    decompress_record,
-)
+from kvorum.member.backend.record_compression import compress_record, decompress_record
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
@@ -80,15 +78,13 @@ def _repair_records_from(path: Path, source: Path) -> str:
         _read_raw_records(path, corrupt),
         _read_raw_records(source, corrupt),
     )
-    # Either the record or its checksum must match, or the source may be from another cluster.
-    copies = {
+    intact = {
         rev: decompress_record(copy, CHECKSUM_BYTES)
         for rev, copy in source_records.items()
         if checksum_matches(rev, copy)
-        and (
-            copy[-CHECKSUM_BYTES:] == local_records[rev][-CHECKSUM_BYTES:]
-            or copy[:-CHECKSUM_BYTES] == local_records[rev][:-CHECKSUM_BYTES]
-        )
+    }
+    copies = {
+        rev: copy for rev, copy in intact.items() if _is_copy_of(local_records[rev], rev, copy)
     }
     write_records(path, copies)
     if missing := [rev for rev in corrupt if rev not in copies]:
@@ -97,6 +93,15 @@ def _repair_records_from(path: Path, source: Path) -> str:
             " database of another member"
         )
     return f"Repaired the writes of these revisions: {_format_revisions(corrupt)}. Nothing is lost."
+
+
+def _is_copy_of(damaged: bytes, rev: bytes, record: bytes) -> bool:
+    """Whether the data or the checksum of a damaged row matches a record, which could otherwise be
+    from another cluster. The row may or may not be compressed."""
+    return any(
+        damaged[:-CHECKSUM_BYTES] == form or checksum_matches(rev, form + damaged[-CHECKSUM_BYTES:])
+        for form in (record, compress_record(record))
+    )
 
 
 def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:

@@ -82,8 +82,8 @@ class MemoryBudget:
         self.logged_evictions = 0
         self.clock = clock
         self.cache_limit = limit // 2
-        """Bytes that a cache may borrow. It must free them when `drop_cache` is called."""
-        self.drop_cache: Callback = _noop
+        """Bytes that a cache may borrow now. `resize_cache` is called when this changes."""
+        self.resize_cache: Callable[[int], None] = lambda size: None
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
         self.accounts: set[ConnectionMemoryAccount] = set()
@@ -163,8 +163,10 @@ class MemoryBudget:
         used = self.used
         self.peak = max(self.peak, used)
         self.object_heap = max(self.object_heap, used - self.buffered)
-        if used > self.limit // 4:
-            self.drop_cache()
+        cache_limit = 0 if used > self.limit >> 2 else self.limit >> 1
+        if cache_limit != self.cache_limit:
+            self.cache_limit = cache_limit
+            self.resize_cache(cache_limit)
         if used > self.limit:
             self._evict_connections(list(self.accounts), self.soft_limit)
         elif self.waiting or self._paused:

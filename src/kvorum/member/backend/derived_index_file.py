@@ -107,7 +107,7 @@ class ChecksummedIndexTable:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
-        if key == self._last_key:
+        if key and key == self._last_key:
             return self._last_value
         if self._gap_start < key < self._gap_end:
             return None

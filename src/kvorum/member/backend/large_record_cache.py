@@ -18,7 +18,7 @@ ENTRY_OVERHEAD_BYTES: Final = 150
 
 
 class LargeRecordCache:
-    """Records by revision. The owner sets ``max_bytes``, the limit for ``size``."""
+    """Records by revision. Nothing is cached until the owner calls `resize`."""
 
     def __init__(self) -> None:
         self.max_bytes = 0
@@ -51,6 +51,10 @@ class LargeRecordCache:
         self.size -= sum(len(record) + ENTRY_OVERHEAD_BYTES for record in self._older.values())
         self._older, self._recent = self._recent, {}
 
+    def resize(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        if self.size > max_bytes:
+            self.clear()
+
     def clear(self) -> None:
-        if self.size:
-            self._recent, self._older, self.size = {}, {}, 0
+        self._recent, self._older, self.size = {}, {}, 0

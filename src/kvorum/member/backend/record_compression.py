@@ -1,10 +1,10 @@
 """Compresses medium-sized records in the bucket ``key``.
 
 LMDB rounds a value of more than 2 KB up to whole pages, which wastes up to half of the space for
-objects of the size that Kubernetes stores. LZ4 saves more than that, at a third of zstd's CPU time.
+objects of the size that Kubernetes stores. LZ4 saves more than that, at half of zstd's CPU time.
 
 A compressed record is the byte `_MARKER`, its original size (4 bytes, little-endian), and an LZ4
-block. Only the backend sees this form. Hashes, snapshots, backups and the log have the original.
+block. Only the database has this form. Hashes, snapshots, backups and the log have the original.
 """
 
 from __future__ import annotations

@@ -143,8 +143,7 @@ class StoreReader:
         """Return the key-value pairs of these puts, with at least the first `max_value_bytes` bytes
         of each value.
 
-        Long keys, and the rest of long values, are omitted, so the time does not depend on their
-        size.
+        Long keys, and the rest of long values, are omitted, so that they need not be decoded.
         """
         records = [
             truncate_record(record, max_value_bytes)

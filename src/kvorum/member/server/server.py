@@ -197,7 +197,8 @@ class Server:
         every(self.config.tick_seconds, self._tick)
         every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
         cache = self.state.backend.record_cache.large
-        cache.max_bytes, self.budget.drop_cache = self.budget.cache_limit, cache.clear
+        cache.resize(self.budget.cache_limit)
+        self.budget.resize_cache = cache.resize
         every(large_record_cache.EXPIRY_INTERVAL_SECONDS, cache.expire)
         every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
         every(EXPIRY_INTERVAL_SECONDS, self.coordinator.expire_leases)

@@ -318,7 +318,7 @@ def make_peer_components(
     Raft its transport."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     events = deps.events
-    source = OutgoingSnapshotSource(cluster, state.backend, loop)
+    source = OutgoingSnapshotSource(cluster, state.backend, loop, state.quota.limit)
     # A received snapshot passes through the transport, `ServerTransportCallbacks`, this installer,
     # and finally `ServerEventDispatcher`, which makes all components reload their state.
     installer = SnapshotInstaller(

@@ -161,3 +161,10 @@ def test_deep_transactions_are_left_to_lenient_decoder() -> None:
 def test_unknown_fields_are_removed_at_any_depth() -> None:
     message = pb.TxnRequest.FromString(nest(b"\x78\1", 45))
     assert from_message(message).encoded == nest(b"", 45)
+
+
+def test_compares_of_nested_transactions_share_one_limit() -> None:
+    data = nest(encode_delimited(1, b"") * 50, 1)
+    assert parse_canonical("txn", data * 2, 100) is not None
+    with pytest.raises(errors.TooManyOps):
+        parse_canonical("txn", data * 3, 100)

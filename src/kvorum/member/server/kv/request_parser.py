@@ -57,8 +57,8 @@ def parse_canonical(
     in canonical form, or has more than ``max_depth`` levels of transactions.
 
     Raises:
-        errors.TooManyOps: a transaction has more than ``max_steps`` steps. Log entries are parsed
-            without a limit, because the member that proposed them has already checked it.
+        errors.TooManyOps: a transaction has more than ``max_steps`` steps or compares. Log entries
+            are parsed without a limit, because the member that proposed them has checked it.
     """
     reader = CanonicalReader(data)
     steps: list[Step]
@@ -117,13 +117,15 @@ class _OpenTxn:
 def _read_txn(reader: CanonicalReader, max_steps: int, max_depth: int) -> list[Step]:
     txn = _OpenTxn(reader, None, max_steps)
     steps: list[Step] = [txn.if_step]
+    compares_left = max_steps - len(txn.if_step.compares)
     while True:
         if reader.enter_message(txn.branch):
             txn.branch_ops += 1
             txn.if_step.longest_branch = max(txn.if_step.longest_branch, txn.branch_ops)
             field = _enter_request(reader)
             if field == _REQUEST_TXN:
-                txn = _OpenTxn(reader, txn, max_steps)
+                txn = _OpenTxn(reader, txn, compares_left)
+                compares_left -= len(txn.if_step.compares)
                 steps.append(txn.if_step)
                 if txn.depth > max_depth:
                     reader.reject()

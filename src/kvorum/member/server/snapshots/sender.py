@@ -50,6 +50,7 @@ class OutgoingSnapshotSource:
     cluster: RaftCluster
     backend: Backend
     loop: asyncio.AbstractEventLoop
+    quota_bytes: int
 
     def __post_init__(self) -> None:
         self.logged_bytes = 0
@@ -106,6 +107,12 @@ class OutgoingSnapshotSource:
                 self.in_flight[message.to] = database.index
                 started_at = self.loop.time()
                 lg.info("sending merged snapshot", **log_fields)
+                if not image and 0 < self.quota_bytes < database.size:
+                    lg.warn(
+                        "the uncompressed database exceeds this member's quota; the etcd member"
+                        " needs a larger --quota-backend-bytes, or it will raise the NOSPACE alarm",
+                        **log_fields,
+                    )
                 yield OutgoingSnapshot(
                     merged, database.size, _iter_chunks_and_log(database), database.image
                 )
