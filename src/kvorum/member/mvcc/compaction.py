@@ -4,7 +4,8 @@ The work is done in small steps, with pauses for other work, in four phases:
 
 1. The index is written to its file. Then a thread searches it for revisions that need not be kept
    (``disk_index.scan_superseded_revisions``).
-2. A thread computes the compaction's hash, from a view that was created before any deletion.
+2. A thread computes the compaction's hash, from a view that was created before any deletion. This
+   reads every record, so it is optional for a large database.
 3. The revisions are deleted from the backend in order, with a commit after each batch. The last
    batch also contains the marker ``finishedCompactRev``.
 4. The revisions are removed from the index.
@@ -13,8 +14,8 @@ A crash at any point does no harm. The marker ``scheduledCompactRev`` reaches th
 the first deletion. If the two markers differ at startup, the whole compaction is repeated.
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
-Where most records are kept, a compaction therefore takes its time and leaves the disk to other
-work. Unlike in etcd, it does not read the records again.
+Unlike in etcd, it does not read the records, and there is no pause after a batch without deletions.
+In a large store, most batches have none.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ COMPACTION_BATCH_LIMIT: Final = 1000
 """How many records a batch covers, whether deleted or kept (etcd's --compaction-batch-limit)."""
 SLEEP_INTERVAL_SECONDS: Final = 0.01
 """The pause between two batches, in seconds (etcd's --compaction-sleep-interval)."""
+MAX_HASHED_DATABASE_BYTES: Final = 256 << 20
+"""Above this size, a compaction computes its hash only if the member is set to compare it."""
 
 TimerFactory = Callable[[], AbstractContextManager[Any]]
 
@@ -109,29 +112,34 @@ class Compaction:
         batch_limit: int = COMPACTION_BATCH_LIMIT,
         sleep: float = SLEEP_INTERVAL_SECONDS,
         timer: TimerFactory = nullcontext,
+        *,
+        always_hash: bool = False,
     ) -> None:
         """Compute the hash, then delete revisions from the backend in batches of `batch_limit`
         records.
 
-        Each batch is followed by a commit and a pause of `sleep` seconds. Each batch with its
+        Deletions are followed by a commit and a pause of `sleep` seconds. Each batch with its
         commit runs within ``timer()``.
         """
         backend = self._store.backend
-        if self._should_save_hash and not self.abandoned:
+        wants_hash = always_hash or backend.size_in_use() <= MAX_HASHED_DATABASE_BYTES
+        if wants_hash and self._should_save_hash and not self.abandoned:
             # The hash is optional, and must not keep a compaction from deleting a corrupt record.
             with suppress(CorruptRecordError, errors.CorruptRecord):
                 await self._compute_and_save_hash()
         await backend.commit()  # the size of batches is based on the committed records
         while True:
+            deleted_before = self.deleted
             with timer():
                 finished = self.delete_batch(batch_limit)
                 await self._wait_for_failpoint()
                 if finished:
                     break
                 await failpoint.hit_async("compactBeforeCommitBatch")
-                await backend.commit()
+                if self.deleted > deleted_before:
+                    await backend.commit()
                 await failpoint.hit_async("compactAfterCommitBatch")
-            await backend.sleep(sleep)
+            await backend.sleep(sleep if self.deleted > deleted_before else 0)
         await backend.commit()
         with suppress(ViewClosedError):
             if not self.abandoned:

@@ -393,6 +393,7 @@ def make_maintenance_components(
             spawn=spawn,
             on_fatal_error=events.on_fatal_error,
             metrics=telemetry.mvcc,
+            always_hash=config.feature_gates.is_enabled("CompactHashCheck"),
         ),
         index_flush=KeyIndexFlushScheduler(
             state.store, spawn, events.maybe_resume_apply, events.on_fatal_error

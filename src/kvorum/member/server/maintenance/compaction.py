@@ -47,6 +47,8 @@ class CompactionRunner:
     """Runs a coroutine until it finishes or the server stops."""
     on_fatal_error: Callable[[BaseException], None]
     metrics: MvccMetrics
+    always_hash: bool = False
+    """Whether the feature gate CompactHashCheck needs the hashes."""
     before_delete: Callable[[int], Awaitable[None]] = noop
     """Called with the revision of a compaction before anything is deleted."""
 
@@ -131,7 +133,9 @@ class CompactionRunner:
         started_at = clock()
         await job.find_superseded()
         indexed_at = clock()
-        await job.hash_and_delete(self.batch_limit, self.sleep_interval, self._measure_batch)
+        await job.hash_and_delete(
+            self.batch_limit, self.sleep_interval, self._measure_batch, always_hash=self.always_hash
+        )
         assert job.done or job.abandoned, job.rev
         metrics.index_compaction_pause.observe((indexed_at - started_at) * 1000)
         metrics.compaction_total.observe((clock() - indexed_at) * 1000)

@@ -1,0 +1,46 @@
+"""Tests that compacting a large store does not spend time on the records that it keeps."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvorum.common.types import LeaseID
+from kvorum.member.backend import Backend
+from kvorum.member.mvcc import compaction
+from kvorum.member.mvcc.store import Store
+from tests.harness.backend_helpers import run_with_backend
+from tests.harness.compaction_runner import run_compaction
+
+
+def make_store(backend: Backend) -> Store:
+    """Return a store with 100 records, of which only the last but one is superseded."""
+    store = Store(backend)
+    store.restore()
+    for number in range(100):
+        store.put(b"%d" % min(number, 98), b"", LeaseID(0))
+    return store
+
+
+@pytest.mark.parametrize("always_hash", [False, True])
+def test_large_database_is_hashed_only_on_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, always_hash: bool
+) -> None:
+    async def scenario(backend: Backend) -> None:
+        store = make_store(backend)
+        await run_compaction(store.compact(store.rev), always_hash=always_hash)
+        assert bool(store.hashes) == always_hash
+
+    monkeypatch.setattr(compaction, "MAX_HASHED_DATABASE_BYTES", 0)
+    run_with_backend(tmp_path, scenario)
+
+
+def test_batches_without_deletions_do_not_pause(tmp_path: Path) -> None:
+    async def scenario(backend: Backend) -> None:
+        store = make_store(backend)
+        job = store.compact(store.rev)
+        await run_compaction(job, batch_limit=30, sleep=3600)
+        assert (job.done, job.deleted) == (True, 1)
+
+    run_with_backend(tmp_path, scenario)
