@@ -48,7 +48,11 @@ class EncodedWatchResponse:
         IDs are equal, and they share a single copy of the events."""
         if not self._message:
             self._id_field = id_field
-            self._message = b"".join([self.header, id_field, *self.events])
+            self._message = (
+                b"%b%b%b" % (self.header, id_field, self.events[0])
+                if len(self.events) == 1
+                else b"".join([self.header, id_field, *self.events])
+            )
         if id_field == self._id_field:
             return self._message
         self._body = self._body or self._message[-self.size :]
