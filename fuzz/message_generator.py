@@ -17,6 +17,8 @@ FieldValue: TypeAlias = Union[int, bytes, "FieldTree"]
 FieldTree: TypeAlias = list[tuple[FieldDescriptor, FieldValue]]
 
 MAX_NESTING_DEPTH: Final = 100
+MAX_REPEATED_BYTES: Final = 4 << 20
+"""The limit for the copies of one list element, which is twice what a server accepts."""
 ESSENTIAL_FIELDS: Final = frozenset(
     (
         *("key", "value", "name", "TTL", "ID"),
@@ -95,7 +97,8 @@ class _MessageGenerator:
             choices.pick(LIST_LENGTHS) if choices.percent_chance(5) else 1 + choices.int_below(3)
         )
         if count > 3 and choices.percent_chance(50):
-            return [self._generate_value(field, depth)] * count
+            value = self._generate_value(field, depth)
+            return [value] * min(count, 1 + MAX_REPEATED_BYTES // _estimate_size(value))
         return [self._generate_value(field, depth) for _ in range(count)]
 
     def _generate_value(self, field: FieldDescriptor, depth: int) -> FieldValue:
@@ -118,6 +121,12 @@ class _MessageGenerator:
         if field.name == "ID":
             return 1 + choices.int_below(5)
         return choices.pick(NUMBERS) if choices.percent_chance(20) else 1 + choices.int_below(5)
+
+
+def _estimate_size(value: FieldValue) -> int:
+    if isinstance(value, list):
+        return 2 + sum(_estimate_size(inner) for _, inner in value)
+    return 2 + (len(value) if isinstance(value, bytes) else 0)
 
 
 def _nest_message(inner: FieldTree, cycle: tuple[FieldDescriptor, ...], times: int) -> FieldTree:
