@@ -14,7 +14,7 @@ A crash at any point does no harm. The marker ``scheduledCompactRev`` reaches th
 the first deletion. If the two markers differ at startup, the whole compaction is repeated.
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
-Unlike in etcd, it does not read the records, and there is no pause after a batch without deletions.
+Unlike in etcd, it does not read the records, and there is no commit after a batch without deletions.
 In a large store, most batches have none.
 """
 
@@ -118,7 +118,7 @@ class Compaction:
         """Compute the hash, then delete revisions from the backend in batches of `batch_limit`
         records.
 
-        Deletions are followed by a commit and a pause of `sleep` seconds. Each batch with its
+        Each batch commits its deletions, and then pauses for `sleep` seconds. Each batch with its
         commit runs within ``timer()``.
         """
         backend = self._store.backend
@@ -139,7 +139,7 @@ class Compaction:
                 if self.deleted > deleted_before:
                     await backend.commit()
                 await failpoint.hit_async("compactAfterCommitBatch")
-            await backend.sleep(sleep if self.deleted > deleted_before else 0)
+            await backend.sleep(sleep)
         await backend.commit()
         with suppress(ViewClosedError):
             if not self.abandoned:

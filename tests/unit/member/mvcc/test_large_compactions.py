@@ -34,13 +34,3 @@ def test_large_database_is_hashed_only_on_request(
 
     monkeypatch.setattr(compaction, "MAX_HASHED_DATABASE_BYTES", 0)
     run_with_backend(tmp_path, scenario)
-
-
-def test_batches_without_deletions_do_not_pause(tmp_path: Path) -> None:
-    async def scenario(backend: Backend) -> None:
-        store = make_store(backend)
-        job = store.compact(store.rev)
-        await run_compaction(job, batch_limit=30, sleep=3600)
-        assert (job.done, job.deleted) == (True, 1)
-
-    run_with_backend(tmp_path, scenario)
