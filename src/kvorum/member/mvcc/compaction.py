@@ -14,7 +14,7 @@ A crash at any point does no harm. The marker ``scheduledCompactRev`` reaches th
 the first deletion. If the two markers differ at startup, the whole compaction is repeated.
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
-Unlike in etcd, it does not read the records, and there is no commit after a batch without deletions.
+Unlike in etcd, it does not read the records, and skips the commit of a batch without deletions.
 In a large store, most batches have none.
 """
 
