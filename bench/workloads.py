@@ -22,12 +22,7 @@ from bench.loadgen.load_generators import (
     RequestTimings,
 )
 from bench.loadgen.request_templates import VALUE, RequestSource
-from bench.loadgen.socket_loop import (
-    EpollLoop,
-    Http2SocketChannel,
-    LoadError,
-    format_failures,
-)
+from bench.loadgen.socket_loop import EpollLoop, Http2SocketChannel, LoadError, format_failures
 from bench.loadgen.watch_keepalive_load import LeaseKeepAliveLoad, WatchFanOutLoad
 from bench.round_metrics import (
     CpuMeter,

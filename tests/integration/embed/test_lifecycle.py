@@ -94,7 +94,9 @@ async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None
     for rpc, version in ((RANGE, 2), (PUT, 5)):
         async with run_member_with_config(config) as (_, client):
             await client.put(b"key")
-            revision = await client.put(b"key")
+            await client.put(b"key")
+            # Startup looks up the key of the last write, whose row then stays cached.
+            revision = await client.put(b"last")
             await client.call(COMPACT, revision=revision, physical=True)  # flushes the index
         async with run_member_with_config(config) as (member, client):
             data = index.read_bytes()

@@ -7,12 +7,7 @@ from collections import deque
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from kvorum.http2.core.frames import (
-    FRAME_HEADER,
-    ErrorCode,
-    Http2StreamError,
-    encode_window_update,
-)
+from kvorum.http2.core.frames import FRAME_HEADER, ErrorCode, Http2StreamError, encode_window_update
 
 if TYPE_CHECKING:
     from kvorum.http2.core.endpoint import BaseHttp2Connection

@@ -47,9 +47,7 @@ from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
 from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader
 from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
-from kvorum.member.backend.record_compression import (
-    compress_record,
-)
+from kvorum.member.backend.record_compression import compress_record
 
 DB_FILE_NAME: Final = "kvorum.mdb"
 """The name of the database file.

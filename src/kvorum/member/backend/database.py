@@ -30,9 +30,7 @@ from kvorum.member.backend.errors import (
     DatabaseOpenError,
 )
 from kvorum.member.backend.mmap_control import release_mapped_pages
-from kvorum.member.backend.record_compression import (
-    compress_record,
-)
+from kvorum.member.backend.record_compression import compress_record
 from kvorum.member.backend.row_checksums import append_checksums
 
 T = TypeVar("T")

@@ -26,10 +26,7 @@ from kvorum.member.backend.errors import (
     CorruptRecordError,
     ViewClosedError,
 )
-from kvorum.member.backend.record_compression import (
-    decompress_record,
-    decompress_rows,
-)
+from kvorum.member.backend.record_compression import decompress_record, decompress_rows
 from kvorum.member.backend.row_checksums import (
     OnCorruptRow,
     checksum_matches,

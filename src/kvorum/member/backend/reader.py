@@ -20,14 +20,8 @@ from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError, CorruptRecordError
 from kvorum.member.backend.read_view import ReadViewSource
 from kvorum.member.backend.record_cache import RecordCache
-from kvorum.member.backend.record_compression import (
-    decompress_record,
-    decompress_rows,
-)
-from kvorum.member.backend.row_checksums import (
-    CHECKSUM_BYTES,
-    checksum_matches,
-)
+from kvorum.member.backend.record_compression import decompress_record, decompress_rows
+from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.backend.write_buffer import MISSING, BucketWriteBuffer
 
 MIN_RECORDS_TO_CACHE: Final = 8

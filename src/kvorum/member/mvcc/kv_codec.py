@@ -17,11 +17,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from kvorum.pb.varint import (
-    encode_int64_varint,
-    encode_varint,
-    read_varint,
-)
+from kvorum.pb.varint import encode_int64_varint, encode_varint, read_varint
 
 _METADATA_PATTERN: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"

@@ -25,9 +25,7 @@ from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.transport_interface import TransportFactory
 from kvorum.member.server import wiring
 from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS
-from kvorum.member.server.authn.token_provider import (
-    KEY_RELOAD_INTERVAL_SECONDS,
-)
+from kvorum.member.server.authn.token_provider import KEY_RELOAD_INTERVAL_SECONDS
 from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
 from kvorum.member.server.cluster.peer_request_guard import require_peer_host_and_cluster_id
@@ -35,14 +33,10 @@ from kvorum.member.server.cluster.peer_routes import PeerHttpHandlers
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
-from kvorum.member.server.maintenance.lease_expiry import (
-    EXPIRY_INTERVAL_SECONDS,
-)
+from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
-from kvorum.member.server.sidecar.supervisor import (
-    REPORT_INTERVAL_SECONDS,
-)
+from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.member.server.wiring import ServerDependencies

@@ -4,6 +4,7 @@ archive."""
 from __future__ import annotations
 
 from kvorum.pb import mvccpb
+from tests.harness.compressible_values import make_compressible_value
 from tests.harness.embedded_member import MemberClient
 from tests.harness.grpc_client import DELETE_RANGE, LEASE_REVOKE
 from tests.harness.random_seeds import make_rng
@@ -31,7 +32,8 @@ class RandomWriter:
                 revision = response.header.revision
                 del self._state[key]
             else:
-                self._state[key] = self._rng.randbytes(9)
+                size = 3000 if self._rng.random() < 0.1 else 12  # large values are compressed
+                self._state[key] = make_compressible_value(self._rng.getrandbits(32), size)
                 revision = await client.put(key, self._state[key], lease=lease)
                 self._lease_by_key[key] = lease
             self.states[revision] = dict(self._state)

@@ -15,11 +15,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import MAX_READ_BYTES
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.txn import (
-    DeferredResponse,
-    execute_read_txn,
-    execute_write_txn,
-)
+from kvorum.member.server.kv.txn import DeferredResponse, execute_read_txn, execute_write_txn
 from kvorum.member.server.kv.validate import validate_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb

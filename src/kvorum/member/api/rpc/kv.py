@@ -49,12 +49,7 @@ from kvorum.member.server.kv.request_limits import (
     RangeStreamSortUnsupportedError,
     TooManyLeaseKeysError,
 )
-from kvorum.member.server.kv.request_types import (
-    DeleteOp,
-    KvRequest,
-    PutOp,
-    RangeOp,
-)
+from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.validate import (
     check_cost_limits,

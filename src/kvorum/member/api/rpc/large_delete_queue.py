@@ -15,10 +15,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.consensus.proposer import Proposer, abort_with_internal_error, send_error
-from kvorum.member.server.kv.request_types import (
-    DeleteOp,
-    KvRequest,
-)
+from kvorum.member.server.kv.request_types import DeleteOp, KvRequest
 from kvorum.member.server.kv.txn import choose_txn_branches
 
 LARGE_DELETE_MIN_KEYS: Final = 5000

@@ -24,9 +24,7 @@ from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.server.consensus.awaitable_requests import AwaitableCaller
 from kvorum.member.server.consensus.proposer import NullCaller, send_error
 from kvorum.member.server.kv.quota import compute_quota_cost
-from kvorum.member.server.kv.request_parser import (
-    from_message,
-)
+from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 

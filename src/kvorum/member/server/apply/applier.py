@@ -26,9 +26,7 @@ from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
-from kvorum.member.server.kv.request_types import (
-    KvRequest,
-)
+from kvorum.member.server.kv.request_types import KvRequest
 from kvorum.member.server.kv.txn import DeferredResponse
 
 AuthorizeCallback = Callable[[str, Any, Principal], None]

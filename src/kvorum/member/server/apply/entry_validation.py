@@ -20,11 +20,7 @@ from kvorum.member.raft.types import NONE, ConfChangeType, Entry, EntryType
 from kvorum.member.server.apply.v2request import is_v2_request, parse_v2_request
 from kvorum.member.server.consensus.proposer import Proposal, Proposer
 from kvorum.member.server.errors import ApplyError
-from kvorum.member.server.kv.request_types import (
-    EmptyOp,
-    KvRequest,
-    RangeOp,
-)
+from kvorum.member.server.kv.request_types import EmptyOp, KvRequest, RangeOp
 from kvorum.pb import etcdserverpb as pb
 
 

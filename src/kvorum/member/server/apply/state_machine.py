@@ -25,16 +25,8 @@ from kvorum.member.server.apply.auth_applier import AuthApplier
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.quota import (
-    LEASE_COST_BYTES,
-    BackendQuota,
-    compute_quota_cost,
-)
-from kvorum.member.server.kv.request_types import (
-    DeleteOp,
-    KvRequest,
-    PutOp,
-)
+from kvorum.member.server.kv.quota import LEASE_COST_BYTES, BackendQuota, compute_quota_cost
+from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
     check_put_preconditions,

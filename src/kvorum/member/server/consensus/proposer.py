@@ -26,13 +26,8 @@ from kvorum.member.server.consensus.request_codec import (
     encode_without_unknown_fields,
     is_auth_name_within_limit,
 )
-from kvorum.member.server.kv.request_parser import (
-    KINDS_BY_MESSAGE_TYPE,
-    from_message,
-)
-from kvorum.member.server.kv.request_types import (
-    KvRequest,
-)
+from kvorum.member.server.kv.request_parser import KINDS_BY_MESSAGE_TYPE, from_message
+from kvorum.member.server.kv.request_types import KvRequest
 from kvorum.member.server.kv.txn import DeferredResponse
 from kvorum.pb.varint import read_varint
 

@@ -27,10 +27,7 @@ from kvorum.member.server.kv.request_parser import (
     from_message,
     parse_canonical,
 )
-from kvorum.member.server.kv.request_types import (
-    KvRequest,
-    TxnIf,
-)
+from kvorum.member.server.kv.request_types import KvRequest, TxnIf
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
 from kvorum.pb.varint import VARINT_PREFIXES, encode_varint, read_bounded_varint

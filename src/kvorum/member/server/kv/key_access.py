@@ -10,13 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.types import LeaseID
-from kvorum.member.server.kv.request_types import (
-    DeleteOp,
-    KvRequest,
-    PutOp,
-    RangeOp,
-    TxnIf,
-)
+from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp, TxnIf
 from kvorum.pb import etcdserverpb as pb
 
 KeyAccess = tuple[bool, bytes, bytes, LeaseID]

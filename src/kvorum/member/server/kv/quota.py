@@ -5,13 +5,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from kvorum.member.server.kv.request_types import (
-    KvRequest,
-    PutOp,
-    TxnElse,
-    TxnEnd,
-    TxnIf,
-)
+from kvorum.member.server.kv.request_types import KvRequest, PutOp, TxnElse, TxnEnd, TxnIf
 
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
 KEY_OVERHEAD_BYTES: Final = 256

@@ -16,9 +16,7 @@ from kvorum.common.types import RevKey
 from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
-from kvorum.member.server.kv.request_types import (
-    Compare,
-)
+from kvorum.member.server.kv.request_types import Compare
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 
