@@ -70,8 +70,10 @@ def test_mixed_cluster_replicates_over_tls(
             )
         assert_same_state(cluster.members.values())
     for name in "abc":
-        text = cluster.members[name].log_text()
-        assert "rejected connection" not in text, text[-2000:]
+        # etcd 3.5.1 also logs this, with the error EOF, if a member abandons a connection attempt.
+        # That is legitimate, such as after a timeout, and says nothing about the certificates.
+        for line in cluster.members[name].log_text().splitlines():
+            assert "rejected connection" not in line or '"error":"EOF"' in line
 
 
 @pytest.mark.etcd
