@@ -53,6 +53,7 @@ class RaftHttpTransport:
             telemetry.peer,
             telemetry.transfer,
             telemetry.snap,
+            self._are_all_peers_active,
             timing=timing or TransportTiming(),
             lg=logger or get_logger(__name__),
         )
@@ -99,6 +100,9 @@ class RaftHttpTransport:
         )
 
     # --- members --------------------------------------------------------------------------------
+
+    def _are_all_peers_active(self) -> bool:
+        return all(peer.state.status.is_active for peer in self.peers.values())
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Start to exchange messages with a member. Raises ValueError for an invalid URL, or if

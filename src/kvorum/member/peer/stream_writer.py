@@ -23,14 +23,16 @@ BURST_BYTES: Final = 64 * 1024
 whether the socket accepts them. Until a message is encoded, it uses no memory, because it shares
 its entries with the log."""
 
-UNCOMMITTED_BURST_FACTOR: Final = 16
-"""Bursts are this much larger if clients wait for the entries. A busy leader has few iterations per
+URGENT_BURST_FACTOR: Final = 16
+"""Bursts are this much larger if clients may be waiting. A busy member has few iterations per
 second, so small bursts would limit the rate of large writes."""
 
 CATCH_UP_DELAY_FACTOR: Final = 48.0
 """The pause after a burst for a follower that is catching up, as a multiple of the burst's
 duration. Its entries are already committed, so no clients wait for them, and the event loop is free
 for other clients."""
+MAX_CATCH_UP_DELAY_SECONDS: Final = 0.05
+"""A burst can seem long just because the process was not running."""
 MIN_CATCH_UP_RATIO: Final = 2
 """Minimum number of entries that a follower must receive for each new one. Otherwise, there are no
 pauses, because the follower would never catch up."""
@@ -61,7 +63,7 @@ class StreamWriter:
         """Set after a burst that has left messages for a later event loop iteration. Nothing is
         written until `_resume_writing`."""
         self._next_index = self._last_commit = 0
-        """The next entry for the peer, and the commit index, both at the end of the last burst."""
+        """The next entry for the peer, and the commit index, both at the last pause."""
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self.lost_at = 0.0
         """The loop time at which the connection of a stream was last lost."""
@@ -123,8 +125,7 @@ class StreamWriter:
         for message in self._queue:
             size += encode(message, out)
             count += 1
-            is_new = bool(message.entries) and message.entries[-1].index > message.commit
-            if size >= BURST_BYTES * (UNCOMMITTED_BURST_FACTOR if is_new else 1):
+            if size >= BURST_BYTES * (1 if self._is_catch_up(message) else URGENT_BURST_FACTOR):
                 break
         del self._queue[:count]
         self._peer_state.sent_bytes.value += size
@@ -133,28 +134,42 @@ class StreamWriter:
         response.write_now(b"".join(out))
         if self._queue:
             self._paused = True
-            delay_factor = CATCH_UP_DELAY_FACTOR if self._can_delay_message(self._queue[0]) else 0.0
-            self._ctx.loop.call_later(
-                delay_factor * (self._ctx.perf_counter() - started_at), self._resume_writing
-            )
+            delay = 0.0
+            if self._can_pause():
+                delay = CATCH_UP_DELAY_FACTOR * (self._ctx.perf_counter() - started_at)
+            self._ctx.loop.call_later(min(delay, MAX_CATCH_UP_DELAY_SECONDS), self._resume_writing)
+        else:
+            self._next_index = 0
 
     def stop(self) -> None:
         if self._detach(end=True):
             self._lg.warn("closed TCP streaming connection with remote peer")
 
-    def _can_delay_message(self, message: Message) -> bool:
-        """Whether the next message can wait, because its entries are committed without this peer,
-        and the peer catches up anyway.
+    def _is_catch_up(self, message: Message) -> bool:
+        """Whether a message only has entries that were committed without this peer.
 
-        Example: since the last burst, the peer has received 100 entries, and 30 new ones were
-        committed. It is catching up, because 100 >= MIN_CATCH_UP_RATIO * 30.
+        Only the stream of appends qualifies. On the other one, heartbeats and their responses would
+        wait behind the message.
         """
         entries = message.entries
-        if not entries or entries[-1].index > message.commit:
+        is_append = self._kind is StreamKind.MSGAPP and len(entries) > 0
+        return is_append and entries[-1].index <= message.commit
+
+    def _can_pause(self) -> bool:
+        """Whether the next message can wait, because the peer catches up anyway.
+
+        Example: since the last pause, the peer has received 100 entries, and 30 new ones were
+        committed. It is catching up, because 100 >= MIN_CATCH_UP_RATIO * 30.
+        """
+        # If another peer is down, the quorum may need this one.
+        if not (self._is_catch_up(self._queue[0]) and self._ctx.are_all_peers_active()):
             return False
-        sent, committed = entries[0].index - self._next_index, message.commit - self._last_commit
-        self._next_index, self._last_commit = entries[0].index, message.commit
-        return sent >= MIN_CATCH_UP_RATIO * committed
+        next_index, commit = self._queue[0].entries[0].index, self._queue[-1].commit
+        sent, committed = next_index - self._next_index, commit - self._last_commit
+        if self._next_index and sent < MIN_CATCH_UP_RATIO * committed:
+            return False
+        self._next_index, self._last_commit = next_index, commit
+        return True
 
     def _resume_writing(self) -> None:
         self._paused = False

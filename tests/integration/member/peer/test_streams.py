@@ -7,7 +7,6 @@ import sys
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -444,43 +443,56 @@ async def test_peer_that_stops_reading_is_disconnected(tmp_path: Path) -> None:
 
 
 @pytest.mark.interpreted_only
+@pytest.mark.parametrize(
+    ("situation", "expected_pauses"),
+    [
+        ("catching up", 4),
+        ("falling behind", 1),
+        ("uncommitted", 0),
+        ("peer down", 0),
+        ("proposals", 0),
+    ],
+)
 @async_test
-async def test_catch_up_appends_do_not_monopolize_event_loop(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_stream_pauses_only_if_nobody_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, situation: str, expected_pauses: int
 ) -> None:
-    """The leader pauses between bursts of committed entries, unless pausing would prevent the
-    follower from ever catching up.
+    """A leader pauses between bursts of committed entries, so that it can serve its clients.
 
-    Uncommitted entries are not throttled, and wait only for the entries ahead of them in the queue.
-    Heartbeats use a separate stream and do not wait at all.
+    Forwarded proposals have the index 0, and were once mistaken for committed entries. The
+    responses to heartbeats then waited behind them, until the leader stepped down.
     """
-    monkeypatch.setattr(stream_writer, "BURST_BYTES", 1000)
+    monkeypatch.setattr(stream_writer, "BURST_BYTES", 10)
     async with start_nodes(2, tmp_path) as (node1, node2):
-        appends, loop = node1.transport.peers[node2.id]._msgapp_writer, node1.transport.ctx.loop
-        delays: list[float] = []
-        ticks = iter(range(10_000))
+        messages = [node1.make_append(node2, n, 1500) for n in range(5)]
+        for message in messages:
+            message.commit = 0 if situation == "uncommitted" else 100
+        if situation == "proposals":
+            entries = [Entry(0, 0, data=bytes(1500))]
+            messages = [Message(MsgType.PROP, node2.id, node1.id, entries=entries)] * 5
+        elif situation == "peer down":
+            node1.transport.add_peer(3, ["http://127.0.0.1:1"])
+        ctx, delays, ticks = node1.transport.ctx, [], iter(range(10_000))
+        loop = ctx.loop
 
-        def call_later(delay: float, callback: Any) -> Any:
-            if callback == appends._resume_writing:
-                delays.append(delay)
-            return loop.call_later(delay, callback)
+        class RecordingLoop:
+            def __getattr__(self, name: str) -> Any:
+                return getattr(loop, name)
 
-        node1.transport.ctx.perf_counter = lambda: next(ticks) * 0.0005  # each burst takes 0.5 ms
-        node1.transport.ctx.loop = SimpleNamespace(call_later=call_later, time=loop.time)
-        old = [node1.make_append(node2, n, 1500) for n in range(5)]
-        new = [node1.make_append(node2, n, 1500) for n in range(100, 103)]
-        for message in (*old, *new):
-            message.commit = 100
-        old[3].commit = old[4].commit = 101  # the commit index rises as fast as entries are sent
-        heartbeats = [node1.make_message(node2, context=b"x" * 1500) for _ in range(10)]
-        node1.transport.send([*old, *new, *heartbeats])
-        await poll_until(lambda: len(node2.host.received) == 18)
-        node1.transport.ctx.loop = loop
-        assert [m for m in node2.host.received if m.type is MsgType.APP] == [*old, *new]
-        pause = stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005
-        # There is no pause after the first burst, because the follower is not yet known to be
-        # catching up. The uncommitted entries share the last burst.
-        assert delays == pytest.approx([0, pause, 0, pause, 0])
+            def call_later(self, delay: float, callback: Any, *arguments: Any) -> Any:
+                if getattr(callback, "__name__", "") == "_resume_writing":
+                    delays.append(delay)
+                    if situation == "falling behind":
+                        messages[-1].commit += 1  # as fast as entries are sent
+                return loop.call_later(delay, callback, *arguments)
+
+        ctx.perf_counter = lambda: next(ticks) * 0.0005  # each burst takes 0.5 ms
+        ctx.loop = RecordingLoop()
+        node1.transport.send(messages)
+        await poll_until(lambda: len(node2.host.received) == 5)
+        assert node2.host.received == messages
+        pauses = [stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005] * expected_pauses
+        assert delays == pytest.approx(pauses + [0] * (4 - expected_pauses))
 
 
 # --- membership changes
