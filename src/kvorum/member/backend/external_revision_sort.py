@@ -106,13 +106,16 @@ class SortedRevisionReader:
             count = bisect_left(self._buffer, bound)
             revs += self._buffer[:count]
             del self._buffer[:count]
-            if self._buffer:
+            if self._buffer or self.peek() is None:
                 return revs
+
+    def peek(self) -> RevKey | None:
+        """Return the next revision without taking it, or None at the end."""
+        if not self._buffer:
             data = self._revs.read(self._offset, _CHUNK_REVISIONS * REVISION_BYTES)
-            if not data:
-                return revs
             self._offset += len(data)
             self._buffer = [RevKey(rev if rev[-1] else rev[:-1]) for rev in _split_revisions(data)]
+        return self._buffer[0] if self._buffer else None
 
 
 def _split_revisions(data: bytes) -> Iterator[bytes]:

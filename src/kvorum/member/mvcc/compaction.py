@@ -15,7 +15,7 @@ the first deletion. If the two markers differ at startup, the whole compaction i
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
 Unlike in etcd, it does not read the records, and skips the commit of a batch without deletions.
-In a large store, most batches have none.
+In a large database, most batches would have none, so each starts at the next record to delete.
 """
 
 from __future__ import annotations
@@ -47,8 +47,9 @@ COMPACTION_BATCH_LIMIT: Final = 1000
 """How many records a batch covers, whether deleted or kept (etcd's --compaction-batch-limit)."""
 SLEEP_INTERVAL_SECONDS: Final = 0.01
 """The pause between two batches, in seconds (etcd's --compaction-sleep-interval)."""
-MAX_HASHED_DATABASE_BYTES: Final = 256 << 20
-"""Above this size, a compaction computes its hash only if the member is set to compare it."""
+LARGE_DATABASE_BYTES: Final = 256 << 20
+"""Above this size, a compaction computes its hash only if the member is set to compare it, and
+skips the records that it keeps. Smaller databases have etcd's timing, which etcd's tests expect."""
 
 TimerFactory = Callable[[], AbstractContextManager[Any]]
 
@@ -122,7 +123,7 @@ class Compaction:
         commit runs within ``timer()``.
         """
         backend = self._store.backend
-        wants_hash = always_hash or backend.size_in_use() <= MAX_HASHED_DATABASE_BYTES
+        wants_hash = always_hash or backend.size_in_use() <= LARGE_DATABASE_BYTES
         if wants_hash and self._should_save_hash and not self.abandoned:
             # The hash is optional, and must not keep a compaction from deleting a corrupt record.
             with suppress(CorruptRecordError, errors.CorruptRecord):
@@ -184,6 +185,8 @@ class Compaction:
         self.failpoint_delay += failpoint.evaluate("compactAfterAcquiredBatchTxLock").delay
         backend = self._store.backend
         end = rev_lower_bound(self.rev + 1)
+        if backend.size_in_use() > LARGE_DATABASE_BYTES:
+            self._next_start = self._remaining.peek() or end
         # As in etcd, kept records also count, which makes the batches smaller and the pauses more
         # frequent.
         last = backend.get_nth_revision(self._next_start, batch_limit)

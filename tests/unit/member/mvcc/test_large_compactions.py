@@ -32,5 +32,24 @@ def test_large_database_is_hashed_only_on_request(
         await run_compaction(store.compact(store.rev), always_hash=always_hash)
         assert bool(store.hashes) == always_hash
 
-    monkeypatch.setattr(compaction, "MAX_HASHED_DATABASE_BYTES", 0)
+    monkeypatch.setattr(compaction, "LARGE_DATABASE_BYTES", 0)
+    run_with_backend(tmp_path, scenario)
+
+
+def test_large_database_has_no_batches_for_kept_records(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(backend: Backend) -> None:
+        store = make_store(backend)
+        job = store.compact(store.rev)
+        await job.find_superseded()
+        await backend.commit()
+        batches = 0
+        while not job.delete_batch(1):
+            batches += 1
+        await backend.commit()
+        assert batches == job.deleted > 0
+        assert backend.count_revisions() == len(store.index.next_live_keys(b"", 100_000))
+
+    monkeypatch.setattr(compaction, "LARGE_DATABASE_BYTES", 0)
     run_with_backend(tmp_path, scenario)
