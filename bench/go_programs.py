@@ -67,14 +67,23 @@ class GoProcess:
 
 
 @contextmanager
-def start_go_program(name: str, ports: Sequence[int], *arguments: str) -> Iterator[GoProcess]:
+def start_go_program(
+    name: str, ports: Sequence[int], *arguments: str, own_session: bool = False
+) -> Iterator[GoProcess]:
     """Run a program against the members on ``ports``, and kill it when the context ends."""
     endpoints = ",".join(f"127.0.0.1:{port}" for port in ports)
     command = [str(build_go_program(name)), *arguments, f"--endpoints={endpoints}"]
     pipe = subprocess.PIPE
     with (
         tempfile.TemporaryFile() as stderr,
-        subprocess.Popen(command, bufsize=0, stdin=pipe, stdout=pipe, stderr=stderr) as process,
+        subprocess.Popen(
+            command,
+            bufsize=0,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=stderr,
+            start_new_session=own_session,
+        ) as process,
     ):
         assert process.stdin is not None
         assert process.stdout is not None

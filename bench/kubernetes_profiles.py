@@ -11,6 +11,7 @@ import math
 import os
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -31,6 +32,9 @@ DOWNTIME_SECONDS: Final = 2.0
 MIN_RESOURCE_BYTES: Final = 5_000_000
 """No resource is scaled below this size. Each object has one request at a time, so with too few
 objects, the requests that are lost in a failover would block all others."""
+GENERATOR_NICENESS: Final = -5
+"""Busy members use all idle CPU time for smaller batches. Without priority, the generator would
+fall behind first, and its own delays would decide the result."""
 SEARCH_PRECISION: Final = 1.15
 """The search ends when a failing load is at most this many times the highest passing load."""
 MAX_SEARCH_STEPS: Final = 8
@@ -118,6 +122,10 @@ class ProfileServer:
             program, root, PROFILE_FLAGS
         )
         self._settings = settings
+        # Linux may divide the CPU among sessions first ("The autogroup feature" in sched(7)). In a
+        # shared session, all members together would get as much as one background process.
+        for member in self._members:
+            member.has_own_session = True
 
     @property
     def _members(self) -> list[MemberProcess]:
@@ -134,7 +142,11 @@ class ProfileServer:
             member.wait_until_ready()
         self.server.wait_until_stable()
         arguments = ("profile", f"--spec={self._settings.build_spec(load)}", "--pause")
-        with start_go_program("kubeload", self.server.ports, *arguments) as generator:
+        with start_go_program(
+            "kubeload", self.server.ports, *arguments, own_session=True
+        ) as generator:
+            with suppress(OSError):  # needs root
+                Path(f"/proc/{generator.pid}/autogroup").write_text(str(GENERATOR_NICENESS))
             generator.read_message()
             wait_for_deferred_work(self.server.pids)
             os.sync()

@@ -126,6 +126,7 @@ class MemberProcess:
         self.log_path = root / "server.log"
         self.start_timeout = START_TIMEOUT_SECONDS
         """The startup timeout, in seconds."""
+        self.has_own_session = False
         self.port: int = free_port()
         self.peer_url = f"http://127.0.0.1:{free_port()}"
         self._initial_cluster = f"{name}={self.peer_url}"
@@ -178,7 +179,11 @@ class MemberProcess:
         self._peak_mib = 0.0
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                self.build_command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self.build_command(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=self.has_own_session,
             )
 
     def wait_until_ready(self, probe: ReadinessProbe = probe_with_get) -> None:
