@@ -145,8 +145,9 @@ class ProfileServer:
         with start_go_program(
             "kubeload", self.server.ports, *arguments, own_session=True
         ) as generator:
-            with suppress(OSError):  # needs root
-                Path(f"/proc/{generator.pid}/autogroup").write_text(str(GENERATOR_NICENESS))
+            if self._settings.uses_cluster:
+                with suppress(OSError):  # needs root
+                    Path(f"/proc/{generator.pid}/autogroup").write_text(str(GENERATOR_NICENESS))
             generator.read_message()
             wait_for_deferred_work(self.server.pids)
             os.sync()

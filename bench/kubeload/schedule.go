@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -14,9 +13,9 @@ import (
 
 const (
 	retryInterval = 100 * time.Millisecond
-	// maxPending limits the requests of one kind in flight, and thus the generator's memory. At any
-	// rate that we test, this is a backlog of more than a second.
-	maxPending = 100000
+	// maxInFlight limits the requests of one kind, as kube-apiserver's default limits do. Without
+	// it, a short stall starts so many goroutines that the generator never recovers.
+	maxInFlight = 600 * apiServerCount
 )
 
 // sleep returns false if ctx is canceled before the time is up.
@@ -46,8 +45,8 @@ func isTemporary(err error) bool {
 	return ok && (grpcStatus.Code() == codes.Unavailable || grpcStatus.Code() == codes.Unknown)
 }
 
-// sendAtRate calls send at fixed times, no matter how many earlier calls are still in progress. It
-// returns when all calls have returned.
+// sendAtRate calls send at fixed times, and returns when all calls have returned. A call that has to
+// wait for maxInFlight keeps its due time, so the wait counts as latency.
 func (run *profileRun) sendAtRate(ctx context.Context, rate float64, send func(n int, due time.Duration) error) {
 	due := func(n int) time.Duration { return run.started + time.Duration(float64(n)/rate*1e9) }
 	// Workers are reused, because growing a new goroutine's stack for each gRPC call is expensive.
@@ -68,9 +67,11 @@ func (run *profileRun) sendAtRate(ctx context.Context, rate float64, send func(n
 		select {
 		case jobs <- n:
 		default:
-			workers.Go(func() { work(n) })
-			if workerCount++; workerCount > maxPending {
-				run.fail(fmt.Errorf("more than %d requests were pending", maxPending))
+			if workerCount < maxInFlight {
+				workerCount++
+				workers.Go(func() { work(n) })
+			} else {
+				jobs <- n
 			}
 		}
 	}

@@ -371,6 +371,7 @@ async def test_slow_peer_does_not_delay_other_peers(
     # A burst this large fills the socket's send buffer immediately, so the message queue cannot
     # drain after it overflows.
     monkeypatch.setattr(stream_writer, "BURST_BYTES", 1 << 20)
+    monkeypatch.setattr(stream_writer, "URGENT_BURST_FACTOR", 1)
     async with (
         PeerTransportHarness(1, tmp_path) as node1,
         PeerTransportHarness(3, tmp_path) as node3,
