@@ -377,6 +377,7 @@ def run_profile_command(options: argparse.Namespace, root: Path) -> int:
 
 
 if __name__ == "__main__":
-    # Turn SIGTERM into SystemExit, so that the cleanup code runs and stops the servers.
-    signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(128 + signum))
+    # Turn signals into SystemExit, so that the cleanup code runs and stops the servers.
+    for stop_signal in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(stop_signal, lambda signum, frame: sys.exit(128 + signum))
     sys.exit(main())

@@ -463,7 +463,7 @@ async def test_stream_pauses_only_if_nobody_waits(
     Forwarded proposals have the index 0, and were once mistaken for committed entries. The
     responses to heartbeats then waited behind them, until the leader stepped down.
     """
-    monkeypatch.setattr(stream_writer, "BURST_BYTES", 10)
+    monkeypatch.setattr(stream_writer, "BURST_BYTES", 150)  # an urgent burst has two messages
     async with start_nodes(2, tmp_path) as (node1, node2):
         messages = [node1.make_append(node2, n, 1500) for n in range(5)]
         for message in messages:
@@ -487,13 +487,14 @@ async def test_stream_pauses_only_if_nobody_waits(
                         messages[-1].commit += 1  # as fast as entries are sent
                 return loop.call_later(delay, callback, *arguments)
 
-        ctx.perf_counter = lambda: next(ticks) * 0.0005  # each burst takes 0.5 ms
+        ctx.perf_counter = lambda: next(ticks) * 1.0  # so every pause reaches the limit
         ctx.loop = RecordingLoop()
         node1.transport.send(messages)
         await poll_until(lambda: len(node2.host.received) == 5)
         assert node2.host.received == messages
-        pauses = [stream_writer.CATCH_UP_DELAY_FACTOR * 0.0005] * expected_pauses
-        assert delays == pytest.approx(pauses + [0] * (4 - expected_pauses))
+        pauses = [stream_writer.MAX_CATCH_UP_DELAY_SECONDS] * expected_pauses
+        gaps = 2 if situation in ("uncommitted", "proposals") else 4
+        assert delays == pytest.approx(pauses + [0] * (gaps - expected_pauses))
 
 
 # --- membership changes

@@ -236,7 +236,7 @@ class StoreModelChecker:
             if stop_early:
                 await self.interrupt_compaction(job, limit)
                 return
-            await run_compaction(job, batch_limit=limit, sleep=0)
+            await run_compaction(job, batch_limit=limit, sleep=0, always_hash=True)
             assert job.done
             del self.pending_compactions[0]
             self.store.compactions.popleft()
@@ -343,7 +343,11 @@ def check_changes(checker: StoreModelChecker, before: dict[bytes, ModelKeyValue]
 
 @parametrize_seeds(10)
 @async_test
-async def test_store_matches_model_on_random_histories(tmp_path: Path, seed: int) -> None:
+async def test_store_matches_model_on_random_histories(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if seed % 2:  # large databases are compacted differently
+        monkeypatch.setattr("kvorum.member.mvcc.compaction.LARGE_DATABASE_BYTES", 0)
     rng = random.Random(seed)
     checker = StoreModelChecker(tmp_path, rng)
     for _ in range(STEP_COUNT):
