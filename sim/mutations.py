@@ -850,4 +850,3 @@ def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
 def _inject_unverified_checksums(patcher: MonkeyPatcher) -> None:
     """Write checksums but never verify them."""
     patcher.set_attribute(reader, "checksum_matches", lambda key, stored: True)
-    patcher.set_attribute(reader, "all_checksums_match", lambda keys, stored: None not in stored)
