@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +23,8 @@ KEY_COUNTS: Final = (0, 1_000, 45_000)
 30,000 changes."""
 SHUTDOWN_TIMEOUT_SECONDS: Final = 20.0
 """Time limit for shutdown. A member must not wait for hung subprocesses."""
+WORKER_START_SECONDS: Final = 2.0
+"""Time for the flush to start its subprocess, which can be after the last response."""
 POLL_INTERVAL_SECONDS: Final = 0.005
 """How often to check for new child processes."""
 
@@ -54,6 +57,8 @@ class ShutdownCase:
                 client.call_concurrently(
                     TXN, list(build_put_txns(b"more/", self.key_count, PUTS_PER_TXN))
                 )
+            if self.freeze_children and self.key_count == max(KEY_COUNTS):
+                time.sleep(WORKER_START_SECONDS)
             member.process.send_signal(signal.SIGTERM)
             member.wait_exit(timeout=SHUTDOWN_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
