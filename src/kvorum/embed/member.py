@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, closing
+import os
+from contextlib import AsyncExitStack, closing, nullcontext
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
@@ -47,6 +48,10 @@ if TYPE_CHECKING:
     from kvorum.member.api.rpc.tracing import RpcTracer
     from kvorum.net.tls.acceptor import TlsAcceptor
 
+REFUSE_PEERS_SECONDS: Final = 0.75
+"""How long a member of a new cluster refuses its peers while it bootstraps. Refusing keeps them
+from waiting for each other. But etcd listens from the start, and the proxy in etcd's tests relies
+on that: it hangs after 16 refused connections."""
 MAX_START_ATTEMPTS: Final = 3
 """Maximum number of startup attempts. Startup is retried if the member finds corruption while it
 catches up."""
@@ -280,12 +285,18 @@ class Member:
 
             await repair_and_open(self.config, http, open_with_config, error)
 
+    def _has_data(self) -> bool:
+        return os.path.exists(self.config.member_dir)
+
     async def _bootstrap_and_start_server(
         self, http: HttpClient, peers: BoundSockets, acceptor: TlsAcceptor | None
     ) -> None:
         previous_server = self._server
+        is_new = self.config.is_new_cluster and not self._has_data()
+        early_listen = self._peer_listeners.listen_if_slower_than(REFUSE_PEERS_SECONDS)
         try:
-            boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
+            with early_listen if is_new else nullcontext():
+                boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
         except DatabaseLockedError:
             if self._fork_guard is not None and self._fork_guard.has_directory_conflict():
                 raise DatabaseLockedError(

@@ -10,8 +10,8 @@ import errno
 import os
 import socket
 import stat
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -70,6 +70,21 @@ class ListenerGroup:
             ]
             bound.append((url, existing[0]) if existing else self._bind_url(url, listen=listen))
         return bound
+
+    @contextmanager
+    def listen_if_slower_than(self, seconds: float) -> Iterator[None]:
+        """Queue connections instead of refusing them, if the block takes longer than this."""
+
+        def listen() -> None:
+            for sock in self._sockets:
+                with suppress(OSError):  # `serve` reports it
+                    sock.listen(LISTEN_BACKLOG)
+
+        timer = asyncio.get_running_loop().call_later(seconds, listen)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def _bind_url(self, url: URL, *, listen: bool) -> tuple[URL, list[socket.socket]]:
         try:

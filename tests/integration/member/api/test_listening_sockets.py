@@ -120,3 +120,17 @@ def test_close_keeps_socket_file_of_other_listener(tmp_path: Path) -> None:
     assert path.is_socket()
     second.close()
     assert not path.exists()
+
+
+@async_test
+async def test_connections_are_queued_only_after_a_slow_step() -> None:
+    listeners = ListenerGroup(reuse_port=False)
+    [(url, _)] = listeners.bind([parse_url("http://127.0.0.1:0")], listen=False)
+    with listeners.listen_if_slower_than(0):
+        pass
+    await asyncio.sleep(0.01)
+    assert not await can_connect(url.host, url.port)
+    with listeners.listen_if_slower_than(0):
+        await asyncio.sleep(0.01)
+    assert await can_connect(url.host, url.port)
+    listeners.close()
