@@ -152,6 +152,31 @@ def test_nearly_synced_watcher_does_not_wait_for_long_replay() -> None:
     assert read_revisions(far_behind) == list(range(2, 502))
 
 
+@pytest.mark.parametrize("limits", [WatchLimits(slice_changes=4), WatchLimits(slice_bytes=400)])
+def test_watcher_catches_up_while_each_batch_is_larger_than_a_slice(limits: WatchLimits) -> None:
+    harness = WatchHarness(FakeWatchStore(), limits)
+    batch = [[(b"a", bytes(100))]] * 12
+    harness.write_batch(*batch * 5)
+    client = harness.new_client()
+    client.open_watch(b"a", start_revision=2)
+    for _ in range(5):
+        harness.write_batch(*batch)
+        harness.hub.sync_step()
+    assert read_revisions(client) == list(range(2, 122))
+
+
+def test_step_after_a_huge_batch_is_bounded() -> None:
+    harness = WatchHarness(FakeWatchStore(), WatchLimits(slice_changes=4, step_slices=3))
+    harness.put(b"a")
+    client = harness.new_client()
+    client.open_watch(b"a", start_revision=2)
+    harness.write_batch(*[[(b"a", b"v")]] * 100)
+    harness.hub.sync_step()
+    assert len(read_revisions(client)) == 12
+    harness.hub.sync_step()
+    assert len(read_revisions(client)) == 4
+
+
 def test_wake_callback_fires_once_per_catch_up(harness: WatchHarness) -> None:
     client = harness.new_client()
     put_many(harness, 3)

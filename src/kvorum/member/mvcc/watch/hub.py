@@ -45,6 +45,7 @@ from kvorum.member.mvcc.watch.types import (
 from kvorum.member.mvcc.watch.unsynced_watchers import (
     UnsyncedWatchers,
     WatchersByRevision,
+    measure_in_slices,
     read_history_slice,
 )
 from kvorum.member.mvcc.watch.watcher_group import IdenticalWatcherBucket, WatcherGroup
@@ -99,7 +100,7 @@ class WatchHub:
         self._wake = wake
         self._now = now
         self._rng = random.Random(seed)
-        self._step_bytes_left = 0  # how many more bytes may be sent from the current batch
+        self._step_bytes_left = 0  # how many more bytes may be sent in this batch or step
         self._reset()
         self._metrics = metrics or MvccMetrics(MetricRegistry())
         self._metrics.watch_streams.set_function(lambda: len(self.streams))
@@ -114,6 +115,7 @@ class WatchHub:
         self.blocked_total = 0
         self.streams: set[WatchStream] = set()
         self._sync_scheduled = False
+        self._new_slices = 0.0  # how much history has been added since the last `sync_step`
         self._synced = WatcherGroup()
         self._future = WatchersByRevision()
         self._unsynced = UnsyncedWatchers()
@@ -152,12 +154,15 @@ class WatchHub:
             self._notify_synced(changes, last)
         if self._future.size:
             self._activate_future_watchers()
+        if self._sync_scheduled:
+            self._new_slices += measure_in_slices(changes, self.limits)
 
     def _notify_synced(self, changes: Sequence[KeyChange], last: Revision) -> None:
         """Send ``changes`` to the synced watchers, and block those whose sink is full."""
         ranges = self._synced.match_changes(changes)
         if not ranges:
             return
+        self._step_bytes_left = self.limits.step_bytes
         batch = self._make_event_batch(changes, last, self._get_prev_kv, self._encode_header)
         blocked: list[tuple[Watcher, int]] = []
         postponed: list[Watcher] = []
@@ -199,7 +204,6 @@ class WatchHub:
     ) -> EventBatch:
         """Create a batch of events from ``changes``. ``get_prev_kv`` finds the records before
         them."""
-        self._step_bytes_left = self.limits.step_bytes
         return EventBatch(
             changes, last, encode_header=encode_header, get_prev_kv=get_prev_kv, limits=self.limits
         )
@@ -439,15 +443,25 @@ class WatchHub:
             if not self._closing[0].watchers:
                 self._closing.popleft()
         self._unblock_watchers()
-        if self._unsynced.size:
+        self._sync_unsynced()
+        self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
+        return self._sync_scheduled
+
+    def _sync_unsynced(self) -> None:
+        """Read about twice as much history as was added since the last step, and at least one
+        slice. With a fixed amount, watchers could never catch up with large batches of writes."""
+        slices = min(1 + int(2 * self._new_slices), self.limits.step_slices)
+        self._new_slices = 0.0
+        self._step_bytes_left = self.limits.step_bytes
+        for _ in range(slices):
+            if not self._unsynced.size or self._step_bytes_left <= 0:
+                return
             # Handle watchers with compacted history first, because there is nothing to read for
             # them.
             if self._unsynced.min_revision() < self._store.compact_rev:
                 self._cancel_compacted()
             else:
                 self._catch_up_unsynced()
-        self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
-        return self._sync_scheduled
 
     def _unblock_watchers(self) -> None:
         """Let blocked watchers of the ready streams continue, a few of each stream at a time."""
@@ -512,6 +526,8 @@ class WatchHub:
                 # A send to another watcher may have closed this watcher's stream.
                 if watcher.state is WatcherSyncState.UNSYNCED:
                     self._catch_up_watcher(watcher, batch)
+            # Encoding takes time even if the sinks were full and nothing was sent.
+            self._step_bytes_left -= batch.encoded_bytes
         finally:
             for watched in matched:
                 watched.pending = []

@@ -115,16 +115,18 @@ class WatchLimits(NamedTuple):
     step_bytes: int = 32 << 20
     """How many bytes one batch of changes, or one step of catching up, encodes and sends. This
     takes about 10 ms. The remaining watchers follow in later steps."""
+    step_slices: int = 10
+    """The maximum number of history slices in one step of catching up. A step reads more than one
+    only if writes have added that much since the previous step."""
     slice_changes: int = 400
-    """How many changes one step of catching up reads. This takes about 2 ms on the event loop."""
+    """How many changes a slice has. Reading it takes about 2 ms on the event loop."""
     slice_bytes: int = 1 << 20
-    """How many bytes one step of catching up reads. What does not fit into a client's backlog has
-    to be read again.
+    """How many bytes a slice has. What does not fit into a client's backlog has to be read again.
 
     The revision that reaches this limit or `slice_changes` is still read completely.
     """
     slice_watchers: int = 512
-    """How many watchers one step of catching up serves, as in etcd."""
+    """How many watchers one slice serves, as in etcd."""
     unblock_watchers: int = 128
     """How many watchers of one stream continue at a time.
 

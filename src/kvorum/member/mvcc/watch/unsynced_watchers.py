@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from BTrees.LOBTree import LOBTree
 
@@ -54,9 +54,9 @@ class WatchersByRevision:
 class UnsyncedWatchers(WatchersByRevision):
     """Watchers that read history, each starting at its ``next_rev``.
 
-    They advance together: each step reads one slice of history for all watchers within it. Watchers
+    They advance together: each slice of history is read once for all watchers within it. Watchers
     that are further behind catch up with the others, so many clients that reconnect at the same
-    time cost only a single pass. Every other step serves the watchers that are furthest ahead, if
+    time cost only a single pass. Every other slice serves the watchers that are furthest ahead, if
     they are within one slice of the current revision. A client that missed one second therefore
     does not wait for another that missed an hour.
     """
@@ -83,7 +83,7 @@ class UnsyncedWatchers(WatchersByRevision):
         super().add(watcher)
 
     def choose_start_revision(self, current_rev: int, slice_size: int) -> int:
-        """Return the revision at which the next step must start.
+        """Return the revision at which the next slice must start.
 
         ``current_rev`` is the hub's revision. ``slice_size`` is the number of changes in a slice,
         and therefore roughly the number of its revisions.
@@ -96,6 +96,12 @@ class UnsyncedWatchers(WatchersByRevision):
             if highest > current_rev - slice_size:
                 return highest
         return self.min_revision()
+
+
+def measure_in_slices(changes: Sequence[KeyChange], limits: WatchLimits) -> float:
+    """Return how many slices of history these changes fill."""
+    size = sum(len(change[2]) for change in changes)
+    return max(len(changes) / limits.slice_changes, size / limits.slice_bytes)
 
 
 def read_history_slice(
