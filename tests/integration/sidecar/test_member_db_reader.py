@@ -1,4 +1,5 @@
-"""Tests when the sidecar releases the member's database, which cannot reuse pages until then."""
+"""Tests that the sidecar releases the member's database in time. The member cannot reuse freed
+pages while the sidecar is reading."""
 
 from __future__ import annotations
 

@@ -34,8 +34,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def write_past_limit(node: InProcessNode) -> None:
-    """Write five times as much data as `LIMIT_BYTES`, then commit the database until the node
-    resumes applying entries."""
+    """Write `5 * LIMIT_BYTES`, then keep committing until the node resumes applying entries."""
     await asyncio.gather(*(node.put(f"key{i}", LARGE_VALUE) for i in range(100)))
     while node.server.consensus.raft.apply_paused:
         await node.server.state.backend.commit()

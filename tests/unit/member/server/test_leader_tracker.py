@@ -29,8 +29,7 @@ async def test_leader_with_recent_tick_skips_quorum_check() -> None:
 
 @run_in_new_loop
 async def test_pause_forces_quorum_check() -> None:
-    """A tick right after a process pause resets the time of the last tick, but must not hide the
-    pause."""
+    """After a pause, the leader must check its quorum even if a tick has already run."""
     harness = MembershipHarness()
     harness.leadership._last_tick -= 0.4
     harness.leadership.on_tick()

@@ -1,4 +1,4 @@
-"""Test drivers that run a single Raft node (including its storage) or a network of nodes."""
+"""Drivers for running a single Raft node (including its storage) or a network of nodes."""
 
 from __future__ import annotations
 
