@@ -53,7 +53,7 @@ class RaftHttpTransport:
             telemetry.peer,
             telemetry.transfer,
             telemetry.snap,
-            self._are_all_peers_active,
+            self._can_throttle_catch_up,
             timing=timing or TransportTiming(),
             lg=logger or get_logger(__name__),
         )
@@ -101,8 +101,14 @@ class RaftHttpTransport:
 
     # --- members --------------------------------------------------------------------------------
 
-    def _are_all_peers_active(self) -> bool:
-        return all(peer.state.status.is_active for peer in self.peers.values())
+    def _can_throttle_catch_up(self) -> bool:
+        """Whether clients can do without a lagging peer. They may be waiting for it if another
+        voter is down, or if it is about to become the leader."""
+        host = self.ctx.host
+        return not host.is_transferring_leadership() and all(
+            peer.state.status.is_active or host.is_learner(member)
+            for member, peer in self.peers.items()
+        )
 
     def add_peer(self, member: MemberID, urls: Iterable[str]) -> None:
         """Start to exchange messages with a member. Raises ValueError for an invalid URL, or if

@@ -161,8 +161,7 @@ class StreamWriter:
         Example: since the last pause, the peer has received 100 entries, and 30 new ones were
         committed. It is catching up, because 100 >= MIN_CATCH_UP_RATIO * 30.
         """
-        # If another peer is down, the quorum may need this one.
-        if not (self._is_catch_up(self._queue[0]) and self._ctx.are_all_peers_active()):
+        if not (self._is_catch_up(self._queue[0]) and self._ctx.can_throttle_catch_up()):
             return False
         next_index, commit = self._queue[0].entries[0].index, self._queue[-1].commit
         sent, committed = next_index - self._next_index, commit - self._last_commit
@@ -211,6 +210,7 @@ class StreamWriter:
         if response is None:
             return False
         response.on_cancel = response.on_writable = None
+        self._next_index = 0
         if self._heartbeat_timer is not None:
             self._heartbeat_timer.cancel()
         if end:

@@ -83,7 +83,7 @@ class TransportContext:
     metrics: PeerMetrics
     transfer_metrics: SnapshotTransferMetrics
     snap_metrics: SnapshotFileMetrics
-    are_all_peers_active: Callable[[], bool]
+    can_throttle_catch_up: Callable[[], bool]
     timing: TransportTiming = TransportTiming()  # noqa: RUF009 - it is immutable
     time_ns: Callable[[], int] = time.time_ns
     perf_counter: Callable[[], float] = time.perf_counter

@@ -105,6 +105,12 @@ class TransportMemberCallbacks(Protocol):
     def is_removed(self, member: MemberID) -> bool:
         """Whether the member once belonged to the cluster and was removed."""
 
+    def is_learner(self, member: MemberID) -> bool:
+        """Whether the member is known to be a learner."""
+
+    def is_transferring_leadership(self) -> bool:
+        """Whether this member is handing over leadership, which blocks all writes."""
+
     def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
         """Called for each request from a member of this cluster, with the URLs that it announces.
         This member may not have applied its addition, or the change of its URLs, yet."""

@@ -450,7 +450,9 @@ async def test_peer_that_stops_reading_is_disconnected(tmp_path: Path) -> None:
         ("catching up", 4),
         ("falling behind", 1),
         ("uncommitted", 0),
-        ("peer down", 0),
+        ("voter down", 0),
+        ("learner down", 4),
+        ("leadership transfer", 0),
         ("proposals", 0),
     ],
 )
@@ -471,8 +473,10 @@ async def test_stream_pauses_only_if_nobody_waits(
         if situation == "proposals":
             entries = [Entry(0, 0, data=bytes(1500))]
             messages = [Message(MsgType.PROP, node2.id, node1.id, entries=entries)] * 5
-        elif situation == "peer down":
+        elif situation in ("voter down", "learner down"):
+            node1.host.learners = {3} if situation == "learner down" else set()
             node1.transport.add_peer(3, ["http://127.0.0.1:1"])
+        node1.host.has_transferee = situation == "leadership transfer"
         ctx, delays, ticks = node1.transport.ctx, [], iter(range(10_000))
         loop = ctx.loop
 

@@ -43,6 +43,8 @@ class FakeTransportHost:
         self.directory = directory
         self.received: list[Message] = []
         self.removed: set[int] = set()
+        self.learners: set[int] = set()
+        self.has_transferee = False
         self.receive_error: type[Exception] | Exception | None = None
         self.unreachable: list[int] = []
         self.snapshots: list[tuple[Message, Path]] = []
@@ -100,6 +102,12 @@ class FakeTransportHost:
 
     def is_removed(self, member: int) -> bool:
         return member in self.removed
+
+    def is_learner(self, member: int) -> bool:
+        return member in self.learners
+
+    def is_transferring_leadership(self) -> bool:
+        return self.has_transferee
 
     def report_sender(self, member: int, urls: Sequence[str]) -> None:
         pass

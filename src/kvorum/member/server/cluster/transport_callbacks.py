@@ -123,6 +123,12 @@ class ServerTransportCallbacks:
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed
 
+    def is_learner(self, member: MemberID) -> bool:
+        return member in self.cluster.learners()
+
+    def is_transferring_leadership(self) -> bool:
+        return self.raft.is_transferring_leadership
+
     def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
         self.on_sender(member, urls)
 
