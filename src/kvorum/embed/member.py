@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import AsyncExitStack, closing, nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
@@ -42,6 +42,7 @@ from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.repair.datadir_manifest import is_corruption_error
 from kvorum.member.server.server import Server
 from kvorum.member.wal.errors import WALError
+from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.dialer import Dialer
 
 if TYPE_CHECKING:
@@ -276,7 +277,9 @@ class Member:
 
         async def open_with_config(config: ServerConfig) -> None:
             self.config = config
-            await self._bootstrap_and_start_server(http, peers, acceptor)
+            early_listen = self._peer_listeners.listen_if_slower_than(REFUSE_PEERS_SECONDS)
+            with early_listen if self._is_bootstrapping_cluster() else nullcontext():
+                await self._bootstrap_and_start_server(http, peers, acceptor)
 
         try:
             await open_with_config(self.config)
@@ -285,18 +288,18 @@ class Member:
 
             await repair_and_open(self.config, http, open_with_config, error)
 
-    def _has_data(self) -> bool:
-        return os.path.exists(self.config.member_dir)
+    def _is_bootstrapping_cluster(self) -> bool:
+        try:
+            return self.config.is_new_cluster and not wal_exists(Path(self.config.wal_path))
+        except OSError:
+            return False  # `bootstrap` reports it
 
     async def _bootstrap_and_start_server(
         self, http: HttpClient, peers: BoundSockets, acceptor: TlsAcceptor | None
     ) -> None:
         previous_server = self._server
-        is_new = self.config.is_new_cluster and not self._has_data()
-        early_listen = self._peer_listeners.listen_if_slower_than(REFUSE_PEERS_SECONDS)
         try:
-            with early_listen if is_new else nullcontext():
-                boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
+            boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
         except DatabaseLockedError:
             if self._fork_guard is not None and self._fork_guard.has_directory_conflict():
                 raise DatabaseLockedError(

@@ -19,6 +19,7 @@ from kvorum.http2.core import RpcError
 from kvorum.http2.server import HttpResponse
 from kvorum.member.api import listeners
 from kvorum.member.backend import CommitError, CorruptIndexFileError, DatabaseLockedError
+from kvorum.member.bootstrap.startup import BootState, bootstrap
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
 from kvorum.member.server.errors import BadDataDirectoryError, StartError
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
@@ -566,6 +567,28 @@ async def test_member_serves_on_unix_socket(tmp_path: Path) -> None:
             message = await channel.unary(PUT.path, pb.PutRequest(key=b"k").SerializeToString())
             assert pb.PutResponse.FromString(message).header.revision >= 2
             await channel.close()
+
+
+@async_test
+async def test_only_new_member_accepts_peers_during_slow_bootstrap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The proxy in etcd's tests hangs if a new member refuses too many connections."""
+    config = make_member_config(tmp_path)
+    accepted: list[bool] = []
+
+    async def slow_bootstrap(*arguments: Any) -> BootState:
+        await asyncio.sleep(0.01)  # the member's timer is due first
+        with socket.socket() as peer:
+            accepted.append(peer.connect_ex(("127.0.0.1", config.listen_peer_urls[0].port)) == 0)
+        return await bootstrap(*arguments)
+
+    monkeypatch.setattr("kvorum.embed.member.REFUSE_PEERS_SECONDS", 0)
+    monkeypatch.setattr("kvorum.embed.member.bootstrap", slow_bootstrap)
+    for _ in range(2):  # the second start finds data
+        async with run_member_with_config(config):
+            pass
+    assert accepted == [True, False]
 
 
 async def get_http_status(port: int, path: str) -> int:
