@@ -6,7 +6,7 @@ import os
 from functools import cache
 from typing import Any, Final, NoReturn
 
-from kvorum.config.cluster_settings import ClusteringSettings
+from kvorum.config.clustering_settings import ClusteringSettings
 from kvorum.config.member_settings import MemberSettings
 from kvorum.config.operational_settings import (
     BackupSettings,

@@ -21,11 +21,11 @@ from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.gevent_check import reject_green_threads
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
 from kvorum.http2.server.http_messages import RequestPredicate, too_large_response
+from kvorum.member.api.client_limits import build_connection_limits
 from kvorum.member.api.gateway.lazy_gateway import GATEWAY_PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
 from kvorum.member.api.peer_transport_setup import PeerNetworkSetup
-from kvorum.member.api.request_size_limits import build_client_limits
 from kvorum.member.api.rpc.call_metrics import install_call_timers, register_call_metrics
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.interceptors import InterceptorChain
@@ -397,7 +397,7 @@ class Member:
         server = GrpcServer(
             methods,
             http,
-            build_client_limits(self.config),
+            build_connection_limits(self.config),
             report=self._report_error,
             accepts_upgrade=self._accepts_upgrade,
             too_large_handler=self._reject_oversized,

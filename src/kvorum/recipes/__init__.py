@@ -28,7 +28,7 @@ from kvorum.recipes.blocking.partitions import PartitionAssignment, Partitions
 from kvorum.recipes.blocking.queues import Queue
 from kvorum.recipes.blocking.rate_limiter import RateLimiter
 from kvorum.recipes.blocking.shared_locks import ReadWriteLock, Semaphore
-from kvorum.recipes.claims import Claim, Job, Partition
+from kvorum.recipes.claim_types import Claim, Job, Partition
 
 __all__ = [
     "AsyncBarrier",

@@ -28,8 +28,8 @@ from kvorum.http2.client.channel import Channel
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcServer
 from kvorum.http2.server.memory_budget import MemoryBudget
+from kvorum.member.api.client_limits import build_connection_limits
 from kvorum.member.api.listeners import BoundSockets, ListenerGroup
-from kvorum.member.api.request_size_limits import build_client_limits
 from kvorum.member.api.tls import TlsManager, reload_credentials_on_change
 from kvorum.member.bootstrap.dns_resolver import DnsResolver, SrvRecord, discover_client_urls
 from kvorum.member.peer.http_client import HttpClient
@@ -180,7 +180,7 @@ async def run_grpc_proxy(flags: Flags) -> None:
     listeners = ListenerGroup(reuse_port=False)
     serve = partial(listeners.serve, acceptor=TlsManager(config).client_acceptor)
     bound = _bind_listener(config.listen_client_urls[0], members)
-    server_limits = build_client_limits(config).with_overrides(
+    server_limits = build_connection_limits(config).with_overrides(
         time_slice_seconds=TIME_SLICE_SECONDS
     )
     make_server = partial(GrpcServer, limits=server_limits, budget=budget)

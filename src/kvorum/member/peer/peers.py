@@ -18,7 +18,7 @@ from kvorum.member.peer.reverse_dial import (
 from kvorum.member.peer.snapshot_sender import SnapshotSender
 from kvorum.member.peer.stream_reader import StreamReader
 from kvorum.member.peer.stream_writer import StreamWriter
-from kvorum.member.peer.transport_context import VOTE_MSGS, RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import VOTE_MSGS, RemotePeerState, TransportContext
 from kvorum.member.raft.types import Message, MsgType
 
 
@@ -30,7 +30,7 @@ class Peer:
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.state = peer_state = RemotePeerContext(ctx, member, urls)
+        self.state = peer_state = RemotePeerState(ctx, member, urls)
         ctx.lg.info("starting remote peer", remote_peer_id=peer_state.id_hex)
         self._pipeline = Pipeline(ctx, peer_state)
         self._msgapp_writer = StreamWriter(ctx, peer_state, StreamKind.MSGAPP)
@@ -162,7 +162,7 @@ class PeerOutsideMembership:
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:
         """Raises ValueError for an invalid URL, or if there is none."""
         self._ctx = ctx
-        self.state = RemotePeerContext(ctx, member, urls)
+        self.state = RemotePeerState(ctx, member, urls)
         self._pipeline = Pipeline(ctx, self.state)
 
     def enqueue(self, message: Message) -> None:
@@ -179,7 +179,7 @@ class PeerOutsideMembership:
 
 
 def _log_dropped_message(
-    ctx: TransportContext, peer_state: RemotePeerContext, message: Message, **fields: str
+    ctx: TransportContext, peer_state: RemotePeerState, message: Message, **fields: str
 ) -> None:
     ctx.lg.warn(
         "dropped internal Raft message since sending buffer is full",

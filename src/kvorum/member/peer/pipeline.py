@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from kvorum.member.peer.post_response import PostRejectedError, check_post_response
-from kvorum.member.peer.transport_context import VOTE_MSGS, RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import VOTE_MSGS, RemotePeerState, TransportContext
 from kvorum.member.raft.codec import encode_message
 from kvorum.member.raft.types import Message
 
@@ -29,7 +29,7 @@ class Pipeline:
     always posted, because they are rare, and an election waits for them.
     """
 
-    def __init__(self, ctx: TransportContext, peer_state: RemotePeerContext) -> None:
+    def __init__(self, ctx: TransportContext, peer_state: RemotePeerState) -> None:
         self._ctx = ctx
         self._peer_state = peer_state
         self._queue: deque[Message] = deque()

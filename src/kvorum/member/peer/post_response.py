@@ -10,7 +10,7 @@ from kvorum.member.peer.handshake import (
     REMOVED_MEMBER,
 )
 from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 
 
 class PostRejectedError(Exception):
@@ -18,7 +18,7 @@ class PostRejectedError(Exception):
 
 
 def check_post_response(
-    ctx: TransportContext, peer_state: RemotePeerContext, response: HttpClientResponse, url: str
+    ctx: TransportContext, peer_state: RemotePeerState, response: HttpClientResponse, url: str
 ) -> None:
     """Raise PostRejectedError unless the peer has accepted what was posted to the URL ``url``.
     Notify the host if the peer reports that this member was removed from the cluster."""
@@ -41,7 +41,7 @@ def check_post_response(
 
 
 def _log_incompatible_peer(
-    ctx: TransportContext, peer_state: RemotePeerContext, response: HttpClientResponse, text: str
+    ctx: TransportContext, peer_state: RemotePeerState, response: HttpClientResponse, text: str
 ) -> None:
     if text == INCOMPATIBLE_VERSION:
         ctx.lg.error("request sent was ignored by peer", remote_peer_id=peer_state.id_hex)

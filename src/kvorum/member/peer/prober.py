@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.common import log
 from kvorum.common.gocompat.json import parse_json
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 
 PROBE_PATH: Final = "/raft/probing"
 
@@ -29,7 +29,7 @@ class Prober:
     """Probes one peer until it is stopped. ``on_response`` is called when the peer responds."""
 
     def __init__(
-        self, ctx: TransportContext, peer_state: RemotePeerContext, on_response: Callable[[], None]
+        self, ctx: TransportContext, peer_state: RemotePeerState, on_response: Callable[[], None]
     ) -> None:
         self._ctx = ctx
         self._peer_state = peer_state

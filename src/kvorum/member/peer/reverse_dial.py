@@ -22,7 +22,7 @@ from typing import Final, TypeVar, cast
 from kvorum.http2.server.http_messages import RequestBodyStream, ResponseWriter
 from kvorum.member.peer.http_connection import MAX_HEADER_BYTES, encode_request_headers
 from kvorum.member.peer.http_errors import HttpClientError
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 from kvorum.net.dialer import Dialer
 from kvorum.net.urls import URL
 
@@ -177,7 +177,7 @@ class ReverseDialResponder:
     """Connects to a peer that cannot connect to this member, one connection at a time.
     ``ctx.serve_connection`` then serves the connection."""
 
-    def __init__(self, ctx: TransportContext, peer_state: RemotePeerContext) -> None:
+    def __init__(self, ctx: TransportContext, peer_state: RemotePeerState) -> None:
         self._ctx = ctx
         self._peer_state = peer_state
         self._task: asyncio.Task[None] | None = None

@@ -23,7 +23,7 @@ from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 from kvorum.member.peer.message_codec import encode_framed_message
 from kvorum.member.peer.post_response import check_post_response
 from kvorum.member.peer.reverse_dial import DialDirectionSelector
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 from kvorum.member.peer.transport_interface import OutgoingSnapshot
 from kvorum.member.raft.types import Message, MsgType
 
@@ -98,7 +98,7 @@ class SnapshotSender:
     """Sends at most one snapshot at a time to its peer."""
 
     def __init__(
-        self, ctx: TransportContext, peer_state: RemotePeerContext, dialer: DialDirectionSelector
+        self, ctx: TransportContext, peer_state: RemotePeerState, dialer: DialDirectionSelector
     ) -> None:
         self._ctx = ctx
         self._peer_state = peer_state

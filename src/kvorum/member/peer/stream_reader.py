@@ -20,7 +20,7 @@ from kvorum.member.peer.http_connection import HttpConnection, encode_request_he
 from kvorum.member.peer.message_codec import MessageDecoder
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
 from kvorum.member.peer.reverse_dial import DialDirectionSelector
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 from kvorum.member.raft.errors import DecodeError
 
 _MAX_ERROR_BODY_BYTES: Final = 4096
@@ -44,7 +44,7 @@ class StreamReader:
     def __init__(
         self,
         ctx: TransportContext,
-        peer_state: RemotePeerContext,
+        peer_state: RemotePeerState,
         kind: StreamKind,
         dialer: DialDirectionSelector,
     ) -> None:
@@ -213,7 +213,7 @@ class _IncomingStream:
     def __init__(
         self,
         ctx: TransportContext,
-        peer_state: RemotePeerContext,
+        peer_state: RemotePeerState,
         conn: HttpConnection,
         decoder: FrameDecoder,
     ) -> None:

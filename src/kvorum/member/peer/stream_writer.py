@@ -12,7 +12,7 @@ from kvorum.member.peer import message_codec, msgapp_codec
 from kvorum.member.peer.handshake import StreamKind
 from kvorum.member.peer.message_codec import MessageEncoder
 from kvorum.member.peer.msgapp_codec import MsgAppEncoder
-from kvorum.member.peer.transport_context import RemotePeerContext, TransportContext
+from kvorum.member.peer.transport_context import RemotePeerState, TransportContext
 from kvorum.member.raft.types import Message
 
 MAX_QUEUED_MESSAGES: Final = 4096
@@ -51,7 +51,7 @@ class StreamWriter:
     dropped, and the peer is reported as unreachable."""
 
     def __init__(
-        self, ctx: TransportContext, peer_state: RemotePeerContext, kind: StreamKind
+        self, ctx: TransportContext, peer_state: RemotePeerState, kind: StreamKind
     ) -> None:
         self._ctx = ctx
         self._peer_state = peer_state

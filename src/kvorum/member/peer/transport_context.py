@@ -1,4 +1,4 @@
-"""State shared by the parts of a transport: `TransportContext` for all of them, `RemotePeerContext`
+"""State shared by the parts of a transport: `TransportContext` for all of them, `RemotePeerState`
 for one peer."""
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class TransportContext:
         if tasks:
             await asyncio.wait(tasks)
 
-    def deliver_messages(self, peer_state: RemotePeerContext, messages: Iterable[Message]) -> None:
+    def deliver_messages(self, peer_state: RemotePeerState, messages: Iterable[Message]) -> None:
         """Pass the messages from a peer's stream to the host, except `IGNORED_STREAM_MSGS`."""
         for message in messages:
             if message.type in IGNORED_STREAM_MSGS:
@@ -169,7 +169,7 @@ class TransportContext:
             self.host.report_unreachable(member)
 
 
-class RemotePeerContext:
+class RemotePeerState:
     """The state of another member: its URLs, whether it can be reached, and its metrics."""
 
     def __init__(self, ctx: TransportContext, member: MemberID, urls: Iterable[str]) -> None:

@@ -26,7 +26,7 @@ from kvorum.member.raft.types import (
 )
 
 
-def propose(r: Raft, entries: Sequence[Entry]) -> None:
+def propose_entries(r: Raft, entries: Sequence[Entry]) -> None:
     """Append ``entries`` to the leader's log and replicate them. Raises ProposalDroppedError.
 
     A configuration change that cannot be made now is replaced with an empty entry.
@@ -127,7 +127,7 @@ def maybe_auto_leave_joint(r: Raft) -> None:
     if not ready or r.state is not StateType.LEADER:
         return
     try:
-        propose(r, [make_conf_change_entry(None)])
+        propose_entries(r, [make_conf_change_entry(None)])
     except ProposalDroppedError as error:
         r.logger.debug(
             f"not initiating automatic transition out of joint configuration {config}: {error}"

@@ -84,7 +84,7 @@ class RawNode:
         # Every write passes through here, so call the function directly instead of creating a
         # message.
         if r.state is StateType.LEADER:
-            membership.propose(r, entries)
+            membership.propose_entries(r, entries)
         else:
             step(r, Message(MsgType.PROP, from_=r.id, entries=entries))
 

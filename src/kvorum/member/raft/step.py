@@ -254,7 +254,7 @@ _HANDLERS_BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     },
     StateType.CANDIDATE: {**_CANDIDATE_HANDLERS, MsgType.VOTE_RESP: election.on_vote_response},
     StateType.LEADER: {
-        MsgType.PROP: lambda r, m: membership.propose(r, m.entries),
+        MsgType.PROP: lambda r, m: membership.propose_entries(r, m.entries),
         MsgType.READ_INDEX: read_index.on_read_index,
     },
 }

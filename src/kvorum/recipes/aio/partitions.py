@@ -22,7 +22,7 @@ from kvorum.client import (
 )
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.claims import Partition
+from kvorum.recipes.claim_types import Partition
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `AsyncPartitionAssignment.rebalance` reads one key for each partition."""

@@ -24,7 +24,7 @@ from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
 from kvorum.client.results import V
 from kvorum.client.validation import check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.claims import Job
+from kvorum.recipes.claim_types import Job
 
 _CANDIDATE_JOBS: Final = 8
 """How many free jobs a worker reads, because other workers may take the first ones."""

@@ -12,7 +12,7 @@ from typing import Any
 from kvorum.client import Client, Compacted, Get, Lease, LeaseLost
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.blocking.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.claims import Claim
+from kvorum.recipes.claim_types import Claim
 
 
 class Semaphore:

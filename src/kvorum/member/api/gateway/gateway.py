@@ -18,6 +18,7 @@ from kvorum.http2.server.http_messages import HttpResult, text_response
 from kvorum.http2.server.inprocess_call import InProcessCall, InProcessTrafficCounter
 from kvorum.http2.server.path_normalization import redirect_to_clean_path
 from kvorum.http2.server.request_headers import RequestHeaders, parse_request_headers
+from kvorum.member.api.client_limits import get_max_json_bytes
 from kvorum.member.api.gateway.incremental_decode import (
     JsonMessageDecoder,
     RequestLimits,
@@ -39,7 +40,6 @@ from kvorum.member.api.gateway.responses import (
 )
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind, rewrite_v3beta_path
 from kvorum.member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
-from kvorum.member.api.request_size_limits import get_max_json_bytes
 from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.member.server.kv.request_limits import get_max_txn_steps
 from kvorum.member.server.server import Server

@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.common.errors import Code
 from kvorum.embed import Member
-from kvorum.member.api.request_size_limits import build_client_limits
+from kvorum.member.api.client_limits import build_connection_limits
 from tests.harness.embedded_member import (
     async_test,
     make_member_config,
@@ -122,7 +122,7 @@ async def test_oversized_stream_messages_are_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize("max_bytes", [1, 1_572_864, 10_485_760, 104_857_600])
 def test_derived_limits_fit_maximum_size_request(tmp_path: Path, max_bytes: int) -> None:
     config = make_member_config(tmp_path, max_request_bytes=max_bytes)
-    limits, message = build_client_limits(config), config.max_message_bytes
+    limits, message = build_connection_limits(config), config.max_message_bytes
     assert limits.max_receive_message == message
     assert min(limits.max_receive_backlog, limits.max_http_body) > message * 4 // 3
     assert config.memory_budget >= 4 * limits.max_http_body

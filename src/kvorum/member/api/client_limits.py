@@ -17,7 +17,7 @@ def get_max_json_bytes(config: ServerConfig) -> int:
     return _JSON_EXPANSION_FACTOR * config.max_message_bytes
 
 
-def build_client_limits(config: ServerConfig) -> Limits:
+def build_connection_limits(config: ServerConfig) -> Limits:
     """Return the limits for client listeners."""
     max_body = get_max_json_bytes(config)
     defaults = Limits()
