@@ -127,7 +127,7 @@ class ServerTransportCallbacks:
         return member in self.cluster.learners()
 
     def is_transferring_leadership(self) -> bool:
-        return self.raft.is_transferring_leadership
+        return bool(self.raft.core.lead_transferee)
 
     def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
         self.on_sender(member, urls)
