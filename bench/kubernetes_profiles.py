@@ -101,7 +101,7 @@ class ProfileSettings:
 
     def choose_next_load(self, passed: Mapping[float, bool]) -> float | None:
         """Return the load for the next step, or None if there is none. The search doubles or halves
-        the load until the verdict changes, and then bisects."""
+        the load until the outcome changes, and then bisects."""
         if remaining := [load for load in self.loads if load not in passed]:
             return remaining[0]
         low = max((load for load in passed if passed[load]), default=0.0)
@@ -219,8 +219,8 @@ def _record_step(
         target.server.stop()
     if failure:
         result.errors[target.label] = failure
-    verdict = f"FAILED: {failure}" if failure else "passed"
-    log(f"{target.label}, {result.title}, {time.perf_counter() - started_at:.0f} s: {verdict}")
+    outcome = f"FAILED: {failure}" if failure else "passed"
+    log(f"{target.label}, {result.title}, {time.perf_counter() - started_at:.0f} s: {outcome}")
     return not failure
 
 

@@ -168,7 +168,7 @@ class MemberProcess:
         ]
 
     def start(self, probe: ReadinessProbe = probe_with_get) -> float:
-        """Start the server, and return how many seconds it took to answer its first request."""
+        """Start the server, and return how many seconds it took to serve its first request."""
         started_at = time.perf_counter()
         self.spawn()
         self.wait_until_ready(probe)

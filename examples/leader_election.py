@@ -1,4 +1,4 @@
-"""Run a scheduler on one host at a time. To see a failover, run two copies and stop the first."""
+"""Run a scheduler on one host at a time. To see a failover, run it twice and stop the first."""
 
 import time
 

@@ -44,7 +44,7 @@ func TestWatcherNeedsEveryEventOnce(t *testing.T) {
 	expectError(t, deliver(nil, 4, 5, 7), "previous value")
 }
 
-// score returns the verdict on a run with 100 writes per second, whose leader is killed after 20 s.
+// score returns the result of a run with 100 writes per second, whose leader is killed after 20 s.
 func score(seconds float64, record func(*scorecard)) (err error) {
 	spec := profileSpec{Seconds: seconds, KillLeader: true, Resources: []resourceSpec{{Rate: 100}}}
 	s := newScorecard(spec, func(cause error) { err = cause })

@@ -154,8 +154,8 @@ func (run *profileRun) scheduleMaintenance(ctx context.Context) {
 }
 
 func (run *profileRun) scheduleFullReads(ctx context.Context, r *profileResource) {
-	for turn := range (intervals - 1) * apiServerCount {
-		when, c := (float64(turn)+0.5)/apiServerCount, r.caches[turn%apiServerCount]
+	for slot := range (intervals - 1) * apiServerCount {
+		when, c := (float64(slot)+0.5)/apiServerCount, r.caches[slot%apiServerCount]
 		if !r.isCached() {
 			run.at(ctx, when, "counting "+r.Name, c.count)
 		} else if run.Rereads {

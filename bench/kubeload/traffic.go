@@ -58,7 +58,7 @@ func (run *profileRun) write(ctx context.Context, r *profileResource, n int, due
 		return send(func() error { return run.createEvent(ctx, r, n%apiServerCount) })
 	}
 	if r.Name == "pods" && n%writesPerPod == 1 {
-		return nil // the previous turn made two writes
+		return nil // the previous call made two writes
 	}
 	obj := <-r.idle
 	defer func() { r.idle <- obj }()

@@ -43,7 +43,7 @@ enough for about 50,000 operations."""
 
 
 class SecondOpinionError(AssertionError):
-    """Raised when Porcupine disagrees with our checker, or reaches no verdict."""
+    """Raised when Porcupine disagrees with our checker, or has no result."""
 
 
 class RecordedHistory(NamedTuple):
@@ -78,15 +78,15 @@ def check_with_both_checkers(history: RecordedHistory) -> LinearizabilityResult:
     result = check(
         history.operations, initial=history.initial, events=history.events, applied=history.applied
     )
-    ours = "our checker " + ("accepts it" if result.ok else f"rejects it: {result.explanation}")
+    summary = "our checker " + ("accepts it" if result.ok else f"rejects it: {result.explanation}")
     hint = [op for op in result.order if op.result is None] if result.ok else None
     try:
         accepted = run_porcupine(history, hint)
     except SecondOpinionError as error:
-        raise SecondOpinionError(f"{error}; {ours}") from None
+        raise SecondOpinionError(f"{error}; {summary}") from None
     if accepted != result.ok:
-        verdict = "accepts" if accepted else "rejects"
-        raise SecondOpinionError(f"Porcupine {verdict} the history, but {ours}")
+        verb = "accepts" if accepted else "rejects"
+        raise SecondOpinionError(f"Porcupine {verb} the history, but {summary}")
     return result
 
 
@@ -114,7 +114,7 @@ def run_porcupine(history: RecordedHistory, hint: Sequence[Operation] | None = N
         reason = error.stderr.strip() or str(error)
     else:
         return {"Ok": True, "Illegal": False}[process.stdout.strip()]
-    raise SecondOpinionError(f"Porcupine has no verdict on the history: {reason}")
+    raise SecondOpinionError(f"Porcupine has no result for the history: {reason}")
 
 
 def _encode_history(history: RecordedHistory, hint: Sequence[Operation] | None) -> dict[str, Any]:

@@ -49,11 +49,11 @@ def test_takeover_defrag_and_snapshot_keep_etcds_hash(
     path = str(tmp_path / "snapshot")
     save = [str(etcd37.etcdctl), f"--endpoints={member.endpoint}", "snapshot", "save", path]
     subprocess.run(save, check=True)
-    ours, theirs = members(kvorum, flags=FLAGS), members(etcd37.etcd, flags=FLAGS)
-    run_cli_tool(["kvorumutl", "snapshot", "restore", path, f"--data-dir={ours.data_dir}"], {})
-    restore = [str(etcd37.etcdutl), "snapshot", "restore", path, f"--data-dir={theirs.data_dir}"]
+    on_kvorum, on_etcd = members(kvorum, flags=FLAGS), members(etcd37.etcd, flags=FLAGS)
+    run_cli_tool(["kvorumutl", "snapshot", "restore", path, f"--data-dir={on_kvorum.data_dir}"], {})
+    restore = [str(etcd37.etcdutl), "snapshot", "restore", path, f"--data-dir={on_etcd.data_dir}"]
     subprocess.run(restore, check=True)
-    for restored in (ours, theirs):
+    for restored in (on_kvorum, on_etcd):
         assert_history(restored.start(), expected)
 
 

@@ -168,12 +168,12 @@ def restore_backup(source: MemberProcess, target: MemberProcess, kvorum: Path) -
 def test_kvorum_and_etcd_join_from_each_others_snapshots(
     members: MemberFactory, kvorum: Path, etcd: Path
 ) -> None:
-    founder, *others = (
+    initial_member, *others = (
         members(binary, name=name, flags=get_short_log_flags(binary))
         for name, binary in {"a": etcd, "b": kvorum, "c": etcd}.items()
     )
-    cluster = [founder.start()]
-    write_history(founder)
+    cluster = [initial_member.start()]
+    write_history(initial_member)
     for member in others:
         join_from_snapshot(member, cluster)
     wait_for_version(cluster, etcd)

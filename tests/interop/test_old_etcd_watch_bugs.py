@@ -97,13 +97,13 @@ async def watch_across_snapshot(cluster: ChaosCluster) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("binary", "again"),
+    ("binary", "resent"),
     [("etcd", INITIAL_VALUES), ("kvorum", [])],
     indirect=["binary"],
     ids=["etcd", "kvorum"],
 )
 def test_only_old_etcd_resends_events_after_snapshot(
-    tmp_path: Path, binary: Path, again: list[bytes]
+    tmp_path: Path, binary: Path, resent: list[bytes]
 ) -> None:
     async def run_scenario() -> list[bytes]:
         cluster = ChaosCluster(tmp_path, dict.fromkeys("abc", binary), None, SnapshotSettings())
@@ -115,7 +115,7 @@ def test_only_old_etcd_resends_events_after_snapshot(
         finally:
             await cluster.close()
 
-    assert uvloop.run(run_scenario()) == [*INITIAL_VALUES, *again, b"last"]
+    assert uvloop.run(run_scenario()) == [*INITIAL_VALUES, *resent, b"last"]
 
 
 async def record_response_order(cluster: ChaosCluster) -> list[str]:

@@ -136,13 +136,13 @@ def test_checkers_agree_on_history_of_real_cluster(
 
 
 def test_checkers_agree_on_borderline_timing() -> None:
-    verdicts = set()
+    results = set()
     for seed in range(40):
         rng = Random(seed)
         operations = generate_history(seed, 12, 0.3).operations
         shifted = [shift_time(op, rng.uniform(-4, 4)) for op in operations]
-        verdicts.add(check_with_both_checkers(RecordedHistory(shifted)).ok)
-    assert verdicts == {True, False}
+        results.add(check_with_both_checkers(RecordedHistory(shifted)).ok)
+    assert results == {True, False}
 
 
 def test_long_history_with_many_unknown_outcomes_is_decided() -> None:
@@ -198,7 +198,7 @@ def test_porcupine_rejects_header_from_the_future() -> None:
 
 
 @pytest.mark.parametrize(("operations", "ok"), [([WRITE], False), ([WRITE, STALE_READ], True)])
-def test_wrong_verdict_of_our_checker_is_reported(operations: list[Operation], ok: bool) -> None:
+def test_wrong_result_of_our_checker_is_reported(operations: list[Operation], ok: bool) -> None:
     with (
         patch.object(porcupine, "check", return_value=LinearizabilityResult(ok, operations)),
         pytest.raises(SecondOpinionError, match="but our checker"),
@@ -217,6 +217,6 @@ def test_giving_up_is_not_agreement(limit: str, value: float, reason: str) -> No
     stale = [change_result(WRITE, revision=22), change_result(STALE_READ, revision=21)]
     with (
         patch.object(porcupine, limit, value),
-        pytest.raises(SecondOpinionError, match=f"no verdict.*{reason}.*our checker rejects"),
+        pytest.raises(SecondOpinionError, match=f"no result.*{reason}.*our checker rejects"),
     ):
         check_with_both_checkers(RecordedHistory([*unanswered, *stale]))

@@ -117,9 +117,9 @@ class Scenario:
     def _kill_and_restart_leader(self) -> None:
         leader = wait_for_leader(self._plane.members)
         leader.kill()
-        successor = wait_for_leader(self._plane.members)
+        new_leader = wait_for_leader(self._plane.members)
         self._leader_kills += 1
-        print(f"Killed the leader {leader.name}, and {successor.name} took over.", flush=True)
+        print(f"Killed the leader {leader.name}, and {new_leader.name} took over.", flush=True)
         time.sleep(self._rng.uniform(0, MAX_RESTART_DELAY_SECONDS))
         leader.start()
 

@@ -31,7 +31,7 @@ tests:
           - labels: ALERTS{alertname="KvorumMajorityLost", alertstate="firing", job="etcd", severity="critical"}
             value: 1
 
-  - name: what a member says of itself
+  - name: what a member reports about itself
     interval: 1m
     input_series:
       - { series: 'etcd_server_has_leader{instance="ill"}', values: 0x30 }

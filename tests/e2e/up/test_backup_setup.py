@@ -24,7 +24,7 @@ from tests.harness.simulated_hosts import BASE_ENV, TIMEOUT_SECONDS, SimulatedHo
 @pytest.fixture
 def member_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MemberDir:
     monkeypatch.setattr(os, "environ", dict(BASE_ENV))
-    directory = MemberDir(str(tmp_path / "home"))
+    directory = MemberDir(str(tmp_path / "member-dir"))
     write_private_file(directory.config_file, "# mine\nname: n1\n")
     return directory
 

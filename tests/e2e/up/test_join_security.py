@@ -264,7 +264,7 @@ def test_expired_token_users_are_removed(machines: SimulatedHostFactory) -> None
     first = machines("n1")
     token = parse_join_token(first.up())
     with first.make_client() as client:
-        # Wait for the member to answer a join request, which it does only after it has cleaned up
+        # Wait for the member to handle a join request, which it does only after it has cleaned up
         # expired tokens. Otherwise, that cleanup could delete the roles created below.
         request_cluster_secrets(client, token, generate_private_key(), "n2", print_line=print)
         valid_user = issue_join_token(first.member_dir, client).user

@@ -131,8 +131,8 @@ def utl_runners(
     capfd: pytest.CaptureFixture[str],
 ) -> tuple[EtcdutlRunner, KvorumutlRunner]:
     """Return runners for etcdutl and kvorumutl, each with its own copy of the files."""
-    etcd_dir = copy_directory(etcd_files_dir, tmp_path / "theirs")
-    kvorum_dir = copy_directory(etcd_files_dir, tmp_path / "ours")
+    etcd_dir = copy_directory(etcd_files_dir, tmp_path / "etcd")
+    kvorum_dir = copy_directory(etcd_files_dir, tmp_path / "kvorum")
     return EtcdutlRunner(etcd37.etcdutl, etcd_dir), KvorumutlRunner(kvorum_dir, capfd)
 
 

@@ -62,8 +62,8 @@ def test_reads_are_correct_while_member_writes_indexes_and_compacts(member: Memb
         prefix = b"/%d" % rng.randrange(10)
         db.delete(prefix=prefix)
         model = {key: value for key, value in model.items() if not key.startswith(prefix)}
-        model[b"/turn"] = b"%d" % iteration
-        revision = db.put(b"/turn", model[b"/turn"])
+        model[b"/iteration"] = b"%d" % iteration
+        revision = db.put(b"/iteration", model[b"/iteration"])
         snapshots[revision] = dict(model)
         wait_for_revision(reader, revision)
         for past_revision, expected in snapshots.items():

@@ -23,7 +23,7 @@ class IpcConnectionPair:
         self.disconnected = asyncio.Event()
         loop = asyncio.get_running_loop()
         handlers = {
-            "tell": lambda *args: self.notifications.append(args),
+            "notify": lambda *args: self.notifications.append(args),
             "double": lambda number: number * 2,
             "later": self.block_until_canceled,
             "refuse": self.raise_etcd_error,
@@ -58,7 +58,7 @@ async def test_messages_arrive_in_order() -> None:
     pair = await IpcConnectionPair().open()
     large = b"x" * 3_000_000
     for number in range(100):
-        pair.local.notify("tell", number, large if number == 50 else {"a": [1.5, None, "é"]})
+        pair.local.notify("notify", number, large if number == 50 else {"a": [1.5, None, "é"]})
     assert await pair.local.request("double", 21) == 42
     assert [args[0] for args in pair.notifications] == list(range(100))
     assert pair.notifications[50][1] == large

@@ -1,4 +1,4 @@
-"""The checker of ``make kubernetes`` accepts legal histories, and finds planted violations."""
+"""The checker of ``make kubernetes`` accepts legal histories, and finds injected violations."""
 
 from __future__ import annotations
 

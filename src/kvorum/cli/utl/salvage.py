@@ -95,11 +95,11 @@ def _repair_records_from(path: Path, source: Path) -> str:
     return f"Repaired the writes of these revisions: {_format_revisions(corrupt)}. Nothing is lost."
 
 
-def _is_copy_of(damaged: bytes, rev: bytes, record: bytes) -> bool:
-    """Whether the data or the checksum of a damaged row matches a record, which could otherwise be
+def _is_copy_of(corrupt: bytes, rev: bytes, record: bytes) -> bool:
+    """Whether the data or the checksum of a corrupt row matches a record, which could otherwise be
     from another cluster. The row may or may not be compressed."""
     return any(
-        damaged[:-CHECKSUM_BYTES] == form or checksum_matches(rev, form + damaged[-CHECKSUM_BYTES:])
+        corrupt[:-CHECKSUM_BYTES] == form or checksum_matches(rev, form + corrupt[-CHECKSUM_BYTES:])
         for form in (record, compress_record(record))
     )
 

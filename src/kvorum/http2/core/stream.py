@@ -18,7 +18,7 @@ _pack_data_header: Final = Struct(
     ">IBIBI"
 ).pack  # the header of a DATA frame and the prefix of a message
 _CHUNK_OVERHEAD_BYTES: Final = 48  # the bytes of a Python object in a queue, without its data
-PRIORITY_FRAMES_PER_TURN: Final = 8
+PRIORITY_QUANTUM_FRAMES: Final = 8
 
 
 def _chunk_memory_bytes(chunk: bytes | memoryview) -> int:
@@ -174,7 +174,7 @@ class Stream:
         """Take a turn at sending the backlog. The connection calls this while it has quota left."""
         conn = self.conn
         max_frame = conn.peer_max_frame
-        frames = PRIORITY_FRAMES_PER_TURN if self.has_priority or not conn.ready_streams else 1
+        frames = PRIORITY_QUANTUM_FRAMES if self.has_priority or not conn.ready_streams else 1
         window = min(conn.send_quota, conn.peer_window + self.window_delta)
         size = min(window, min(frames * max_frame, self.backlog))
         if size <= 0:

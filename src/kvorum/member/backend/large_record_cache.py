@@ -40,10 +40,10 @@ class LargeRecordCache:
         """Report records that `get` did not have."""
         for i, record in enumerate(records):
             rev = revs[i]
-            known = self._recent.get(rev)
-            cost = ENTRY_OVERHEAD_BYTES if known is None else len(record)
-            if not known and self.size + cost <= self.max_bytes:
-                self._recent[rev] = b"" if known is None else record
+            cached = self._recent.get(rev)
+            cost = ENTRY_OVERHEAD_BYTES if cached is None else len(record)
+            if not cached and self.size + cost <= self.max_bytes:
+                self._recent[rev] = b"" if cached is None else record
                 self.size += cost
 
     def expire(self) -> None:

@@ -13,8 +13,8 @@ from kvorum.sidecar.insight.space_tracker import SpaceUsageTracker
 
 SCAN_STEP_SECONDS: Final = 0.01
 """Seconds after which a scan lets requests run."""
-RESCAN_PAUSE_SECONDS: Final = 0.1
-"""Pause between the steps of a requested scan if there is an earlier result to show. The scan then
+RESCAN_STEP_DELAY_SECONDS: Final = 0.1
+"""Delay between the steps of a requested scan if there is an earlier result to show. The scan then
 takes a tenth of a core."""
 SCAN_WAIT_SECONDS: Final = 0.25
 """Seconds that requests wait for a scan, from its start. With a million keys, it takes longer."""
@@ -87,7 +87,7 @@ class SpaceScheduler:
         tracker, loop = self._tracker, asyncio.get_running_loop()
         while tracker.is_scanning and loop.time() < self._requested_until:
             is_urgent = tracker.scanned_at is None or loop.time() < self._wait_until
-            await asyncio.sleep(0 if is_urgent else RESCAN_PAUSE_SECONDS)
+            await asyncio.sleep(0 if is_urgent else RESCAN_STEP_DELAY_SECONDS)
             await self._run_step()
 
     def close(self) -> None:

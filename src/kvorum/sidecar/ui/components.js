@@ -96,7 +96,7 @@ export function Section({ title, note, more, name = "", children }) {
  */
 export function Notice({ severity, title, explanation, children }) {
   return html`<section class="notice">
-    <div class="verdict ${severity.toLowerCase()}">
+    <div class="notice-header ${severity.toLowerCase()}">
       <${SeverityIcon} severity=${severity} large />
       <div>
         <h1>${title}</h1>

@@ -12,7 +12,7 @@ const SHORTCUTS = [
   ["/", "search this page"],
   ["g", "then a page's first letter"],
   ["↑ ↓ or j k", "select a row"],
-  ["← →", "collapse or expand a folder"],
+  ["← →", "collapse or expand a prefix"],
   ["Enter", "open the selected row"],
   ["c", "copy the command"],
   ["Esc", "close"],

@@ -165,7 +165,7 @@ class MatrixCluster:
             node.flags.remove("--force-new-cluster")
 
     def _bootstrap_with_kvorum_up(self, first_node: AuthenticatedMember) -> None:
-        up_dir = first_node.up_dir = MemberDir(str(first_node.directory / "home"))
+        up_dir = first_node.up_dir = MemberDir(str(first_node.directory / "up"))
         first_node.data_dir = Path(up_dir.data_dir)
         first_node.launch()
         wait_for(lambda: "--join" in first_node.read_output(), "the output of kvorum up")

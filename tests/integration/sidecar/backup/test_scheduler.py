@@ -128,7 +128,7 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 5)
         await wait_for_backup(member)
-        moved = tmp_path / "aside"
+        moved = tmp_path / "moved"
         storage.directory.rename(moved)
         storage.directory.write_text("not a directory")
         await writer.write(client, 20)

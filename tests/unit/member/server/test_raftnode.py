@@ -252,9 +252,9 @@ def test_responses_are_flushed_in_same_loop_iteration(harness: RaftNodeHarness) 
     """Responses are sent before the event loop polls for input again."""
     order: list[str] = []
     harness.raft.wake_listeners.append(lambda: harness.loop.call_soon(lambda: order.append("sent")))
-    harness.reads.read(lambda request, _: order.append("answered"), "a", RecordingCaller())
+    harness.reads.read(lambda request, _: order.append("responded"), "a", RecordingCaller())
     harness.loop.run_once()
-    assert order == ["answered", "sent"]
+    assert order == ["responded", "sent"]
 
 
 def deliver_append(

@@ -145,8 +145,8 @@ def test_new_segment_repeats_hard_state_unless_empty(tmp_path: Path) -> None:
         encoder = Encoder(b"m", segment_size=1, state=state)
         cut = encoder.encode(None, make_entries(1, 1)).cut
         assert cut is not None
-        (tmp_path / "head").write_bytes(cut.header)
-        records = reference_wal_parser.parse_segment(tmp_path / "head")
+        (tmp_path / "header").write_bytes(cut.header)
+        records = reference_wal_parser.parse_segment(tmp_path / "header")
         assert [record.kind for record in records] == kinds
 
 

@@ -194,15 +194,15 @@ class ActivityReporter:
             start = end
 
     def _add_bulk_change(self, request: Proposal, count: int, verb: str, prefix: bytes) -> None:
-        user, now, known = _get_user_name(request), self._unix_time(), self._bulk_changes
-        if len(known) >= MAX_BULK_PREFIXES and (user, verb, prefix) not in known:
+        user, now, recent = _get_user_name(request), self._unix_time(), self._bulk_changes
+        if len(recent) >= MAX_BULK_PREFIXES and (user, verb, prefix) not in recent:
             prefix = b""
-        earlier = known.get((user, verb, prefix))
+        earlier = recent.get((user, verb, prefix))
         if earlier is not None and now - earlier[0] <= BULK_MERGE_SECONDS:
             earlier[1][0] += count
         else:
             content: list[Any] = [count, verb, prefix]
-            known[user, verb, prefix] = now, content
+            recent[user, verb, prefix] = now, content
             self._record_event(MANY_KEYS_CHANGED, content, request)
 
     def _record_lease_change(self, request: Proposal) -> None:

@@ -56,15 +56,16 @@ class OutgoingSnapshotSource:
         self.logged_bytes = 0
         self.in_flight: dict[MemberID, Index] = {}
         """The index of the snapshot that each member is receiving. The owner removes it."""
-        self._holds = 0  # snapshots that are being sent, or were delivered recently
-        self._held_since = 0  # `logged_bytes` when the first of these started
+        self._retain_count = 0  # snapshots that are being sent, or were delivered recently
+        self._retained_since = 0  # `logged_bytes` when the first of these started
 
     # Keeping the log
 
     @property
     def is_retaining_log(self) -> bool:
         """Whether the log in memory must not be truncated."""
-        return self._holds > 0 and self.logged_bytes - self._held_since < MAX_RETAINED_LOG_BYTES
+        retained_bytes = self.logged_bytes - self._retained_since
+        return self._retain_count > 0 and retained_bytes < MAX_RETAINED_LOG_BYTES
 
     def on_send_finished(self, member: MemberID, ok: bool) -> None:
         """Record that a snapshot was delivered to ``member``, or that this failed."""
@@ -74,14 +75,14 @@ class OutgoingSnapshotSource:
             self.loop.call_later(LOG_RETENTION_SECONDS, self._release_log)
 
     def _retain_log(self) -> None:
-        if not self._holds:
-            # The bytes are counted from the first of several overlapping holds.
-            self._held_since = self.logged_bytes
-        self._holds += 1
+        if not self._retain_count:
+            # The bytes are counted from the first of several overlapping snapshots.
+            self._retained_since = self.logged_bytes
+        self._retain_count += 1
 
     def _release_log(self) -> None:
-        assert self._holds > 0, self._holds
-        self._holds -= 1
+        assert self._retain_count > 0, self._retain_count
+        self._retain_count -= 1
 
     # Opening a snapshot
 

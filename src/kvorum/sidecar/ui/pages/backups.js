@@ -34,7 +34,7 @@ export function Page() {
       title="No member takes backups"
       explanation="If you start all members with --backup-to, one of them writes every change to an archive."
     >
-      <p><${Command} text="kvorum up --backup-to s3://bucket/folder" /></p>
+      <p><${Command} text="kvorum up --backup-to s3://bucket/prefix" /></p>
     <//>`;
   }
   const newest = toNumber(activeReport?.newest);

@@ -66,7 +66,7 @@ function PermissionTable({ permissions, now, senders }) {
     { header: "Last seen", width: 100, isWideOnly: true, cell: (permission) => formatLastSeen(permission, now) },
     { header: "Requests/s", width: 90, isNumeric: true, isWideOnly: true, cell: ({ user = "" }) => formatRequestRate(user, senders) },
   ];
-  return html`<${Table} label="Rights" columns=${columns} rows=${permissions} empty="No user has access." id=${(/** @type {pb.Right} */ { user }) => user ?? ""} />`;
+  return html`<${Table} label="Permissions" columns=${columns} rows=${permissions} empty="No user has access." id=${(/** @type {pb.Right} */ { user }) => user ?? ""} />`;
 }
 
 /** @param {{ users?: string }} props */

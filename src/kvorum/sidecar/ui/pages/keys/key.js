@@ -40,7 +40,7 @@ export function KeyDetails({ name }) {
   const chosen = versions.find(({ id }) => id === params["v"]) ?? versions[0];
   const exists = versions[0] && !versions[0].deleted;
   const canWrite = serverInfo.mode === "write";
-  return html`<header class="head">
+  return html`<header class="key-header">
       <a class="back" href=${buildUrlWithParams({ k: undefined, v: undefined, vs: undefined, edit: undefined })}>All keys</a>
       <h1 class="key">${name}</h1>
       <${CopyKeyButton} name=${name} />
