@@ -7,6 +7,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"runtime"
 	"sync"
 	"time"
 
@@ -72,6 +73,9 @@ func runProfile(ctx context.Context, opts options) (result, error) {
 	if err := run.prepare(ctx); err != nil {
 		return result{}, err
 	}
+	// Leave half of the cores to the servers. Otherwise, the generator's threads compete with them,
+	// and spend CPU time on waking each other.
+	runtime.GOMAXPROCS(max(1, runtime.NumCPU()/2))
 	opts.finishSetup()
 	run.started = now()
 	run.score.started = run.started
