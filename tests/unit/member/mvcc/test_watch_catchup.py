@@ -177,6 +177,19 @@ def test_step_after_a_huge_batch_is_bounded() -> None:
     assert len(read_revisions(client)) == 4
 
 
+@pytest.mark.parametrize(("revision_size", "ranges"), [(40, 1), (1, 10)])
+def test_expensive_slice_ends_the_step(revision_size: int, ranges: int) -> None:
+    store = FakeWatchStore()
+    harness = WatchHarness(store, WatchLimits(slice_changes=4, slice_matches=40 // ranges))
+    harness.put(b"a")
+    client = harness.new_client()
+    for i in range(ranges):
+        client.open_watch(b"a", b"b%d" % i, start_revision=2)
+    harness.write_batch(*[[(b"a%d" % i, b"v") for i in range(revision_size)]] * 50)
+    harness.hub.sync_step()
+    assert store.reads == 1
+
+
 def test_wake_callback_fires_once_per_catch_up(harness: WatchHarness) -> None:
     client = harness.new_client()
     put_many(harness, 3)

@@ -450,18 +450,16 @@ class WatchHub:
     def _sync_unsynced(self) -> None:
         """Read about twice as much history as was added since the last step, and at least one
         slice. With a fixed amount, watchers could never catch up with large batches of writes."""
-        slices = min(1 + int(2 * self._new_slices), self.limits.step_slices)
+        slices_left = min(1 + 2 * self._new_slices, float(self.limits.step_slices))
         self._new_slices = 0.0
         self._step_bytes_left = self.limits.step_bytes
-        for _ in range(slices):
-            if not self._unsynced.size or self._step_bytes_left <= 0:
-                return
+        while self._unsynced.size and slices_left >= 1 and self._step_bytes_left > 0:
             # Handle watchers with compacted history first, because there is nothing to read for
             # them.
             if self._unsynced.min_revision() < self._store.compact_rev:
                 self._cancel_compacted()
-            else:
-                self._catch_up_unsynced()
+                return
+            slices_left -= self._catch_up_unsynced()
 
     def _unblock_watchers(self) -> None:
         """Let blocked watchers of the ready streams continue, a few of each stream at a time."""
@@ -505,8 +503,11 @@ class WatchHub:
             else:
                 self._block_watcher(watcher, watcher.next_rev)
 
-    def _catch_up_unsynced(self) -> None:
-        """Read a slice of history, and send it to the watchers whose next revision is in it."""
+    def _catch_up_unsynced(self) -> float:
+        """Read a slice of history, and send it to the watchers whose next revision is in it.
+
+        Return the cost in slices, which is above 1 for a huge revision or many overlapping ranges.
+        """
         unsynced, limits = self._unsynced, self.limits
         first = Revision(unsynced.choose_start_revision(self.rev, limits.slice_changes))
         changes, last = read_history_slice(self._store.history(first, self.rev), self.rev, limits)
@@ -519,6 +520,7 @@ class WatchHub:
             changes, last, self._get_prev_kv_from_history, lambda _: header
         )
         matched = unsynced.group.match_changes(changes)
+        matches = sum(len(watched.pending) for watched in matched)
         try:
             for watcher in watchers:
                 if self._step_bytes_left <= 0 or batch.encoded_bytes > limits.step_bytes:
@@ -531,6 +533,7 @@ class WatchHub:
         finally:
             for watched in matched:
                 watched.pending = []
+        return max(1.0, measure_in_slices(changes, limits), matches / limits.slice_matches)
 
     def _get_prev_kv_from_history(self, change: KeyChange) -> bytes | None:
         """Like `_get_prev_kv`, for a change from history, which does not contain the previous

@@ -116,8 +116,10 @@ class WatchLimits(NamedTuple):
     """How many bytes one batch of changes, or one step of catching up, encodes and sends. This
     takes about 10 ms. The remaining watchers follow in later steps."""
     step_slices: int = 10
-    """The maximum number of history slices in one step of catching up. A step reads more than one
-    only if writes have added that much since the previous step."""
+    """The maximum number of history slices in one step of catching up. A step reads one slice, plus
+    twice as much as writes have added since the previous step."""
+    slice_matches: int = 4000
+    """How many matches between a change and a watched range count as the work of one slice."""
     slice_changes: int = 400
     """How many changes a slice has. Reading it takes about 2 ms on the event loop."""
     slice_bytes: int = 1 << 20
