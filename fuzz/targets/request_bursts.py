@@ -58,7 +58,7 @@ class RequestBurstCase:
 
 
 class RequestBurstTarget:
-    name = "crowd"
+    name = "bursts"
     create_fixture = PopulatedMemberFixture
 
     def generate_case(self, choices: ReplayableRandomSource) -> MultiStepCase:

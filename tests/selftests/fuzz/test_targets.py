@@ -20,7 +20,7 @@ from tests.harness.etcd37_build import ensure_etcd37, is_etcd37_built
 pytestmark = pytest.mark.etcd  # responses are compared with etcd's
 SEED = 20
 DEFAULT_CASE_COUNT = 150
-REDUCED_CASE_COUNTS = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
+REDUCED_CASE_COUNTS = {"frames": 25, "websocket": 40, "files": 10, "bursts": 8, "terminal": 15}
 REDUCED_CASE_COUNTS |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
 """These targets run fewer cases, because each case floods the server or starts a process and is
 therefore slow."""
