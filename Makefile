@@ -100,8 +100,7 @@ $(VENV)/.runs: pyproject.toml setup.py packages/kvorum-server/pyproject.toml req
 	@echo "Installing Kvorum in $(VENV). This takes about 15 seconds."
 	@test -x $(BIN)/pip -a -x $(BIN)/python || $(PYTHON) -m venv --clear $(VENV) # another Python would break an existing one
 	@$(PIP) uv
-	@$(call install,setuptools) # the version in a new environment may be too old for pyproject.toml
-	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e . -e packages/kvorum-server)
+	@export KVORUM_COMPILE=0; $(call install,-e . -e packages/kvorum-server)
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@touch $@
 $(VENV)/.ready: $(VENV)/.runs
