@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import errno
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Final
 
 from tests.harness.member_process import MemberProcess
-from tests.harness.prerequisites import skip_unless
+from tests.harness.preload_library import build_preload_library
 
 WAL_SYNC_MODES: Final = {
     "aio": {},
@@ -24,16 +22,8 @@ in a thread."""
 
 def build_shims(directory: Path, *names: str) -> str:
     """Compile shims into ``directory``, and return the value for LD_PRELOAD."""
-    compiler = shutil.which("cc") or shutil.which("gcc")
-    skip_unless(compiler is not None, "no C compiler for the shim")
-    libraries = []
-    for name in names:
-        library = directory / f"{name}.so"
-        source = Path(__file__).with_name(f"{name}.c")
-        flags = ["-shared", "-fPIC", "-O1", "-pthread", "-o", str(library)]
-        subprocess.run([str(compiler), *flags, str(source), "-ldl"], check=True)
-        libraries.append(str(library))
-    return ":".join(libraries)
+    sources = (Path(__file__).with_name(f"{name}.c") for name in names)
+    return ":".join(str(build_preload_library(source, directory)) for source in sources)
 
 
 def assert_wal_sync_mode(member: MemberProcess, sync_mode: str) -> None:

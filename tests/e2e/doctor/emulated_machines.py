@@ -21,6 +21,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from tests.harness.preload_library import build_preload_library
+
 TEST_DIR: Final = Path(__file__).parent
 FAILPOINT_PORT: Final = 22381
 """The port on which a member accepts requests to set failpoints."""
@@ -216,8 +218,7 @@ class EmulatedNetwork:
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
-        clock = directory / "clock.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", clock, TEST_DIR / "clock.c"], check=True)
+        clock = build_preload_library(TEST_DIR / "clock.c", directory)
         fake_bin = shutil.copytree(TEST_DIR / "bin", directory / "bin")
         inherited = {
             name: os.environ[name] for name in ("KVORUM_NO_EXTENSIONS",) if name in os.environ

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from email.utils import format_datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from playwright.sync_api import Browser, Error, Locator, Page, Route, expect, sync_playwright
 
 from tests.e2e.ui.fake_responses import HEALTHY_TIME, Json
+from tests.harness.preload_library import build_preload_library
 from tests.harness.user_project import ROOT
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
@@ -36,8 +40,13 @@ from the request, or an (error code, message) pair."""
 def launch_chromium() -> Iterator[Browser]:
     assert CHROMIUM_PATH is not None
     expect.set_options(timeout=TIMEOUT_MS)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM_PATH)
+    with sync_playwright() as playwright, TemporaryDirectory() as directory:
+        # Other tests create network interfaces. Each time, Chromium would abort its pending
+        # requests with ERR_NETWORK_CHANGED, even those to localhost.
+        shim = build_preload_library(Path(__file__).with_name("no_netlink_shim.c"), Path(directory))
+        browser = playwright.chromium.launch(
+            executable_path=CHROMIUM_PATH, env={**os.environ, "LD_PRELOAD": str(shim)}
+        )
         yield browser
         browser.close()
 
