@@ -32,6 +32,9 @@ HOT_METHODS: Final = tuple(
     f"/etcdserverpb.KV/{name}" for name in ("Range", "Put", "DeleteRange", "Txn")
 )
 """Methods that are called so often that they are timed only if a flag requires it."""
+MAX_WARNINGS_PER_SECOND: Final = 100
+"""For each method. The logger drops most further lines, but only after they have been formatted,
+which takes longer than serving the request. An overloaded member would fall further behind."""
 
 
 def register_call_metrics(
@@ -151,6 +154,8 @@ class _CallTimer:
         self._request_type = request_type
         self._requests: dict[ServerCall, bytes] = {}
         """The requests of running calls."""
+        self._window_end = -inf
+        self._warnings_in_window = 0
 
     def attach(self, method: GrpcMethod) -> None:
         method.observer = self._on_call_start
@@ -175,6 +180,12 @@ class _CallTimer:
         return on_call_end
 
     def _warn_slow_call(self, call: ServerCall, seconds: float, message: bytes | None) -> None:
+        now = perf_counter()
+        if now >= self._window_end:
+            self._window_end, self._warnings_in_window = now + 1.0, 0
+        self._warnings_in_window += 1
+        if self._warnings_in_window > MAX_WARNINGS_PER_SECOND:
+            return
         try:
             request = None if message is None else self._request_type.FromString(message)
         except DecodeError:
