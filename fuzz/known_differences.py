@@ -19,8 +19,7 @@ Targets that are not paths: Kvorum is stricter than Go about targets such as ``*
 
 Redirects: only the location is compared, not the HTML body that Go generates.
 
-Legacy paths: for a path under ``/v3beta/``, etcd decodes percent escapes first and then normalizes
-the path. For any other path, it does so in the opposite order.
+Legacy paths: etcd recognizes the prefix ``/v3beta/`` even if its last slash is escaped.
 
 Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
 may keep reading.
@@ -186,7 +185,7 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
         return True
     if isinstance(etcd, str) or kvorum.status == 413:
         return 400 <= int(kvorum.status) < 500
-    if etcd.status == 307 and b"/v3beta" in line and b"%" in line:
+    if etcd.status == 307 and b"/v3beta%2f" in line.lower():
         return True
     if etcd.status == kvorum.status == 307:
         return bool(etcd.headers["location"] == kvorum.headers["location"])

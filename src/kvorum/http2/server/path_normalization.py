@@ -53,8 +53,11 @@ def decode_path_for_routing(path: str) -> str:
 def _ensure_path_escaped(path: str) -> str:
     """Return the original path if it is escaped correctly; otherwise, escape it again. etcd
     normalizes this form, and escapes it once more for the ``Location`` header."""
-    if _VALID_ESCAPED_PATH.fullmatch(path):
-        return path
+    return path if _VALID_ESCAPED_PATH.fullmatch(path) else normalize_escapes(path)
+
+
+def normalize_escapes(path: str) -> str:
+    """Decode a path and escape it again, as Go does after a handler has changed the path."""
     return quote(unquote_to_bytes(path.encode("latin-1")), _SAFE_PATH_CHARS)
 
 

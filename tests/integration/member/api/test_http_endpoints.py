@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any, cast
+from urllib.parse import unquote
 
 import pytest
 
@@ -530,3 +531,12 @@ def test_metrics_are_compressed_when_client_accepts_gzip() -> None:
 def test_path_is_normalized_for_routing(path: str, expected: str) -> None:
     """The expected values were observed on etcd 3.7."""
     assert decode_path_for_routing(path) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [("/v3/a[%62", "/v3/a[%62"), ("/v3beta/a[%62", "/v3/a%5Bb"), ("/v3beta/a%2Fb", "/v3/a/b")],
+)
+def test_legacy_path_is_escaped_again_before_redirect(path: str, expected: str) -> None:
+    redirect = http_get(f"{path}//", FakeHealthCheckedServer())
+    assert unquote(get_header(redirect, "location") or "") == f"{expected}/"

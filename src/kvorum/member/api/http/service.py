@@ -22,7 +22,11 @@ from kvorum.http2.server.http_messages import (
     not_found_response,
     text_response,
 )
-from kvorum.http2.server.path_normalization import decode_path_for_routing, redirect_to_clean_path
+from kvorum.http2.server.path_normalization import (
+    decode_path_for_routing,
+    normalize_escapes,
+    redirect_to_clean_path,
+)
 from kvorum.member.api.http.debug import build_debug_routes
 from kvorum.member.api.http.handler_utils import require_get_method
 from kvorum.member.api.http.health import HealthCheckHandler
@@ -89,7 +93,9 @@ class HttpService:
         # A CORS preflight request. As in etcd, the response is the same for all paths.
         if request.method == "OPTIONS":
             return HttpResponse(200, headers=cors)
-        request.path = rewrite_v3beta_path(request.path)
+        path = rewrite_v3beta_path(request.path)
+        if path != request.path:
+            request.path = normalize_escapes(path)
         return _add_response_headers(self._route_path(request.path)(request), cors)
 
     def handle_metrics(self, request: HttpRequest) -> HttpResult:
