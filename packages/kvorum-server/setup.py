@@ -160,6 +160,21 @@ def _generate_extensions() -> list[Extension]:
         return []
 
 
+def _fix_mypyc_integer_leak(extensions: list[Extension]) -> None:
+    """Patch the copy of mypyc's runtime in the build directory.
+
+    In mypy 2.4.1, formatting an integer of 2**62 or more leaks it, because the runtime takes a new
+    reference where it needs a borrowed one. Most member and cluster IDs are that large.
+    """
+    for extension in extensions:
+        for path in map(Path, extension.sources):
+            if path.name == "misc_ops.c":
+                patched = path.read_bytes().replace(
+                    b"PyObject_Str(CPyTagged_AsObject(", b"PyObject_Str(CPyTagged_LongAsObject("
+                )
+                path.write_bytes(patched)
+
+
 def _find_missing_build_tool() -> str:
     """Return the name of a missing build tool, or an empty string if nothing is missing. Without
     this check, the build would run for a minute before failing."""
@@ -213,6 +228,7 @@ class BuildExtensionsCommand(build_ext):
         setuptools only parallelizes across extensions. One extension contains nearly all source
         files, so compile its files in parallel too.
         """
+        _fix_mypyc_integer_leak(self.extensions)
         if sys.platform == "linux":
             for extension in self.extensions:
                 extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALL_FLAGS]

@@ -15,6 +15,7 @@ import pytest
 
 import kvorum
 from kvorum import compiled_modules
+from kvorum.member.api.gateway import jsonpb
 from tests.harness.compiled_module_list import ROOT, list_compiled_modules
 
 PACKAGE_DIR = Path(kvorum.__file__).parent
@@ -123,3 +124,12 @@ def test_compiled_subclasses_of_builtins_have_no_class_attributes():
         if isinstance(statement, ast.Assign | ast.AnnAssign)
     ]
     assert violations == []
+
+
+@pytest.mark.skipif(not compiled_modules.is_compiled(), reason="only compiled code can leak")
+def test_formatting_large_integer_does_not_leak_it():
+    member_id = 1 << 63
+    references = sys.getrefcount(member_id)
+    jsonpb._write_int64(member_id)
+    leaked = sys.getrefcount(member_id) - references
+    assert leaked == 0
