@@ -19,7 +19,7 @@ Targets that are not paths: Kvorum is stricter than Go about targets such as ``*
 
 Redirects: only the location is compared, not the HTML body that Go generates.
 
-Legacy paths: etcd recognizes the prefix ``/v3beta/`` even if its last slash is escaped.
+Legacy paths: etcd recognizes the prefix ``/v3beta/`` even if part of it is escaped.
 
 Connection close: etcd closes the connection if it responds before reading the whole request. Kvorum
 may keep reading.

@@ -6,14 +6,13 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.harness.prerequisites import skip_unless
+from tests.harness.prerequisites import require_prerequisite
 
 
 def build_preload_library(source: Path, directory: Path) -> Path:
-    """Compile ``source`` into ``directory``, and return the path of the library. Skip the test if
-    there is no C compiler."""
+    """Compile ``source`` into ``directory``, and return the path of the library."""
     compiler = shutil.which("cc") or shutil.which("gcc")
-    skip_unless(compiler is not None, f"no C compiler for {source.name}")
+    require_prerequisite(compiler is not None, f"no C compiler for {source.name}")
     library = directory / f"{source.stem}.so"
     flags = ["-shared", "-fPIC", "-O1", "-pthread", "-o", str(library)]
     subprocess.run([str(compiler), *flags, str(source), "-ldl"], check=True)

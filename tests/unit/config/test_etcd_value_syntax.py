@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+import yaml
 
 from kvorum.config import ConfigError, FlagError, load_config
+from tests.harness.prerequisites import require_prerequisite
 
 NUMBERS: Final = (
     "0 1 -1 +5 010 08 0x10 0X1F 0x 0b101 0b2 0o17 1_000 _1 1__0 1_ 1e3 1.0 1,000 -0 --5 ٣"
@@ -144,6 +146,7 @@ def test_kvorum_accepts_every_config_file_that_etcd_accepts(
 ) -> None:
     """Kvorum is allowed to be more lenient than etcd. For example, it accepts a bare number where
     etcd requires a quoted string."""
+    require_prerequisite(yaml.__with_libyaml__, "PyYAML was built without libyaml")
 
     def is_accepted_by_etcd(path: Path) -> bool:
         command = [etcd37_binary, f"--config-file={path}"]
