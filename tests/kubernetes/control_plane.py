@@ -155,7 +155,9 @@ class ControlPlane:
     def _build_controller_manager_flags(self) -> list[str]:
         return [
             f"--kubeconfig={self._write_kubeconfig()}",
-            "--controllers=deployment,replicaset,garbagecollector,serviceaccount",
+            # Deleting a pod takes two writes. If a killed leader interrupts the second, only podgc
+            # removes the pod, because the other controllers ignore terminating pods.
+            "--controllers=deployment,replicaset,garbagecollector,podgc,serviceaccount",
             "--leader-elect=false",  # it would exit if a lease renewal were lost with the leader
             "--secure-port=0",
         ]

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from random import Random
 from typing import Final
 
-from tests.harness.polling import wait_for
+from tests.harness.polling import WaitTimeoutError, wait_for
 from tests.harness.process_cluster import assert_same_state, wait_for_leader
 from tests.kubernetes.checker import (
     check_coverage,
@@ -78,7 +78,10 @@ class Scenario:
 
     def assert_convergence(self) -> None:
         """Check that the controllers finish their work, and that the members then agree."""
-        wait_for(self._has_desired_pods, "the Deployments' pods", interval=POLL_INTERVAL_SECONDS)
+        try:
+            wait_for(lambda: not self._diff_pods(), "the pods", interval=POLL_INTERVAL_SECONDS)
+        except WaitTimeoutError as error:
+            raise WaitTimeoutError(f"{error}: {self._diff_pods()}") from None
         self._plane.assert_running()
         self._plane.stop_kubernetes()  # a compaction would change the hashes
         assert_same_state(self._plane.members)
@@ -141,12 +144,17 @@ class Scenario:
     def _has_used_all_operations(self) -> bool:
         return not any(any(find_unused_operations(workload.history)) for workload in self.workloads)
 
-    def _has_desired_pods(self) -> bool:
+    def _diff_pods(self) -> str:
+        """Describe how the pods differ from what the Deployments specify. Empty if they match."""
         deployments = self._plane.client.get(DEPLOYMENTS.path)["items"]
         pods = self._plane.client.get(PODS_PATH)["items"]
         self._pods = len(pods)
         desired = {item["metadata"]["name"]: item["spec"]["replicas"] for item in deployments}
-        return Counter(pod["metadata"]["labels"]["app"] for pod in pods) == desired
+        actual = dict(Counter(pod["metadata"]["labels"]["app"] for pod in pods))
+        if actual == desired:
+            return ""
+        terminating = [p["metadata"]["name"] for p in pods if "deletionTimestamp" in p["metadata"]]
+        return f"desired {desired}, found {actual}, terminating {terminating}"
 
 
 def _check_cache_use(workload: Workload, metrics: str) -> Iterator[str]:
