@@ -141,6 +141,8 @@ class SimCluster:
         self.trace(f"{member} {'loses power' if power_cut else 'is killed'} for {downtime:.2f} s")
         process = member.process
         member.kill(power_cut=power_cut)
+        if not power_cut and member.id is not None:
+            self.network.close_connections(member.id)
         self.invariants.on_member_exit(member)
         self.client_network.disconnect_clients(process)
         self.scheduler.call_later(downtime, self.restart, member)

@@ -50,6 +50,7 @@ class FaultInjector:
             (faults.pause, self._pause_member),
             (faults.partition, self._partition_network),
             (faults.dial_fault, self._inject_dial_fault),
+            (faults.rejecting_firewall, self._reject_leader_connections),
             (faults.slow_link, self._slow_random_link),
             (faults.slow_disk, self._slow_random_disk),
             (faults.disk_error, self._inject_disk_error),
@@ -263,6 +264,21 @@ class FaultInjector:
             f"dial fault for {duration:.2f} s ({fault.value}): {self._format_links(set(pairs))}"
         )
         self._cluster.scheduler.call_later(duration, firewall.clear_faults, pairs)
+
+    def _reject_leader_connections(self) -> None:
+        """Reset and refuse all connections between the leader and some or all of its peers. To
+        them it looks dead, but it keeps serving clients."""
+        cluster, leader = self._cluster, self._cluster.find_leader()
+        if leader is None or leader.id is None:
+            return
+        peers = [m.id for m in cluster.members if m.id is not None and m is not leader]
+        if self._random.random() < 0.3:
+            peers = self._random.sample(peers, self._random.randint(0, len(peers)))
+        pairs = [pair for peer in peers for pair in ((peer, leader.id), (leader.id, peer))]
+        duration = self._random.choice([0.03, 0.5, 2.5, 2.5]) * self._random.uniform(0.5, 1.5)
+        cluster.trace(f"a firewall rejects for {duration:.2f} s: {self._format_links(set(pairs))}")
+        cluster.network.firewall.set_fault(pairs, DialFault.REFUSED)
+        cluster.scheduler.call_later(duration, cluster.network.firewall.clear_faults, pairs)
 
     def _slow_random_link(self) -> None:
         network = self._cluster.network

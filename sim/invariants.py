@@ -67,6 +67,8 @@ class ObservedRaftHistory:
     """The highest index committed during each term."""
     contents: dict[int, tuple[int, int, int]] = field(default_factory=dict)
     """The (term, type, checksum) of each applied entry, keyed by index."""
+    request_indexes: dict[bytes, int] = field(default_factory=dict)
+    """The index of each applied request, keyed by its bytes, which include its ID."""
     previous_terms: dict[tuple[int, int], int] = field(default_factory=dict)
     """Maps an entry's (index, term) to the term of the preceding entry."""
     revisions: dict[int, int] = field(default_factory=dict)
@@ -390,6 +392,7 @@ class InvariantChecker:
             if expected is None:
                 history.contents[entry.index] = content
                 self.applied_entries += 1
+                self._check_applied_once(entry)
             elif expected != content:
                 self.report_violation(
                     f"{observed.member} applies {content} at {entry.index}, others {expected}"
@@ -415,6 +418,11 @@ class InvariantChecker:
                 self.report_violation(
                     f"{observed.member} has a different record at revision {key.hex()}"
                 )
+
+    def _check_applied_once(self, entry: Entry) -> None:
+        first_index = self.history.request_indexes.setdefault(entry.data, entry.index)
+        if entry.data and first_index != entry.index:
+            self.report_violation(f"entry {entry.index} repeats the request of entry {first_index}")
 
     def _check_conf_changes(
         self,

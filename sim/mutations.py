@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvorum.common import errors
-from kvorum.common.types import Index, LeaseID
+from kvorum.common.types import Index, LeaseID, Term
 from kvorum.http2.server.http_messages import text_response
 from kvorum.member.backend import Backend, CorruptRecordError, reader
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
@@ -43,13 +43,23 @@ from kvorum.member.raft import (
 from kvorum.member.raft.log import RaftLog
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
+from kvorum.member.raft.types import (
+    NO_LIMIT,
+    ConfState,
+    Entry,
+    EntryID,
+    HardState,
+    MsgType,
+    StateType,
+)
 from kvorum.member.server.apply import meta_bucket
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
+from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.message_filter import RaftMessageValidator
+from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.disk import wal_writer
 from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
@@ -761,6 +771,38 @@ def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
 
     patcher.set_attribute(Lessor, "demote", demote)
     patcher.set_attribute(ClusterComponentCoordinator, "expire_leases", expire_leases)
+
+
+# Failover
+
+
+@register_bug("lease-relies-on-slow-election", max_seeds=200, fault="rejecting_firewall")
+def _inject_unconfirmed_renewals(patcher: MonkeyPatcher) -> None:
+    """Let a leader that has lost its connections renew leases until it steps down. After a fast
+    election, they expire early."""
+
+    def make_wrapper(can_skip: Any) -> Any:
+        def mutant(self: Any, now: float) -> bool:
+            connected = [self.raft.transport.active_since(voter) for voter in self.cluster.voters()]
+            return bool(can_skip(self, now) or (self.is_stable and not any(connected)))
+
+        return mutant
+
+    patcher.wrap_attribute(LeaderTracker, "can_skip_quorum_check", make_wrapper)
+
+
+@register_bug("lost-request-proposed-again", max_seeds=200)
+def _inject_second_proposal(patcher: MonkeyPatcher) -> None:
+    """Send a request that was forwarded to the previous leader to the new one, too."""
+
+    def propose_again(self: Proposer, term: int) -> None:
+        for proposal in self.forwarded.values():
+            if 0 < proposal.ended_term < term:
+                proposal.ended_term = Term(0)
+                self.requeue_entries([Entry(data=proposal.data, local=proposal)])
+        self.wake()
+
+    patcher.set_attribute(Proposer, "fail_proposed_before", propose_again)
 
 
 # Disk corruption

@@ -26,7 +26,7 @@ from kvorum.member.peer.transport_interface import (
 from kvorum.member.raft.codec import decode_message, encode_message
 from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.snap.errors import SnapError
-from sim.dial_faults import Firewall
+from sim.dial_faults import DialFault, Firewall
 from sim.scheduler import EventScheduler
 
 if TYPE_CHECKING:
@@ -98,6 +98,24 @@ class PeerNetwork:
         transport = self.transports.get(source)
         if transport is not None and transport.process.alive:
             transport.process.run_event(lambda: transport.on_dial_failed(target))
+        if self.firewall.get_fault(source, target) is DialFault.REFUSED:
+            self.scheduler.call_later(
+                self.sample_http_latency(), self._report_if_down, source, target
+            )
+
+    def close_connections(self, member: MemberID) -> None:
+        """Close a killed member's connections, as its kernel would."""
+        for peer in sorted(self.transports):
+            if peer != member and self.can_deliver(member, peer):
+                delay = self.sample_message_delay(member, peer) + 2 * self.sample_http_latency()
+                self.scheduler.call_later(delay, self._report_if_down, peer, member)
+
+    def _report_if_down(self, observer: MemberID, member: MemberID) -> None:
+        transport, peer = self.transports.get(observer), self.transports.get(member)
+        is_up = peer is not None and peer.process.alive and self.can_deliver(member, observer)
+        if not is_up and transport is not None and transport.process.alive:
+            self.get_link(member, observer).last_received_at = None
+            transport.process.run_event(lambda: transport.on_peer_down(member))
 
     def get_link(self, source: MemberID, target: MemberID) -> DirectedLink:
         pair = (source, target)
@@ -403,6 +421,10 @@ class SimTransport:
     def on_dial_failed(self, member: MemberID) -> None:
         if member in self._peers:
             self._peers[member].deactivate("dial", "stream Message", "blocked by the firewall")
+
+    def on_peer_down(self, member: MemberID) -> None:
+        if member in self._peers and not self.closed:
+            self._host.report_down(member)
 
     async def close(self) -> None:
         self.closed = True

@@ -45,6 +45,8 @@ class FaultIntervals:
     """A member receives a forged message."""
     dial_fault: float = 0.0
     """Dialing between some members fails in one direction."""
+    rejecting_firewall: float = 0.0
+    """A running leader looks as if its process had exited."""
     corruption: float = 0.0
     """A disk corrupts or loses data."""
     etcd_proposal: float = 0.0
@@ -179,6 +181,8 @@ def generate_scenario(seed: int) -> Scenario:
     firewall_rng = Random(f"doors {seed}")
     if firewall_rng.random() < 0.3 and scenario.corruption is None:
         scenario.faults.dial_fault = firewall_rng.choice([1.0, 2.0])
+    if firewall_rng.random() < 0.3 and (scenario.corruption is None or scenario.faults.partition):
+        scenario.faults.rejecting_firewall = firewall_rng.choice([1.5, 4.0])
     scenario.clock_offset = random.choice([0.0, 0.5, 100.0])
     scenario.clock_drift = random.choice([0.0, 0.001, 0.05])
     scenario.snapshot_count = random.choice([20, 50, 500])

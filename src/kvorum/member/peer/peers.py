@@ -96,10 +96,21 @@ class Peer:
         is_attached = self._msgapp_writer.is_attached and self._message_writer.is_attached
         return self.state.status.is_active and not is_attached
 
+    @property
+    def is_down(self) -> bool:
+        """Whether all streams are closed, and the peer has begun to refuse connections. Behind a
+        one-way firewall, it also refuses them while it is running, so that means nothing."""
+        return (
+            self.state.refuses_connections
+            and self.state.was_dialed_directly
+            and not (self._msgapp_writer.is_attached or self._message_writer.is_attached)
+            and not any(reader.is_open for reader in self._readers)
+        )
+
     def _can_request_reverse_dial(self) -> bool:
         """Whether the peer can be asked to connect to this member. An etcd member would not
         understand the request."""
-        return self.state.is_kvorum and self._message_writer.is_attached
+        return bool(self.state.is_kvorum) and self._message_writer.is_attached
 
     def _request_reverse_dial(self) -> None:
         self._message_writer.enqueue(

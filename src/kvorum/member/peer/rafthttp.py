@@ -119,6 +119,8 @@ class RaftHttpTransport:
         # Created before the remote is removed, because an invalid URL raises an exception here, and
         # the remote must then remain.
         peer = Peer(self.ctx, member, urls)
+        # Deferred, because a stream can fail while the host is inside `send`.
+        peer.state.on_stream_failure = lambda: self.ctx.loop.call_soon(self._report_if_down, member)
         self._remove_remote(member)
         self.peers[member] = peer
         self._lg.info("added remote peer", remote_peer_id=peer.state.id_hex, remote_peer_urls=urls)
@@ -172,6 +174,14 @@ class RaftHttpTransport:
             remote.stop()
 
     # --- state ----------------------------------------------------------------------------------
+
+    def _report_if_down(self, member: MemberID) -> None:
+        peer = self.peers.get(member)
+        if peer is None or not (peer.is_down and peer.state.is_kvorum):
+            return
+        # An etcd leader's lease renewals are safe only if elections take their usual time.
+        if all(other.state.is_kvorum is not False for other in self.peers.values()):
+            self.ctx.host.report_down(member)
 
     def active_since(self, member: MemberID) -> float | None:
         peer = self.peers.get(member)

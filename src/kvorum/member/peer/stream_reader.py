@@ -61,6 +61,10 @@ class StreamReader:
         self._latest_dial: HedgedDial | None = None
         self._task = ctx.spawn_task(self._run())
 
+    @property
+    def is_open(self) -> bool:
+        return self._stream is not None
+
     def has_received_since(self, timestamp: float) -> bool:
         """Whether the stream has received anything after the given loop time."""
         return self._stream is not None and self._stream.last_received_at > timestamp
@@ -85,7 +89,9 @@ class StreamReader:
             while True:
                 await self._peer_state.backoff.wait_for_attempt()
                 started_at = loop.time()
-                if await self._open_and_read_stream():
+                was_opened = await self._open_and_read_stream()
+                self._peer_state.on_stream_failure()
+                if was_opened:
                     # Do not retry immediately, because a peer that closes every stream would keep
                     # this member busy.
                     await asyncio.sleep(max(0.0, started_at + redial - loop.time()))
@@ -147,10 +153,14 @@ class StreamReader:
         except BaseException as error:
             if isinstance(error, OSError):
                 self._dialer.record_failure(dialer)
+            if isinstance(error, ConnectionRefusedError):
+                peer_state.refuses_connections = True
             peer_state.picker.mark_unreachable(url)
             if stream is not None:
                 stream.close()
             raise
+        peer_state.refuses_connections = False
+        peer_state.was_dialed_directly = dialer is not self._dialer.reverse
         return stream
 
     def _create_decoder(self) -> FrameDecoder:

@@ -202,6 +202,7 @@ class StreamWriter:
         self.lost_at = self._ctx.loop.time()
         self._peer_state.status.deactivate("write", self._kind.label, "connection closed by peer")
         self._lg.warn("lost TCP streaming connection with remote peer")
+        self._peer_state.on_stream_failure()
 
     def _detach(self, *, end: bool) -> bool:
         """Detach the stream, and drop waiting messages. With ``end``, the stream ends cleanly for

@@ -181,8 +181,14 @@ class RemotePeerState:
         self.accepts_raw_db = False
         """Whether the member can use Kvorum's own database file. It reports this each time it opens
         a stream."""
-        self.is_kvorum = False
-        """Whether the member runs Kvorum, as far as its streams have shown."""
+        self.is_kvorum: bool | None = None
+        """Whether the member runs Kvorum, or None if it has not opened a stream yet."""
+        self.refuses_connections = False
+        """Whether a connection was refused since this member last opened a stream."""
+        self.was_dialed_directly = False
+        """Whether that stream was opened without the peer's help (see `reverse_dial`)."""
+        self.on_stream_failure: Callable[[], object] = lambda: None
+        """Called when a stream in either direction has ended, or could not be opened."""
         self.on_unreachable: Callable[[], None] = lambda: None
         """Called when the member reports that it cannot connect to this member."""
         metrics = ctx.metrics

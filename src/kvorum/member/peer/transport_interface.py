@@ -119,6 +119,11 @@ class TransportMemberCallbacks(Protocol):
         """Called when messages to a member were lost. They may have included appends, so raft has
         to find out which entries the member has."""
 
+    def report_down(self, member: MemberID) -> None:
+        """Called, possibly repeatedly, when a member has closed all its streams and refuses new
+        connections. Either its process has exited, or a firewall has begun to reject it. Never
+        called in a cluster with etcd members."""
+
     def report_snapshot(self, member: MemberID, ok: bool) -> None:
         """Called when a MsgSnap was delivered or has failed. This must happen for every MsgSnap,
         because raft does not send any entries to the receiver until then."""

@@ -311,8 +311,7 @@ class Server:
     def _tick(self) -> None:
         """Advance Raft's clock by one tick, which is `--heartbeat-interval` long."""
         consensus = self.consensus
-        # Before Raft's tick: if the process was suspended, this member must notice before it acts
-        # as the leader.
+        # Before Raft's tick, which may handle messages that were sent before a pause.
         self.coordinator.leadership.on_tick()
         consensus.raft.tick()
         self.maintenance.slow_requests.poll()

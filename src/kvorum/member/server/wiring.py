@@ -42,11 +42,13 @@ from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, 
 from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
 from kvorum.member.server.cluster.downgrade import DowngradeManager
+from kvorum.member.server.cluster.fast_failover import FastFailover
 from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder
 from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.cluster.leader_transfer import LeaderTransfer
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster.lost_proposals import LostProposalDetector
 from kvorum.member.server.cluster.membership_changes import MembershipManager
 from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient
@@ -336,6 +338,7 @@ def make_peer_components(
         installer=installer,
         source=source,
         on_removed=events.on_self_removed,
+        on_peer_down=FastFailover(raft, config.tick_seconds, events.tasks.call_later).on_peer_down,
     )
     raft.transport = deps.make_transport(host)
     late_heartbeats = deps.telemetry.server.late_heartbeats
@@ -455,7 +458,12 @@ def make_cluster_coordinator(
     # Raft itself aborts a leadership transfer after one election timeout (thesis, section 3.10).
     transfer_timeout = 2 * config.election_timeout / 1000
     leadership = LeaderTracker(
-        raft=raft, cluster=cluster, reads=reads, tick=config.tick_seconds, loop=loop
+        raft=raft,
+        cluster=cluster,
+        reads=reads,
+        tick=config.tick_seconds,
+        election_timeout=config.election_timeout / 1000,
+        loop=loop,
     )
     apply_waiter = ApplyWaiter(raft, consensus.applier, deps.events.feed)
     forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
@@ -549,6 +557,13 @@ def subscribe_to_applied_batches(
         components.peers.list,
         components.coordinator,
         components.repair,
+        LostProposalDetector(
+            raft,
+            consensus.applier,
+            consensus.proposer,
+            tick=deps.config.tick_seconds,
+            call_later=deps.events.tasks.call_later,
+        ),
     )
     deps.events.sync_listeners.append(reporter.record_wal_sync)
     deps.events.leader_listeners.append(reporter.on_leader_changed)

@@ -47,6 +47,7 @@ class FakeTransportHost:
         self.has_transferee = False
         self.receive_error: type[Exception] | Exception | None = None
         self.unreachable: list[int] = []
+        self.down: list[int] = []
         self.snapshots: list[tuple[Message, Path]] = []
         self.snapshot_reports: list[tuple[int, bool]] = []
         self.removal_notices = 0
@@ -114,6 +115,9 @@ class FakeTransportHost:
 
     def report_unreachable(self, member: int) -> None:
         self.unreachable.append(member)
+
+    def report_down(self, member: int) -> None:
+        self.down.append(member)
 
     def report_snapshot(self, member: int, ok: bool) -> None:
         self.snapshot_reports.append((member, ok))

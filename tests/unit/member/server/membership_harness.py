@@ -101,7 +101,8 @@ class FakeHttpClient:
 class FakeRaft:
     def __init__(self) -> None:
         self.leader = LOCAL_ID
-        self.is_transferring_leadership = self.is_apply_stalled = False
+        self.is_apply_stalled = False
+        self.quorum_confirmed_at = float("inf")
         self.committed = Index(0)
         self.match: dict[MemberID, int] = {}
         self.silent: set[MemberID] = set()
@@ -166,7 +167,12 @@ class MembershipHarness:
         self.reads.request_read_index = self._request_read_index
         self.reads.wake = lambda: loop.call_soon(self._send_reads)  # type: ignore[assignment,return-value]
         self.leadership = LeaderTracker(
-            raft=self.raft, cluster=self.cluster, reads=self.reads, tick=0.1, loop=loop
+            raft=self.raft,
+            cluster=self.cluster,
+            reads=self.reads,
+            tick=0.1,
+            election_timeout=1.0,
+            loop=loop,
         )
         self.feed = AppliedBatchFeed(log_request_error)
         self.apply_waiter = ApplyWaiter(self.raft, self.applier, self.feed)

@@ -48,6 +48,9 @@ class FakeLoop:
     def __init__(self) -> None:
         self._callbacks: list[Callable[[], None]] = []
 
+    def time(self) -> float:
+        return 0.0
+
     def call_soon(self, callback: Callable[..., None], *args: object) -> None:
         self._callbacks.append(partial(callback, *args))
 

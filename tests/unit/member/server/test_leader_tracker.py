@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from kvorum.common.types import Index, MemberID
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
@@ -17,55 +15,26 @@ from tests.unit.member.server.membership_harness import (
 
 
 @run_in_new_loop
-async def test_leader_with_recent_tick_skips_quorum_check() -> None:
+async def test_recently_confirmed_leader_skips_quorum_check() -> None:
     harness = MembershipHarness()
-    now = harness.loop.time()
-    harness.leadership.on_tick()
-    assert harness.leadership.can_skip_quorum_check(now)
-    assert not harness.leadership.can_skip_quorum_check(now + 0.5)
-    harness.confirms_reads = False  # no quorum check is needed
+    harness.confirms_reads = False
     assert await harness.leadership.ensure_leadership()
+    harness.raft.quorum_confirmed_at = 10.0
+    assert harness.leadership.can_skip_quorum_check(10.49)
+    assert not harness.leadership.can_skip_quorum_check(10.5)
 
 
 @run_in_new_loop
-async def test_pause_forces_quorum_check() -> None:
-    """After a pause, the leader must check its quorum even if a tick has already run."""
+async def test_leader_without_recent_confirmation_waits_for_quorum() -> None:
     harness = MembershipHarness()
-    harness.leadership._last_tick -= 0.4
-    harness.leadership.on_tick()
-    assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
-    assert await harness.leadership.ensure_leadership()
-    assert harness.leadership.can_skip_quorum_check(harness.loop.time())
-
-
-@run_in_new_loop
-@pytest.mark.interpreted_only
-async def test_pause_during_quorum_check_forces_another_check() -> None:
-    harness = MembershipHarness()
-    harness.leadership._last_tick -= 0.4
-    harness.leadership.on_tick()
+    harness.raft.quorum_confirmed_at = harness.loop.time() - 0.6
     harness.confirms_reads = False
     task = asyncio.ensure_future(harness.leadership.ensure_leadership())
-    await asyncio.sleep(0)
-    await asyncio.sleep(0)
-    harness.leadership._last_tick -= 0.4
-    harness.leadership.on_tick()
+    await asyncio.sleep(0.01)
+    assert not task.done()
     harness.confirms_reads = True
     harness.reads.retry_read_index()
     assert await task
-    assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
-
-
-@run_in_new_loop
-async def test_leader_transfer_forces_quorum_check_every_time() -> None:
-    """The target of the transfer may have become the leader before this member hears about it."""
-    harness = MembershipHarness()
-    harness.raft.is_transferring_leadership = True
-    for _ in range(2):
-        assert not harness.leadership.can_skip_quorum_check(harness.loop.time())
-        assert await harness.leadership.ensure_leadership()
-    harness.raft.is_transferring_leadership = False  # a new term has started
-    assert harness.leadership.can_skip_quorum_check(harness.loop.time())
 
 
 @run_in_new_loop

@@ -194,24 +194,23 @@ async def test_unconfirmed_leader_does_not_renew() -> None:
     harness = LeaseForwardHarness()
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
-    harness.leadership._last_tick -= 1.0
+    harness.raft.quorum_confirmed_at = harness.loop.time() - 1.0
     harness.reads.close(errors.Stopped)
     with pytest.raises(RequestFailedError, match="not a primary lessor"):
         await harness.leases.renew(LEASE_ID)
 
 
 @run_in_new_loop
-async def test_renewal_during_leader_transfer_goes_to_next_leader() -> None:
+async def test_renewal_at_replaced_leader_goes_to_next_leader() -> None:
     """The quorum check reveals that this member is no longer the leader."""
     harness = LeaseForwardHarness()
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
-    harness.raft.is_transferring_leadership = True
+    harness.raft.quorum_confirmed_at = harness.loop.time() - 1.0
     harness.http.handler = lambda request: make_keepalive_response(29)
     task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
     await asyncio.sleep(0)
     assert not task.done()
-    harness.raft.is_transferring_leadership = False
     harness.set_leader(SECOND_ID)
     assert await task == 29
 

@@ -480,23 +480,6 @@ def test_proposal_dropped_by_raft_is_retried(
     assert (first.message, second.message) == (b"a", b"b")
 
 
-def test_leader_transfer_flag_stays_set_for_rest_of_term(harness: RaftNodeHarness) -> None:
-    """Even if a transfer appears to have failed, its target may have become the leader."""
-    assert not harness.raft.is_transferring_leadership
-    harness.raft.transfer_leader(MemberID(6))
-    for _ in range(100):
-        harness.raft.tick()
-    harness.loop.run_until_idle()
-    assert harness.raft.is_leader
-    assert harness.raft.is_transferring_leadership
-    term = Term(harness.raft.term + 1)
-    harness.raft.receive(Message(MsgType.HEARTBEAT, LOCAL_ID, MemberID(6), term))
-    harness.run_until_idle()
-    assert harness.raft.leader == 6
-    assert harness.raft.term == term
-    assert not harness.raft.is_transferring_leadership
-
-
 # Failures
 
 WAL_WRITE_ERROR = WALWriteError(Path("wal"), "io error")

@@ -93,14 +93,12 @@ class LeaseService:
             try:
                 call.send(prefix + encode_int64_field(3, self._lessor.renew(lease, now)))
                 return
-            except errors.LeaseNotFound:
-                # A lease that is unknown here may be in an entry that is not applied yet.
-                if self._apply_wait.is_caught_up():
-                    # As in etcd, this is not an error: a response without a TTL means that the
-                    # lease does not exist.
-                    call.send(prefix)
-                    return
-            except (LeaseExpiredError, CheckpointResetRequiredError, NotPrimaryError):
+            except (
+                errors.LeaseNotFound,
+                LeaseExpiredError,
+                CheckpointResetRequiredError,
+                NotPrimaryError,
+            ):
                 pass
         # Responses must be in the order of the renewals, so the next one has to wait.
         call.pause_reading()
@@ -119,16 +117,22 @@ class LeaseService:
             await self._apply_wait.wait_until_caught_up()
             self._check_renew_permission(call, lease)
         ttl = await self._leases.renew(lease, identify_client(call))
+        # As in etcd, an unknown lease is not an error. Its response has no TTL.
         call.send(prefix + encode_int64_field(3, ttl))
         call.resume_reading()
 
     def lease_time_to_live(
         self, call: ServerCall, request: pb.LeaseTimeToLiveRequest, message: bytes
     ) -> None:
+        lease = LeaseID(request.ID)
+        can_serve_locally = (
+            self._leadership.raft.is_leader
+            and self._apply_wait.is_caught_up()
+            and self._lessor.has_lease(lease)
+        )
         # A failpoint can delay the lookup, and must then not block the event loop.
-        can_serve_locally = self._leadership.raft.is_leader and self._apply_wait.is_caught_up()
         if can_serve_locally and not request.keys and not failpoint.active:
-            self._send_ttl_response(call, self._leases.get_local_ttl(LeaseID(request.ID)))
+            self._send_ttl_response(call, self._leases.get_local_ttl(lease))
         else:
             self._server.tasks.spawn_request_handler(call, self._serve_time_to_live(call, request))
 

@@ -83,5 +83,5 @@ class AppliedRequestResponder:
             send_error(caller, outcome)
 
     def reload_state(self) -> None:
-        """Do nothing. Requests that were committed before the leader's snapshot get no response and
-        time out, because this member does not know whether they succeeded."""
+        """Do nothing. Requests that were committed before the leader's snapshot end with a timeout
+        error, because this member does not know whether they succeeded."""

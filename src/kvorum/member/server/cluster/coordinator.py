@@ -217,9 +217,8 @@ class ClusterComponentCoordinator:
             self.spawn(self.downgrades.finish_if_complete())
 
     def expire_leases(self) -> None:
-        """If this member leads, propose to revoke expired leases. If the process was suspended for
-        a while, a quorum must first confirm that this member is still the leader. Otherwise,
-        another leader may have renewed the leases in the meantime."""
+        """If this member leads, propose to revoke expired leases. A quorum must have confirmed
+        the leadership recently, because another leader may have renewed the leases."""
         if not self.raft.is_leader:
             return
         if self.leadership.can_skip_quorum_check(self.clock()):

@@ -1,14 +1,12 @@
 """Keeps track of the leader, and of whether this member may act as the leader without contacting a
 quorum first.
 
-A process may be suspended for a while, because it was paused or had no CPU time. If it was the
-leader, another member may have taken over unnoticed. Some information exists only on the leader,
-such as the remaining time of leases. After a pause, it must not be used until a quorum has
-confirmed that this member is still the leader (etcd's ensureLeadership).
-
-The same is true for the rest of its term once a leader has asked another member to lead. That
-member may take over at any moment. An old leader that does not notice would renew leases that the
-new leader lets expire. (In etcd, the old leader does.)
+Only the leader knows the remaining time of leases, and it renews them without the log. But it may
+have been replaced without noticing: after a pause, behind a firewall, or by a transfer that it
+started. One rule covers all cases. A leader acts alone only if a quorum has responded to a
+heartbeat that it sent less than half an election timeout ago. Any successor was elected after that
+heartbeat, and extends every lease by a whole election timeout, so no renewed lease expires early.
+The other half is a margin for clock drift.
 """
 
 from __future__ import annotations
@@ -29,8 +27,7 @@ from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQu
 from kvorum.member.server.consensus.raftnode import RaftNode
 
 MAX_MISSED_TICKS: Final = 3
-"""Number of ticks that a leader may miss. After a longer pause, it must ask a quorum whether it is
-still the leader."""
+"""A longer gap between two ticks means that the process was paused."""
 
 STABILIZATION_SECONDS: Final = 1.0
 """Seconds after a pause, or after the leader was lost, during which messages may arrive that were
@@ -42,21 +39,18 @@ lg = get_logger(__name__)
 @dataclass(eq=False, repr=False, kw_only=True)
 class LeaderTracker:
     """Tracks the leader and detects process pauses. The server calls `on_leader_or_members_changed`
-    and `on_tick`. ``tick`` is the length of a Raft tick in seconds."""
+    and `on_tick`. ``tick`` and ``election_timeout`` are in seconds."""
 
     raft: RaftNode
     cluster: RaftCluster
     reads: LinearizableReadQueue
     tick: float
+    election_timeout: float
     loop: asyncio.AbstractEventLoop
 
     def __post_init__(self) -> None:
         self._pause_threshold = MAX_MISSED_TICKS * self.tick
         self._last_tick = self.loop.time()
-        # The number of pauses longer than `_pause_threshold` between two ticks, and the value of
-        # this number when a quorum last confirmed this leader. The second never exceeds the first.
-        self._pauses = 0
-        self._confirmed_pauses = 0
         self._changed = asyncio.Event()  # for the current waiters; replaced after each change
         self._leader = self.raft.leader
         self._stable_at = self._last_tick
@@ -75,11 +69,7 @@ class LeaderTracker:
     def on_tick(self) -> None:
         """Check for a pause. This must be called just before Raft counts a tick."""
         now = self.loop.time()
-        # For example, the process was stopped for ten seconds. In the meantime, the others have
-        # elected a new leader, but this member still considers itself the leader until it reads
-        # their messages.
         if now - self._last_tick > self._pause_threshold:
-            self._pauses += 1
             self._stable_at = now + STABILIZATION_SECONDS
         self._last_tick = now
 
@@ -96,17 +86,8 @@ class LeaderTracker:
 
     def can_skip_quorum_check(self, now: float) -> bool:
         """Whether this member, if it considers itself the leader, may act without contacting a
-        quorum.
-
-        This is false after a pause between its ticks, until a quorum has confirmed the leadership.
-        It is also false if this member has asked another one to lead in this term. ``now`` is a
-        loop time.
-        """
-        return (
-            self._pauses == self._confirmed_pauses
-            and now - self._last_tick <= self._pause_threshold
-            and not self.raft.is_transferring_leadership
-        )
+        quorum. ``now`` is a loop time."""
+        return now - self.raft.quorum_confirmed_at < self.election_timeout / 2
 
     async def ensure_leadership(self) -> bool:
         """Whether this member leads. Contacts a quorum, unless `can_skip_quorum_check` is true."""
@@ -114,7 +95,6 @@ class LeaderTracker:
             return False
         if self.can_skip_quorum_check(self.loop.time()):
             return True
-        pauses = self._pauses  # the confirmation does not cover a pause during the request
         try:
             await wait_for_read_index(self.reads)
         except (errors.EtcdError, RequestFailedError) as error:
@@ -124,8 +104,6 @@ class LeaderTracker:
         if not self.raft.is_leader:
             lg.warn("current member isn't a leader", new_lead=f"{self.raft.leader:x}")
             return False
-        self._confirmed_pauses = max(self._confirmed_pauses, pauses)
-        assert self._confirmed_pauses <= self._pauses, (self._confirmed_pauses, self._pauses)
         return True
 
     # Waiting for changes

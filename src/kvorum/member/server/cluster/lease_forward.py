@@ -25,7 +25,11 @@ from kvorum.member.lease.lessor import (
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder, RetryableForwardError
 from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.consensus.apply_wait import ApplyWaiter
-from kvorum.member.server.consensus.awaitable_requests import RequestFailedError, propose_and_wait
+from kvorum.member.server.consensus.awaitable_requests import (
+    RequestFailedError,
+    propose_and_wait,
+    wait_for_read_index,
+)
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.pb import etcdserverpb as pb
@@ -82,20 +86,25 @@ class LeaseForwarder:
             raise NotPrimaryError
         # This precedes the quorum check, whose result would be stale after a delay.
         await failpoint.hit_async("beforeCheckpointInLeaseRenew")
-        # Read this before contacting the quorum, because the response may end the term.
-        transferring = self.leadership.raft.is_transferring_leadership
         if not await self.leadership.ensure_leadership():
-            if transferring and not self.leadership.raft.is_leader:
-                raise NotPrimaryError  # the transfer has succeeded, so forward to the new leader
+            if not self.leadership.raft.is_leader:
+                raise NotPrimaryError  # forward the request to the new leader
             # etcd's error message for this case.
             raise RequestFailedError(str(NotPrimaryError()))
         # The lease may have been granted by an entry that has not been applied here yet.
         if not (self.fast_keep_alive and self.lessor.has_lease(lease)):
             await self.apply_waiter.wait_until_caught_up()
+            await self.confirm_if_unknown(lease)
         try:
             return await self._renew_in_lessor(lease)
         except errors.LeaseNotFound:
             return 0
+
+    async def confirm_if_unknown(self, lease: LeaseID) -> None:
+        """Do a linearizable read before a lease is reported as missing, because a newer leader may
+        have granted it. Raises EtcdError or RequestFailedError without a quorum."""
+        if not self.lessor.has_lease(lease):
+            await wait_for_read_index(self.leadership.reads)
 
     async def _renew_in_lessor(self, lease: LeaseID) -> int:
         """Renew a lease in this member's lessor. If necessary, first wait for its revocation, or
@@ -163,6 +172,9 @@ class LeaseForwarder:
             raise NotPrimaryError
         # The lease may have just been granted, by an entry that has not been applied yet.
         await self.apply_waiter.wait_until_caught_up()
+        await self.confirm_if_unknown(lease)
+        if not self.leadership.raft.is_leader:
+            raise NotPrimaryError
         await failpoint.hit_async("beforeLookupWhenLeaseTimeToLive")
         response = self.get_local_ttl(lease)
         if keys:

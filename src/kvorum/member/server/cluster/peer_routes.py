@@ -178,8 +178,9 @@ class PeerHttpHandlers:
         await failpoint.hit_async("beforeLookupWhenForwardLeaseTimeToLive")
         ttl_request = request.LeaseTimeToLiveRequest
         try:
+            await self.leases.confirm_if_unknown(LeaseID(ttl_request.ID))
             ttl_response = self.leases.get_local_ttl(LeaseID(ttl_request.ID))
-        except errors.LeaderChanged:
+        except (EtcdError, RequestFailedError):
             return text_response(500, str(NotPrimaryError()))
         if not ttl_response.grantedTTL:
             return text_response(404, _LEASE_NOT_FOUND_TEXT)

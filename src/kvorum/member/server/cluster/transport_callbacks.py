@@ -35,6 +35,7 @@ class ServerTransportCallbacks:
     installer: SnapshotInstaller
     source: OutgoingSnapshotSource
     on_removed: Callable[[], None]
+    on_peer_down: Callable[[MemberID], None]
     get_history_id: Callable[[], ClusterLineageID] = lambda: ClusterLineageID()
     is_data_suspect: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
@@ -134,6 +135,9 @@ class ServerTransportCallbacks:
 
     def report_unreachable(self, member: MemberID) -> None:
         self.raft.report_unreachable(member)
+
+    def report_down(self, member: MemberID) -> None:
+        self.on_peer_down(member)
 
     def report_snapshot(self, member: MemberID, ok: bool) -> None:
         # First release the log, then notify Raft, which starts sending the entries that were

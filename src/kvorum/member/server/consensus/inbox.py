@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.types import MemberID
+from kvorum.common.types import MemberID, Term
+from kvorum.member.raft.election import TRANSFER_CONTEXT
 from kvorum.member.raft.errors import ProposalDroppedError, StepPeerNotFoundError
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
@@ -45,7 +46,8 @@ class RaftMessageInbox:
     ``wake`` is called for the first message in an event loop iteration; the owner then calls
     `step_messages` and `flush_proposals`. ``on_message`` is called with each valid message.
     ``is_connected`` returns whether there is a connection to a member. ``dropped`` counts the
-    messages and proposals that exceeded the limits above.
+    messages and proposals that exceeded the limits above. ``last_transfer_term`` is the latest term
+    that is known to have begun with a leadership transfer.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class RaftMessageInbox:
         validate_entry: EntryValidator,
     ) -> None:
         self.dropped = 0
+        self.last_transfer_term = Term(0)
         self.on_message: Callable[[Message], None] = lambda message: None
         self.filter = RaftMessageValidator(node.raft, validate_entry)
         self._node = node
@@ -72,6 +75,7 @@ class RaftMessageInbox:
         self._forwarded_timeout_ticks = 2 * node.raft.config.election_tick
         self._conf_changes: list[Entry] = []
         self._is_leader = False
+        self._term = node.raft.term
 
     # Messages
 
@@ -98,6 +102,10 @@ class RaftMessageInbox:
             on_message(message)
             if message.type in _REPLICATION_TYPES and message.from_ in raft.tracker.progress:
                 self._last_contact_tick[message.from_] = self._ticks
+            elif message.type is MsgType.TIMEOUT_NOW:
+                self.last_transfer_term = max(self.last_transfer_term, Term(message.term + 1))
+            elif message.type is MsgType.VOTE and message.context == TRANSFER_CONTEXT:
+                self.last_transfer_term = max(self.last_transfer_term, message.term)
             # Raft drops proposals while there is no leader. But there may soon be one: this member,
             # or another one to which the proposals can be forwarded.
             if message.type is MsgType.PROP and raft.lead in (raft.id, NONE):
@@ -158,6 +166,9 @@ class RaftMessageInbox:
         """Propose what was collected, if possible now. ``writing`` says whether this member's log
         is being written."""
         raft = self._node.raft
+        if raft.term != self._term:
+            self._proposer.on_term_ended(self._term, self._conf_changes)
+            self._term = raft.term
         is_leader = raft.state is StateType.LEADER
         if is_leader is not self._is_leader:
             self._is_leader = is_leader

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from kvorum.common import errors
 from kvorum.common.errors import ErrorReporter, EtcdError, status_for_exception
 from kvorum.common.request_error_log import log_request_error
-from kvorum.common.types import ANONYMOUS, Principal, Revision
+from kvorum.common.types import ANONYMOUS, Principal, Revision, Term
 from kvorum.http2.server.call import ServerCall
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfChange, Entry, EntryType
@@ -109,7 +109,8 @@ class Proposal:
     not have to decode it again. ``id`` is 0 if no client of this member is waiting for the
     response; even then, ``caller`` names the principal. If ``leader_only`` is set, only a leader
     may propose the request. Once the request has been applied, ``outcome`` is set, and ``revision``
-    is the store's revision after it.
+    is the store's revision after it. ``ended_term`` is the term in which Raft received the request,
+    once that term has ended, and 0 until then.
     """
 
     def __init__(
@@ -131,6 +132,7 @@ class Proposal:
         self.data = data
         self.started_at = started_at
         self.leader_only = False
+        self.ended_term = NO_TERM
         self.outcome: ProposalOutcome = b""
         self.revision = Revision(0)
 
@@ -322,6 +324,24 @@ class Proposer:
                 remaining.append(entry)
         self._entries = remaining
 
+    def on_term_ended(self, term: Term, queued: Iterable[Entry]) -> None:
+        """Mark the requests that Raft received in ``term``. ``queued`` are the entries that the
+        owner has taken, but not passed on. Doing this afterwards keeps it off the write path."""
+        unsent = {entry.local for entry in (*self._entries, *self.conf_changes, *queued)}
+        for proposal in self.pending.values():
+            if not proposal.ended_term and proposal not in unsent:
+                proposal.ended_term = term
+
+    def fail_proposed_before(self, term: Term) -> None:
+        """Fail the requests that Raft received before ``term``. They may still be applied."""
+        for proposal in [p for p in self.pending.values() if NO_TERM < p.ended_term < term]:
+            self._time_out_proposal(proposal, errors.TimeoutDueToLeaderFail)
+
+    def _time_out_proposal(self, proposal: Proposal, error: type[EtcdError]) -> None:
+        self.forwarded.pop(proposal.data, None)
+        self.failed += 1
+        self._fail_proposal(proposal, error)
+
     def expire(self, cutoff: float, classify_timeout: Callable[[float], type[EtcdError]]) -> None:
         """Fail the requests that were made before a given time. ``classify_timeout`` receives the
         time at which a request was made, and returns its error. Requests that Raft has already
@@ -333,9 +353,7 @@ class Proposer:
                 break
             expired.append(proposal)
         for proposal in expired:
-            self.forwarded.pop(proposal.data, None)
-            self.failed += 1
-            self._fail_proposal(proposal, classify_timeout(proposal.started_at))
+            self._time_out_proposal(proposal, classify_timeout(proposal.started_at))
             assert proposal.id not in self.pending, proposal.id
         if expired:
             self._entries = self.filter_pending_entries(self._entries)

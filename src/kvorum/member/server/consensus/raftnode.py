@@ -140,7 +140,9 @@ class RaftNode:
         self.leader = NONE
         self.is_leader = False
         self.term = Term(0)
-        self._transfer_term: Term | None = None  # the last term in which a transfer was started
+        self.quorum_confirmed_at = -inf
+        """A loop time at which a quorum still followed this member, so no successor was elected."""
+        self._quorum_checks: dict[bytes, float] = {}  # the start times, by ReadIndex context
         self.committed = Index(0)
         self.is_wal_stalled = False
         """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`. During that
@@ -229,9 +231,21 @@ class RaftNode:
             self._wal_wait_ticks += 1
             stall_ticks = STALL_ELECTION_TIMEOUTS * self._node.raft.config.election_tick
             self.is_wal_stalled = self._wal_wait_ticks > stall_ticks
+        if self.is_leader and not self._stopped:
+            self._start_quorum_check()
         self.advance_ticks(1)
         if self.is_leader:
             self._pause_silent_followers()
+
+    def _start_quorum_check(self) -> None:
+        """Request a read index in order to advance ``quorum_confirmed_at``. This needs no extra
+        messages, because the outbox merges its heartbeat with the regular one."""
+        checks = self._quorum_checks
+        if len(checks) >= self._node.raft.config.election_tick:
+            del checks[next(iter(checks))]  # too old to be of use
+        context = self._proposer.ids.next().to_bytes(8, "big")
+        checks[context] = self._loop.time()
+        self._node.read_index(context)
 
     def _pause_silent_followers(self) -> None:
         """Stop streaming entries to followers that have not responded for an election timeout.
@@ -283,16 +297,25 @@ class RaftNode:
         to watch ``leader``. If nothing has happened after an election timeout, this member
         continues as leader."""
         if not self._stopped:
-            self._transfer_term = self.term
             self._node.transfer_leader(target)
             self._step_and_process_ready()
 
-    @property
-    def is_transferring_leadership(self) -> bool:
-        """Whether this member has asked another one to lead in the current term. That member may
-        start an election immediately, without waiting for a timeout, so it may already be the
-        leader before this member notices."""
-        return self._transfer_term == self.term
+    def forget_leader(self, member: MemberID) -> bool:
+        """If ``member`` is the leader, start accepting other candidates. Return whether it was."""
+        if self._stopped or member != self.leader:
+            return False
+        self._step_and_process_ready()  # its last messages would make it the leader again
+        if member != self._node.raft.lead:
+            return False
+        self._node.forget_leader()
+        self.wake()
+        return True
+
+    def campaign(self) -> None:
+        """Campaign now, as if the election timeout had expired."""
+        if not self._stopped and self._node.raft.can_campaign():
+            self._node.campaign()
+            self._step_and_process_ready()
 
     @property
     def is_transfer_campaign(self) -> bool:
@@ -397,7 +420,10 @@ class RaftNode:
 
     def _confirm_reads(self) -> None:
         for state in self._node.take_read_states():
-            self._reads.on_read_index_response(state.context, state.index)
+            if state.context in self._quorum_checks:
+                self.quorum_confirmed_at = self._quorum_checks.pop(state.context)
+            else:
+                self._reads.on_read_index_response(state.context, state.index)
         # The next read index can be requested, for the reads that arrived in the meantime.
         self._reads.maybe_send_read_index()
 

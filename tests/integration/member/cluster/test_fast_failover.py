@@ -1,0 +1,149 @@
+"""Tests for early elections, and for the requests and leases that the old leader leaves behind."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.common import errors
+from kvorum.common.types import LeaseID
+from kvorum.member.raft.types import MsgType
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_member import async_test
+from tests.harness.inprocess_cluster import (
+    InProcessCluster,
+    InProcessNode,
+    RequestFailedError,
+    run_inprocess_cluster,
+)
+
+LEASE = LeaseID(7)
+SEVERAL_TICKS_SECONDS = 0.3
+
+
+@asynccontextmanager
+async def run_without_timeouts(
+    directory: Path, **settings: Any
+) -> AsyncIterator[tuple[InProcessCluster, InProcessNode, list[InProcessNode]]]:
+    """Yield a cluster, its leader, and its followers sorted by ID. Neither an election timeout nor
+    a request timeout can expire during a test."""
+    settings |= {"heartbeat_interval": 100, "initial_election_tick_advance": False}
+    async with run_inprocess_cluster(directory, election_timeout=50_000, **settings) as cluster:
+        for node in cluster.running_nodes:
+            node.server.consensus.raft.core.is_abstaining = False
+        cluster["a"].server.consensus.raft.campaign()
+        leader = await cluster.wait_for_leader()
+        await cluster.wait_for_bootstrap()
+        yield cluster, leader, sorted(cluster.get_followers(leader), key=lambda node: node.id)
+
+
+def reject_connections(
+    cluster: InProcessCluster, leader: InProcessNode, *at: InProcessNode
+) -> None:
+    for node in at:
+        cluster.network.cut_links |= {(leader.id, node.id), (node.id, leader.id)}
+        node.server.peers.host.report_down(leader.id)
+
+
+@async_test
+@pytest.mark.parametrize("lagging", [0, 1])
+async def test_follower_with_complete_log_wins_at_once(tmp_path: Path, lagging: int) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        term = leader.server.consensus.raft.term
+        cluster.network.cut_links.add((leader.id, followers[lagging].id))
+        await leader.put("k", "v")
+        reject_connections(cluster, leader, *followers)
+        successor = await cluster.wait_for_leader(*followers)
+        assert successor is followers[1 - lagging]
+        assert successor.server.consensus.raft.term == term + 1
+
+
+@async_test
+@pytest.mark.parametrize("pre_vote", [True, False])
+async def test_one_follower_cannot_depose_leader(tmp_path: Path, pre_vote: bool) -> None:
+    async with run_without_timeouts(tmp_path, pre_vote=pre_vote) as (cluster, leader, followers):
+        term = leader.server.consensus.raft.term
+        reject_connections(cluster, leader, followers[0])
+        await asyncio.sleep(SEVERAL_TICKS_SECONDS)
+        assert {node.server.consensus.raft.term for node in cluster.running_nodes} == {term}
+
+
+@async_test
+async def test_leader_that_reconnects_is_not_challenged(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        cluster.network.sent_counts.clear()
+        reject_connections(cluster, leader, *followers)
+        cluster.network.heal()
+        await asyncio.sleep(SEVERAL_TICKS_SECONDS)
+        assert await cluster.wait_for_leader() is leader
+        assert MsgType.PRE_VOTE not in cluster.network.sent_counts
+
+
+@async_test
+async def test_lost_requests_fail_and_unsent_ones_succeed(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        cluster.network.loss = 1.0
+        lost = [asyncio.create_task(node.put("lost")) for node in (*followers, leader)]
+        await cluster.wait_until(
+            "sent", lambda: all(node.server.consensus.proposer.forwarded for node in followers)
+        )
+        cluster.network.loss = 0.0
+        reject_connections(cluster, leader, *followers)
+        await asyncio.gather(*(node.put("unsent") for node in followers))
+        assert [put.done() for put in lost] == [True, True, False]
+        cluster.network.heal()
+        for put in lost:
+            with pytest.raises(RequestFailedError, match=errors.TimeoutDueToLeaderFail.message):
+                await put
+        assert await leader.get("lost") is None
+
+
+@async_test
+async def test_transfer_fails_no_forwarded_request(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        cluster.network.delay = 0.02
+        leader.server.consensus.raft.transfer_leader(followers[0].id)
+        await asyncio.gather(*(node.put("k") for node in cluster.running_nodes))
+        assert await cluster.wait_for_leader() is followers[0]
+
+
+@async_test
+async def test_request_lost_before_transfer_does_not_wait_for_timeout(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, (successor, follower)):
+        cluster.network.loss = 1.0
+        put = asyncio.create_task(follower.put("lost"))
+        await cluster.wait_until("sent", lambda: bool(follower.server.consensus.proposer.forwarded))
+        cluster.network.loss = 0.0
+        leader.server.consensus.raft.transfer_leader(successor.id)
+        with pytest.raises(RequestFailedError, match=errors.TimeoutDueToLeaderFail.message):
+            await asyncio.wait_for(put, 10)
+
+
+@async_test
+async def test_replaced_leader_does_not_deny_new_lease(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        raft = leader.server.consensus.raft
+        await cluster.wait_until("a confirmation", lambda: raft.quorum_confirmed_at > 0)
+        reject_connections(cluster, leader, *followers)
+        await followers[0].propose("lease_grant", pb.LeaseGrantRequest(ID=LEASE, TTL=600))
+        leases = leader.server.coordinator.leases
+        renewal = asyncio.create_task(leases.renew(LEASE))
+        query = asyncio.create_task(leases.time_to_live(LEASE, keys=False))
+        await asyncio.sleep(0.01)
+        cluster.network.heal()
+        assert (await renewal, (await query).grantedTTL) == (600, 600)
+
+
+@async_test
+async def test_confirmation_dates_from_when_heartbeat_was_sent(tmp_path: Path) -> None:
+    """A late response says nothing about the present."""
+    async with run_without_timeouts(tmp_path) as (cluster, leader, _):
+        raft, clock = leader.server.consensus.raft, leader.server.loop.time
+        cluster.network.delay, delayed_at = 0.15, clock()
+        await cluster.wait_until("a confirmation", lambda: raft.quorum_confirmed_at > delayed_at)
+        assert clock() - raft.quorum_confirmed_at > cluster.network.delay
