@@ -146,9 +146,8 @@ class FaultInjector:
         members = [m.id for m in self._cluster.members if m.id is not None]
         if len(members) > 1:
             source, target = self._random.sample(members, 2)
-            network.transmit(
-                source, target, encode_message(make_message(self._random, source, target))
-            )
+            data = encode_message(make_message(self._random, source, target))
+            network.transmit(source, target, data, at_most_once=True)
 
     def _isolate_leader_until_replaced(self) -> None:
         """Block the leader's messages to its peers until they elect a new leader. Clients can still

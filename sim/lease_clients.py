@@ -10,8 +10,10 @@ from kvorum.testing.history import Operation, Put, Revoke
 from sim import history_proto_conversion
 from sim.grpc_calls import CallResult, SimClientCall
 from sim.kv_clients import RpcClient
+from sim.member import SimMember
 
 KEYS_PER_LEASE: Final = 3
+RAPID_RENEWAL_SECONDS: Final = 0.06
 RENEWAL_TIMEOUT_SECONDS: Final = 5.0
 """How long to wait for a keep-alive response."""
 
@@ -129,6 +131,36 @@ class LeaseClient:
             self._rpc.send_request(Revoke(lease.id), lambda operation: self.start())
         else:
             self._rpc.scheduler.call_later(self._random.uniform(0, 3), self.start)
+
+
+class LeaderLeaseClient(LeaseClient):
+    """Renews a lease at the leader for as long as that member responds promptly, and then lets it
+    expire. So the last renewal is often one by a leader that has already been replaced."""
+
+    def _schedule_renewal(self, lease: LeaseHistory) -> None:
+        self._renew_at(self._rpc.cluster.find_leader(), lease)
+
+    def _renew_at(self, member: SimMember | None, lease: LeaseHistory) -> None:
+        if self.stopped or member is None or member.process is None or not member.is_serving:
+            self.start()
+            return
+        scheduler = self._rpc.scheduler
+        sent_at = scheduler.now
+
+        def on_response(message: bytes) -> None:
+            if ttl := pb.LeaseKeepAliveResponse.FromString(message).TTL:
+                lease.renewals.append((sent_at, scheduler.now, ttl))
+
+        def renew_again_or_give_up() -> None:
+            call.end(CallResult(1, error="deadline", from_server=False))
+            was_renewed = lease.renewals[-1][0] == sent_at
+            self._renew_at(member if was_renewed else None, lease)
+
+        method = member.methods[history_proto_conversion.KEEP_ALIVE]
+        network = self._rpc.cluster.client_network
+        call = network.open_stream(member.process, method, on_response, lambda outcome: None)
+        call.send(pb.LeaseKeepAliveRequest(ID=lease.id).SerializeToString())
+        scheduler.call_later(RAPID_RENEWAL_SECONDS, renew_again_or_give_up)
 
 
 def check_no_early_lease_expiry(

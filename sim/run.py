@@ -38,7 +38,7 @@ from sim.kv_clients import (
     OperationHistory,
     RpcClient,
 )
-from sim.lease_clients import LeaseClient, check_no_early_lease_expiry
+from sim.lease_clients import LeaderLeaseClient, LeaseClient, check_no_early_lease_expiry
 from sim.member import SimMember
 from sim.patching import install_fakes
 from sim.process import SimProcess
@@ -133,6 +133,9 @@ class Simulation:
         self.lease_clients = [
             LeaseClient(self._make_rpc_client(f"l{n}"), n) for n in range(scenario.lease_clients)
         ]
+        if scenario.faults.rejecting_firewall:
+            for n in range(scenario.lease_clients, scenario.lease_clients + 2):
+                self.lease_clients.append(LeaderLeaseClient(self._make_rpc_client(f"l{n}"), n))
         self.compactor = CompactionClient(
             self._make_rpc_client("compactor"), scenario.compaction_interval
         )

@@ -146,6 +146,7 @@ class Lessor:
     ) -> None:
         self.limits = limits or LessorLimits()
         self.primary = False
+        self._extended_until = 0.0  # when the extension from `promote` ends
         self._put = put
         self._delete = delete
         self._checkpoints_enabled = checkpoints
@@ -275,12 +276,23 @@ class Lessor:
         self._metrics.renewed.value += 1
         return lease.ttl
 
+    def postpone_expiry(self, id: LeaseID, now: float) -> None:
+        """Keep a lease alive while its renewal is pending. Ignores unknown and expired leases."""
+        lease = self._leases.get(id)
+        if self.primary and lease is not None and lease.expiry > now:
+            self._refresh_expiry(lease, now)
+
     def _refresh_expiry(self, lease: Lease, now: float) -> None:
         """Set the new expiry time of a renewed lease."""
+        ttl = lease.effective_ttl()
+        expiry = now + ttl
+        if now < self._extended_until:
+            # Keep the extension, because the previous leader may still renew this lease.
+            expiry = max(expiry, min(lease.expiry, self._extended_until + ttl))
+        lease.expiry = expiry
+        lease.renewed = True
         # The queue keeps the old time. It checks the lease at that time, and only then moves it to
         # its new time. A renewal therefore does not have to change the queue.
-        expiry = lease.expiry = now + lease.effective_ttl()
-        lease.renewed = True
         if expiry < lease.queued_expiry:
             lease.queued_expiry = expiry
             self._expiries.set(lease.id, expiry)
@@ -417,9 +429,10 @@ class Lessor:
 
         Every lease gets the time left at its last checkpoint, or otherwise its full duration.
         ``extend``, which is the election timeout, is added to this because leases could not be
-        renewed for a while.
+        renewed for a while, and because the previous leader may still be renewing them.
         """
         self.primary = True
+        self._extended_until = now + extend
         # All leases get their times here.
         self._granted.clear()
         self._checkpointed.clear()

@@ -122,7 +122,7 @@ class TransportMemberCallbacks(Protocol):
     def report_down(self, member: MemberID) -> None:
         """Called, possibly repeatedly, when a member has closed all its streams and refuses new
         connections. Either its process has exited, or a firewall has begun to reject it. Never
-        called in a cluster with etcd members."""
+        called if any peer is known to run etcd."""
 
     def report_snapshot(self, member: MemberID, ok: bool) -> None:
         """Called when a MsgSnap was delivered or has failed. This must happen for every MsgSnap,

@@ -70,6 +70,8 @@ class Raft:
         self.lead_transferee = NONE
         # Whether this member's last campaign was requested by the previous leader.
         self.is_transfer_campaign = False
+        # The number of pre-votes that this member has granted to others since it started.
+        self.pre_votes_granted = 0
         # This member does not help to elect a candidate, including itself, whose log ends before
         # this entry. It is set if the member may have lost entries that other members have.
         self.min_last_entry = EntryID(Term(0), NO_INDEX)

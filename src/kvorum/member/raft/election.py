@@ -176,6 +176,8 @@ def on_vote_request(r: Raft, m: Message) -> None:
         # the timer. Otherwise, a member that can never win could keep the others from campaigning.
         r.election_elapsed = 0
         r.vote = m.from_
+    else:
+        r.pre_votes_granted += 1
 
 
 def on_vote_response(r: Raft, m: Message) -> None:

@@ -12,7 +12,8 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import LeaseID
-from kvorum.member.raft.types import MsgType
+from kvorum.member.raft.types import Entry, Message, MsgType, StateType
+from kvorum.member.server.consensus.request_codec import encode_request
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import (
@@ -147,3 +148,32 @@ async def test_confirmation_dates_from_when_heartbeat_was_sent(tmp_path: Path) -
         cluster.network.delay, delayed_at = 0.15, clock()
         await cluster.wait_until("a confirmation", lambda: raft.quorum_confirmed_at > delayed_at)
         assert clock() - raft.quorum_confirmed_at > cluster.network.delay
+
+
+@async_test
+async def test_replaced_leader_does_not_relay_late_proposal(tmp_path: Path) -> None:
+    """Its sender has already reported a failure, and the client may have moved on."""
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        reject_connections(cluster, leader, *followers)
+        await cluster.wait_for_leader(*followers)
+        cluster.network.heal()
+        await cluster.wait_for_leader()
+        data = encode_request("put", pb.PutRequest(key=b"late").SerializeToString(), b"\x01")
+        late = Message(MsgType.PROP, leader.id, followers[0].id, entries=[Entry(data=data)])
+        leader.server.consensus.raft.receive(late)
+        await leader.put("later")
+        assert await leader.get("late") is None
+
+
+@async_test
+async def test_follower_that_granted_pre_vote_skips_its_turn(tmp_path: Path) -> None:
+    async with run_without_timeouts(tmp_path) as (cluster, leader, (first, second)):
+        raft = second.server.consensus.raft
+        cluster.network.isolate(second.id)
+        reject_connections(cluster, leader, second)
+        term = raft.term
+        raft.receive(
+            Message(MsgType.PRE_VOTE, second.id, first.id, term + 1, log_term=term, index=99)
+        )
+        await asyncio.sleep(SEVERAL_TICKS_SECONDS)
+        assert raft.core.state is StateType.FOLLOWER

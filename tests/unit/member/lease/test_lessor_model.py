@@ -43,6 +43,7 @@ class LessorModelChecker:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
+        self.extended_until = 0.0
         self.now = 0.0
         self.bucket: dict[bytes, bytes] = {}
         self.model: dict[LeaseID, ModelLease] = {}
@@ -97,7 +98,9 @@ class LessorModelChecker:
             with pytest.raises(CheckpointResetRequiredError):
                 self.lessor.renew(id, self.now)
         else:
-            lease.expiry = self.now + lease.ttl
+            lease.expiry = max(
+                self.now + lease.ttl, min(lease.expiry, self.extended_until + lease.ttl)
+            )
             assert self.lessor.renew(id, self.now) == lease.ttl
 
     def attach_key(self) -> None:
@@ -141,6 +144,7 @@ class LessorModelChecker:
             self.lessor.demote()
         else:
             self.lessor.promote(self.now, 1.0)
+            self.extended_until = self.now + 1.0
         for lease in self.model.values():
             expiry = self.now + 1.0 + (lease.remaining or lease.ttl)
             lease.expiry = expiry if self.lessor.primary else math.inf

@@ -101,7 +101,7 @@ class FakeHttpClient:
 class FakeRaft:
     def __init__(self) -> None:
         self.leader = LOCAL_ID
-        self.is_apply_stalled = False
+        self.is_transferring_leadership = self.is_apply_stalled = False
         self.quorum_confirmed_at = float("inf")
         self.committed = Index(0)
         self.match: dict[MemberID, int] = {}

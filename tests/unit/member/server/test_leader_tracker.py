@@ -22,6 +22,8 @@ async def test_recently_confirmed_leader_skips_quorum_check() -> None:
     harness.raft.quorum_confirmed_at = 10.0
     assert harness.leadership.can_skip_quorum_check(10.49)
     assert not harness.leadership.can_skip_quorum_check(10.5)
+    harness.raft.is_transferring_leadership = True
+    assert not harness.leadership.can_skip_quorum_check(10.1)
 
 
 @run_in_new_loop

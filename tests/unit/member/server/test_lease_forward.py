@@ -271,3 +271,38 @@ async def test_follower_gets_time_to_live_from_leader() -> None:
     assert (result.TTL, result.grantedTTL, list(result.keys)) == (12, 30, [b"k"])
     (request,) = harness.http.requests
     assert (request.path, request.body) == ("/leases/internal", b"\x0a\x04\x08\x07\x10\x01")
+
+
+@run_in_new_loop
+async def test_renewal_keeps_extension_of_new_leader() -> None:
+    """The previous leader may renew the lease a moment later."""
+    harness = LeaseForwardHarness()
+    apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
+    harness.become_leader()
+    assert await harness.leases.renew(LEASE_ID) == 30
+    assert harness.lessor.take_expired(30.9) == []
+    assert harness.lessor.take_expired(31.1) == [LEASE_ID]
+
+
+@run_in_new_loop
+async def test_lease_does_not_expire_during_quorum_check() -> None:
+    harness = LeaseForwardHarness()
+    harness.become_leader()
+    apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
+    harness.raft.quorum_confirmed_at = harness.loop.time() - 1.0
+    harness.clock = 29.9
+    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    await asyncio.sleep(0)
+    harness.clock = 30.5
+    assert harness.lessor.take_expired(harness.clock) == []
+    assert await task == 30
+
+
+@run_in_new_loop
+async def test_sole_voter_reports_unknown_lease_without_read() -> None:
+    """The read could wait for a slow disk, and block the other renewals on the stream."""
+    harness = LeaseForwardHarness()
+    harness.cluster.remove(SECOND_ID)
+    harness.become_leader()
+    harness.reads.close(errors.Stopped)
+    assert await harness.leases.renew(LEASE_ID) == 0

@@ -280,5 +280,6 @@ async def test_lease_forwarder_and_handlers_are_compatible() -> None:
     assert await follower.leases.renew(LeaseID(LEASE_ID)) == 30
     assert await follower.leases.renew(LeaseID(8)) == 0
     result = await follower.leases.time_to_live(LeaseID(LEASE_ID), keys=True)
-    assert (result.TTL, result.grantedTTL, list(result.keys)) == (30, 30, [b"k1", b"k2"])
+    # The clock stands still, so the lease still has the new leader's extension of one second.
+    assert (result.TTL, result.grantedTTL, list(result.keys)) == (31, 30, [b"k1", b"k2"])
     assert (await follower.leases.time_to_live(LeaseID(8), keys=True)).TTL == -1

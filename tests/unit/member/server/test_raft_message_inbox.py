@@ -170,7 +170,7 @@ def test_conf_changes_are_proposed_serially() -> None:
         assert harness.count_conf_changes() == proposed
 
 
-def test_deposed_leader_forwards_queued_proposals() -> None:
+def test_deposed_leader_forwards_only_its_own_proposals() -> None:
     harness = InboxHarness(LOCAL_ID).become_leader()
     harness.propose_member_update(7)
     harness.propose_member_update(8)
@@ -182,11 +182,7 @@ def test_deposed_leader_forwards_queued_proposals() -> None:
     harness.inbox.flush_proposals(writing=False)
     (message,) = harness.process_raft_output()
     assert message.to == LEADER_ID
-    assert [entry.type for entry in message.entries] == [
-        EntryType.NORMAL,
-        EntryType.CONF_CHANGE,
-        EntryType.CONF_CHANGE,
-    ]
+    assert [entry.type for entry in message.entries] == [EntryType.CONF_CHANGE] * 2
     assert not harness.proposer.forwarded
 
 
@@ -207,15 +203,16 @@ def test_proposals_wait_during_leader_transfer() -> None:
         for message in harness.process_raft_output()
         if message.type is MsgType.PROP
     )
-    harness.become_follower()
+    harness.node.step(Message(MsgType.HEARTBEAT, LOCAL_ID, LEADER_ID, vote.term + 1))
     harness.inbox.flush_proposals(writing=False)
     (message,) = [m for m in harness.process_raft_output() if m.type is MsgType.PROP]
     assert len(message.entries) == 2
     assert caller.responses == []
 
 
-def test_forwarded_proposals_wait_limited_time_for_next_leader() -> None:
+def test_forwarded_proposals_wait_limited_time_for_transferee() -> None:
     harness = InboxHarness(LOCAL_ID, LEADER_ID, PEER_ID)
+    harness.inbox.last_transfer_term = Term(99)
     harness.inbox.receive(make_proposal(b"x"))
     harness.inbox.step_messages()
     for _ in range(20):

@@ -49,14 +49,15 @@ class FastFailover:
             return
         lg.info("the leader refuses connections; starting an election early", leader=f"{member:x}")
         candidates = sorted(set(core.tracker.config.all_voters()) - {member} | {self.raft.id})
-        campaign = partial(self._campaign_if_still_down, member, core.term)
-        for turn in range(
-            candidates.index(self.raft.id), core.config.election_tick, len(candidates)
-        ):
+        campaign = partial(self._campaign_if_still_down, member, core.term, core.pre_votes_granted)
+        first_turn = candidates.index(self.raft.id)
+        for turn in range(first_turn, core.config.election_tick, len(candidates)):
             self.call_later((RECONNECT_GRACE_TICKS + turn) * self.tick, campaign)
 
-    def _campaign_if_still_down(self, old_leader: MemberID, term: Term) -> None:
+    def _campaign_if_still_down(self, old_leader: MemberID, term: Term, granted: int) -> None:
         raft = self.raft
+        if raft.core.pre_votes_granted != granted:
+            return  # on slow disks, that candidate needs more than one turn
         is_leaderless = raft.term == term and raft.leader == NONE
         if is_leaderless and raft.transport.active_since(old_leader) is None:
             raft.campaign()

@@ -3,10 +3,10 @@ quorum first.
 
 Only the leader knows the remaining time of leases, and it renews them without the log. But it may
 have been replaced without noticing: after a pause, behind a firewall, or by a transfer that it
-started. One rule covers all cases. A leader acts alone only if a quorum has responded to a
+started. So a leader acts alone only if a quorum has responded to a
 heartbeat that it sent less than half an election timeout ago. Any successor was elected after that
 heartbeat, and extends every lease by a whole election timeout, so no renewed lease expires early.
-The other half is a margin for clock drift.
+The other half is a margin for clock drift, and for members with a shorter election timeout.
 """
 
 from __future__ import annotations
@@ -87,7 +87,9 @@ class LeaderTracker:
     def can_skip_quorum_check(self, now: float) -> bool:
         """Whether this member, if it considers itself the leader, may act without contacting a
         quorum. ``now`` is a loop time."""
-        return now - self.raft.quorum_confirmed_at < self.election_timeout / 2
+        is_confirmed = now - self.raft.quorum_confirmed_at < self.election_timeout / 2
+        # After a transfer, a client may revoke a lease at the successor and then renew it here.
+        return is_confirmed and not self.raft.is_transferring_leadership
 
     async def ensure_leadership(self) -> bool:
         """Whether this member leads. Contacts a quorum, unless `can_skip_quorum_check` is true."""

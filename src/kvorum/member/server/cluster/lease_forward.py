@@ -86,6 +86,9 @@ class LeaseForwarder:
             raise NotPrimaryError
         # This precedes the quorum check, whose result would be stale after a delay.
         await failpoint.hit_async("beforeCheckpointInLeaseRenew")
+        if not self.leadership.can_skip_quorum_check(self.leadership.loop.time()):
+            # The lease must not expire while the response waits for the quorum.
+            self.lessor.postpone_expiry(lease, self.clock())
         if not await self.leadership.ensure_leadership():
             if not self.leadership.raft.is_leader:
                 raise NotPrimaryError  # forward the request to the new leader
@@ -103,7 +106,8 @@ class LeaseForwarder:
     async def confirm_if_unknown(self, lease: LeaseID) -> None:
         """Do a linearizable read before a lease is reported as missing, because a newer leader may
         have granted it. Raises EtcdError or RequestFailedError without a quorum."""
-        if not self.lessor.has_lease(lease):
+        is_sole_leader = self.lessor.primary and len(self.leadership.cluster.voters()) == 1
+        if not (is_sole_leader or self.lessor.has_lease(lease)):
             await wait_for_read_index(self.leadership.reads)
 
     async def _renew_in_lessor(self, lease: LeaseID) -> int:

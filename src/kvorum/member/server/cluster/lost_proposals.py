@@ -1,8 +1,8 @@
 """Fails the requests that were lost with a previous leader, instead of letting them time out.
 
 Once this member has applied the first entry of a new term, no entries of earlier terms can follow.
-A request that is still waiting was probably lost. But the previous leader may yet forward it to the
-new one, so its outcome is unknown, and it must not be proposed again.
+A request that is still waiting was probably lost. But it may still be in the network, or an etcd
+member may relay it, so its outcome is unknown, and it must not be proposed again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 
 TRANSFER_GRACE_TICKS: Final = 7
 """A leader that hands over holds proposals back, and then forwards them to its successor. They get
-this long to reach the log, so that a planned transfer fails no writes."""
+this long to reach the log, so that a planned transfer normally fails no writes."""
 
 
 @dataclass(eq=False, repr=False)

@@ -18,7 +18,7 @@ from kvorum.member.raft.errors import ProposalDroppedError, StepPeerNotFoundErro
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
 from kvorum.member.server.consensus.message_filter import EntryValidator, RaftMessageValidator
-from kvorum.member.server.consensus.proposer import Proposer
+from kvorum.member.server.consensus.proposer import Proposal, Proposer
 
 MAX_QUEUED_MESSAGES: Final = 16_384
 """Number of messages that may wait for the next event loop iteration. Further ones are dropped, as
@@ -47,7 +47,7 @@ class RaftMessageInbox:
     `step_messages` and `flush_proposals`. ``on_message`` is called with each valid message.
     ``is_connected`` returns whether there is a connection to a member. ``dropped`` counts the
     messages and proposals that exceeded the limits above. ``last_transfer_term`` is the latest term
-    that is known to have begun with a leadership transfer.
+    that a leadership transfer has begun, or may begin.
     """
 
     def __init__(
@@ -106,12 +106,21 @@ class RaftMessageInbox:
                 self.last_transfer_term = max(self.last_transfer_term, Term(message.term + 1))
             elif message.type is MsgType.VOTE and message.context == TRANSFER_CONTEXT:
                 self.last_transfer_term = max(self.last_transfer_term, message.term)
-            # Raft drops proposals while there is no leader. But there may soon be one: this member,
-            # or another one to which the proposals can be forwarded.
-            if message.type is MsgType.PROP and raft.lead in (raft.id, NONE):
+            if message.type is not MsgType.PROP:
+                self.step(message)
+            elif not self._accepts_forwarded_proposals():
+                self.dropped += len(message.entries)
+            elif raft.lead in (raft.id, NONE):
+                # Without a leader, Raft would drop them, but the successor is about to be elected.
                 self._enqueue_forwarded_proposals(self.filter.filter_proposed_entries(message))
             else:
                 self.step(message)
+
+    def _accepts_forwarded_proposals(self) -> bool:
+        """Whether this member leads, or has just handed over. After any other election, the senders
+        fail their requests, and the original could take effect long after a client's retry."""
+        raft = self._node.raft
+        return raft.state is StateType.LEADER or raft.term <= self.last_transfer_term
 
     @property
     def last_term_and_index(self) -> tuple[int, int]:
@@ -148,8 +157,12 @@ class RaftMessageInbox:
             return
         self._forwarded_wait_ticks += 1
         if self._forwarded_wait_ticks > self._forwarded_timeout_ticks:
-            self.dropped += len(self._forwarded)
-            self._forwarded = []
+            self._drop_forwarded_proposals()
+
+    def _drop_forwarded_proposals(self) -> None:
+        self.dropped += len(self._forwarded)
+        self._forwarded = []
+        self._conf_changes = [e for e in self._conf_changes if isinstance(e.local, Proposal)]
 
     def _enqueue_forwarded_proposals(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
@@ -169,6 +182,10 @@ class RaftMessageInbox:
         if raft.term != self._term:
             self._proposer.on_term_ended(self._term, self._conf_changes)
             self._term = raft.term
+            if not self._accepts_forwarded_proposals():
+                self._drop_forwarded_proposals()
+        if raft.lead_transferee:
+            self.last_transfer_term = Term(raft.term + 1)
         is_leader = raft.state is StateType.LEADER
         if is_leader is not self._is_leader:
             self._is_leader = is_leader

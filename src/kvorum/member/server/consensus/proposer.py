@@ -361,7 +361,7 @@ class Proposer:
 
     def filter_pending_entries(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return the entries that may still be proposed. After a caller has been told that its
-        request failed, the request must not be applied. For entries that other members have
+        request failed, it must not be passed to Raft. For entries that other members have
         forwarded, this is unknown, so they are kept."""
         pending = self.pending
         return [

@@ -231,7 +231,7 @@ class RaftNode:
             self._wal_wait_ticks += 1
             stall_ticks = STALL_ELECTION_TIMEOUTS * self._node.raft.config.election_tick
             self.is_wal_stalled = self._wal_wait_ticks > stall_ticks
-        if self.is_leader and not self._stopped:
+        if self.is_leader and not self._stopped and self._node.raft.has_committed_in_term():
             self._start_quorum_check()
         self.advance_ticks(1)
         if self.is_leader:
@@ -316,6 +316,12 @@ class RaftNode:
         if not self._stopped and self._node.raft.can_campaign():
             self._node.campaign()
             self._step_and_process_ready()
+
+    @property
+    def is_transferring_leadership(self) -> bool:
+        """Whether this member has asked another one to lead in the current term. That member may
+        already be the leader before this one notices."""
+        return self.inbox.last_transfer_term > self.term
 
     @property
     def is_transfer_campaign(self) -> bool:
