@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.member.api.method_table import METHODS, StreamingKind
 from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import STATUS, GrpcClient
+from tests.harness.grpc_client import LEASE_GRANT, STATUS, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import start_cluster
@@ -122,6 +122,8 @@ def collect_statuses_without_quorum(
     # peer is gone. A longer election timeout ensures this even on a busy machine.
     start_cluster(pair, *FLAGS, f"--election-timeout={2000 if 'meanwhile' in scenario else 500}")
     clients = [GrpcClient(member.endpoint).wait_connected() for member in pair]
+    # Unlike etcd, Kvorum needs a quorum to report a lease as missing.
+    clients[0].call(LEASE_GRANT, ID=7, TTL=600)
     status = clients[0].call(STATUS)
     leader = int(status.leader != status.header.member_id)
     survivor = 1 - leader if scenario == "the leader is lost meanwhile" else leader
@@ -147,8 +149,8 @@ def test_statuses_without_quorum_match_etcd(
     expected, actual = etcd_future.result(), kvorum_future.result()
     if scenario == "a leader steps down meanwhile":
         # Either response is valid. In both etcd and Kvorum, the leader checks for a quorum before
-        # renewing a lease only if its recent ticks were delayed, and that depends on how busy the
-        # machine is.
+        # renewing a lease only if it has reason to doubt its leadership, and that depends on how
+        # busy the machine is.
         allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
         assert {statuses.pop(KEEPALIVE_LABEL) for statuses in (expected, actual)} <= allowed
     differences = {

@@ -42,13 +42,14 @@ class FastFailover:
     def on_peer_down(self, member: MemberID) -> None:
         """Handle `TransportMemberCallbacks.report_down`."""
         core = self.raft.core
-        # Without pre-votes, one follower's broken connection would depose a working leader.
-        if not core.config.pre_vote or self.raft.id not in core.tracker.config.all_voters():
-            return
+        if not core.config.pre_vote:
+            return  # one follower's broken connection would depose a working leader
+        candidates = sorted(set(core.tracker.config.all_voters()) - {member})
+        if self.raft.id not in candidates or len(candidates) < 2:
+            return  # neither a learner nor one of two voters can win
         if not self.raft.forget_leader(member):
             return
         lg.info("the leader refuses connections; starting an election early", leader=f"{member:x}")
-        candidates = sorted(set(core.tracker.config.all_voters()) - {member} | {self.raft.id})
         campaign = partial(self._campaign_if_still_down, member, core.term, core.pre_votes_granted)
         first_turn = candidates.index(self.raft.id)
         for turn in range(first_turn, core.config.election_tick, len(candidates)):
