@@ -279,6 +279,7 @@ class MemberReport(_message.Message):
     PEER_URLS_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
     INTEGRITY_FIELD_NUMBER: _builtins.int
+    AUTOPILOT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -370,6 +371,10 @@ class MemberReport(_message.Message):
     def integrity(self) -> Global___Integrity:
         """absent for etcd members"""
 
+    @_builtins.property
+    def autopilot(self) -> Global___AutopilotReport:
+        """absent without --autopilot"""
+
     def __init__(
         self,
         *,
@@ -418,10 +423,11 @@ class MemberReport(_message.Message):
         peer_urls: _abc.Iterable[_builtins.str] | None = ...,
         compacted: _builtins.int = ...,
         integrity: Global___Integrity | None = ...,
+        autopilot: Global___AutopilotReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -497,6 +503,112 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_p99) -> _WhichOneofReturnType__sync_p99 | None: ...
 
 Global___MemberReport: _TypeAlias = MemberReport  # noqa: Y015
+
+@_typing.final
+class AutopilotReport(_message.Message):
+    """What the autopilot needs to know about a member, besides the rest of its report."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAUSED_FIELD_NUMBER: _builtins.int
+    BUSY_FIELD_NUMBER: _builtins.int
+    MIN_HISTORY_FIELD_NUMBER: _builtins.int
+    AGED_REVISION_FIELD_NUMBER: _builtins.int
+    SYNC_LOW_FIELD_NUMBER: _builtins.int
+    SYNC_HIGH_FIELD_NUMBER: _builtins.int
+    TRANSFERRED_FIELD_NUMBER: _builtins.int
+    DEFRAGMENTED_FIELD_NUMBER: _builtins.int
+    DEFRAGMENT_FAILED_FIELD_NUMBER: _builtins.int
+    TURN_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    paused: _builtins.bool
+    busy: _builtins.bool
+    """it is compacting or defragmenting"""
+    min_history: _builtins.float
+    """--autopilot-min-history"""
+    aged_revision: _builtins.int
+    """the newest revision that it has had for at least that long"""
+    sync_low: _builtins.float
+    """the median log sync in the best of the last ten seconds with syncs"""
+    sync_high: _builtins.float
+    """the same in the worst of them"""
+    transferred: _builtins.bool
+    """the autopilot has recently tried to move leadership away from it"""
+    defragmented: _builtins.bool
+    """its sizes have not changed since the autopilot defragmented it"""
+    defragment_failed: _builtins.bool
+    """recently"""
+    turn: _builtins.int
+    """on the leader: the member that may start to defragment now"""
+    @_builtins.property
+    def history(self) -> Global___HistoryEstimate:
+        """on the leader, while a compaction is needed"""
+
+    def __init__(
+        self,
+        *,
+        paused: _builtins.bool = ...,
+        busy: _builtins.bool = ...,
+        min_history: _builtins.float = ...,
+        aged_revision: _builtins.int = ...,
+        sync_low: _builtins.float | None = ...,
+        sync_high: _builtins.float | None = ...,
+        transferred: _builtins.bool = ...,
+        defragmented: _builtins.bool = ...,
+        defragment_failed: _builtins.bool = ...,
+        turn: _builtins.int = ...,
+        history: Global___HistoryEstimate | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "history", b"history", "sync_high", b"sync_high", "sync_low", b"sync_low"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "aged_revision", b"aged_revision", "busy", b"busy", "defragment_failed", b"defragment_failed", "defragmented", b"defragmented", "history", b"history", "min_history", b"min_history", "paused", b"paused", "sync_high", b"sync_high", "sync_low", b"sync_low", "transferred", b"transferred", "turn", b"turn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__sync_high: _TypeAlias = _typing.Literal["sync_high"]  # noqa: Y015
+    _WhichOneofArgType__sync_high: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high"]  # noqa: Y015
+    _WhichOneofReturnType__sync_low: _TypeAlias = _typing.Literal["sync_low"]  # noqa: Y015
+    _WhichOneofArgType__sync_low: _TypeAlias = _typing.Literal["_sync_low", b"_sync_low"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_high) -> _WhichOneofReturnType__sync_high | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_low) -> _WhichOneofReturnType__sync_low | None: ...
+
+Global___AutopilotReport: _TypeAlias = AutopilotReport  # noqa: Y015
+
+@_typing.final
+class HistoryEstimate(_message.Message):
+    """How many bytes a compaction would free. Counting stops once there are enough."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    COMPACTED_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    FREED_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    complete: _builtins.bool
+    compacted: _builtins.int
+    """the last compaction when this was counted"""
+    revision: _builtins.int
+    """where to compact"""
+    freed: _builtins.int
+    total: _builtins.int
+    """including the history that must still be kept"""
+    def __init__(
+        self,
+        *,
+        complete: _builtins.bool = ...,
+        compacted: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        freed: _builtins.int = ...,
+        total: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "complete", b"complete", "freed", b"freed", "revision", b"revision", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryEstimate: _TypeAlias = HistoryEstimate  # noqa: Y015
 
 @_typing.final
 class Integrity(_message.Message):
@@ -669,6 +781,7 @@ class BackupReport(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_FIELD_NUMBER: _builtins.int
+    ARCHIVED_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     name: _builtins.str
     archive: _builtins.str
@@ -689,6 +802,8 @@ class BackupReport(_message.Message):
     """why the newest backup cannot be restored"""
     signing_key: _builtins.str
     """the public key, in hexadecimal"""
+    archived: _builtins.int
+    """it needs the history after this revision; absent if another member takes the backups"""
     @_builtins.property
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -707,17 +822,22 @@ class BackupReport(_message.Message):
         encrypted: _builtins.bool = ...,
         damage: _builtins.str = ...,
         signing_key: _builtins.str = ...,
+        archived: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "full", b"full", "newest", b"newest", "tested", b"tested"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archived", b"archived", "full", b"full", "newest", b"newest", "tested", b"tested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "archived", b"archived", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__archived: _TypeAlias = _typing.Literal["archived"]  # noqa: Y015
+    _WhichOneofArgType__archived: _TypeAlias = _typing.Literal["_archived", b"_archived"]  # noqa: Y015
     _WhichOneofReturnType__full: _TypeAlias = _typing.Literal["full"]  # noqa: Y015
     _WhichOneofArgType__full: _TypeAlias = _typing.Literal["_full", b"_full"]  # noqa: Y015
     _WhichOneofReturnType__newest: _TypeAlias = _typing.Literal["newest"]  # noqa: Y015
     _WhichOneofArgType__newest: _TypeAlias = _typing.Literal["_newest", b"_newest"]  # noqa: Y015
     _WhichOneofReturnType__tested: _TypeAlias = _typing.Literal["tested"]  # noqa: Y015
     _WhichOneofArgType__tested: _TypeAlias = _typing.Literal["_tested", b"_tested"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__archived) -> _WhichOneofReturnType__archived | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__full) -> _WhichOneofReturnType__full | None: ...
     @_typing.overload
@@ -893,8 +1013,11 @@ class DiagnoseResponse(_message.Message):
     CHECKS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
+    AUTOPILOT_FIELD_NUMBER: _builtins.int
     checks: _builtins.int
     """the number of rules that were applied"""
+    autopilot: _builtins.str
+    """what the autopilot is doing; empty if it is off"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -925,10 +1048,11 @@ class DiagnoseResponse(_message.Message):
         checks: _builtins.int = ...,
         members: _abc.Iterable[Global___MemberReport] | None = ...,
         evidence: Global___Evidence | None = ...,
+        autopilot: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "evidence", b"evidence", "facts", b"facts", "findings", b"findings", "header", b"header", "members", b"members", "next", b"next"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["autopilot", b"autopilot", "checks", b"checks", "evidence", b"evidence", "facts", b"facts", "findings", b"findings", "header", b"header", "members", b"members", "next", b"next"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1157,6 +1281,7 @@ class Event(_message.Message):
         SPACE: Event._Kind.ValueType  # 3
         TRAFFIC: Event._Kind.ValueType  # 4
         BACKUPS: Event._Kind.ValueType  # 5
+        AUTOPILOT: Event._Kind.ValueType  # 6
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     MEMBERS: Event.Kind.ValueType  # 0
@@ -1165,6 +1290,7 @@ class Event(_message.Message):
     SPACE: Event.Kind.ValueType  # 3
     TRAFFIC: Event.Kind.ValueType  # 4
     BACKUPS: Event.Kind.ValueType  # 5
+    AUTOPILOT: Event.Kind.ValueType  # 6
 
     TIME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int

@@ -136,6 +136,8 @@ class BackupStatus:
     def __init__(self) -> None:
         self.complete_until = 0.0
         """Everything written before this time is in the archive."""
+        self.archived_revision = 0
+        """The last revision of the current timeline that is in the archive, or 0 if unknown."""
         self.last_full_at = 0.0
         self.last_verified_at = 0.0
         self.pending_bytes = 0
@@ -408,6 +410,9 @@ class BackupScheduler:
     def _resume_timeline(self, timeline: Timeline) -> None:
         end = timeline.changes[-1]
         self._timeline = timeline.name
+        # The timeline includes files that have yet to be uploaded.
+        is_uploaded = all(upload.backup.timeline != timeline.name for upload in self._upload_queue)
+        self.state.archived_revision = end.last if is_uploaded else 0
         self._last_increment_at = end.time
         # If a clock was set back, the time in the name may be in the future.
         self.state.complete_until = min(end.time - TIMESTAMP_SLACK_SECONDS, self._unix_time())
@@ -422,6 +427,7 @@ class BackupScheduler:
     async def _start_new_timeline(self, reason: str) -> None:
         await self._source.start_collecting(None)
         self._timeline = generate_timeline_name(self._unix_time())
+        self.state.archived_revision = 0
         # These times make a full backup and changes, even empty ones, due immediately. Another
         # member needs the revision checksum of the changes to continue this timeline.
         self._last_increment_at = self.state.last_full_at = 0.0
@@ -509,6 +515,8 @@ class BackupScheduler:
             self._upload_queue.popleft()
             self._spool_path(backup).unlink(missing_ok=True)
             self.state.pending_bytes -= backup.size
+            if backup.timeline == self._timeline:
+                self.state.archived_revision = backup.last
             self.state.complete_until = complete_until or self.state.complete_until
             if not self._upload_queue:
                 self._has_uploads.clear()

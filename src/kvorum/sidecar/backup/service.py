@@ -117,6 +117,14 @@ class MemberBackupService:
         if self._scheduler.is_active:
             await self._source.wait_until_saved(revision)
 
+    @property
+    def archived_revision(self) -> int | None:
+        """The revision after which the backups need all history, or None if this member does not
+        take them. Local files do not count, because a successor continues from the archive."""
+        if self._scheduler.is_active:
+            return self._scheduler.state.archived_revision
+        return 0 if self._is_elected else None
+
     async def _should_take_backups(self) -> bool:
         """Whether this member should take the backups. A follower is preferred to the leader, and
         the member that already takes them to others of the same rank. It continues until its
@@ -201,6 +209,7 @@ class MemberBackupService:
             name=self._config.name,
             archive=redact_text(self._config.backup_to),
             taking=scheduler.is_active,
+            archived=self.archived_revision,
             rank=self._compute_candidate_rank(status),
             waiting=state.pending_bytes,
             errors=[f"{operation}: {reason}" for operation, reason in state.errors.items()],

@@ -52,7 +52,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
-        " repaired integrity"
+        " repaired integrity autopilot"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
     ),
     "insightpb.Launch": _FieldVisibility(
@@ -61,10 +61,15 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Integrity": _FieldVisibility(
         "agreed scrubbed outliers disputed damaged blocked last_fault last_repair"
     ),
+    "insightpb.AutopilotReport": _FieldVisibility(
+        "paused busy min_history aged_revision sync_low sync_high transferred defragmented"
+        " defragment_failed turn history"
+    ),
+    "insightpb.HistoryEstimate": _FieldVisibility("complete compacted revision freed total"),
     "insightpb.Link": _FieldVisibility("member url reached error connected quiet live"),
     "insightpb.Alarm": _FieldVisibility("member name"),
     "insightpb.BackupReport": _FieldVisibility(
-        "member name taking rank newest full tested waiting encrypted",
+        "member name taking rank newest full tested waiting encrypted archived",
         root="archive signing_key",
         masked="errors damage",
     ),
@@ -73,7 +78,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     ),
     "insightpb.Certificate": _FieldVisibility("use ends renews", root="file name"),
     "insightpb.DiagnoseResponse": _FieldVisibility(
-        "header facts findings next checks members evidence"
+        "header facts findings next checks members evidence autopilot"
     ),
     "insightpb.Evidence": _FieldVisibility("now revision traffic usual space"),
     "insightpb.Fact": _FieldVisibility("question severity answer detail detail_severity"),

@@ -128,15 +128,19 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 5)
         await wait_for_backup(member)
+        archived = writer.last_revision
         moved = tmp_path / "moved"
         storage.directory.rename(moved)
         storage.directory.write_text("not a directory")
         await writer.write(client, 20)
         await wait_for_report(member, lambda report: report.waiting > 0 and report.errors)
+        # The autopilot must not rely on files that only this machine has.
+        assert (await get_backup_report(member)).archived == archived
         await client.call(COMPACT, revision=writer.last_revision, physical=True)
         storage.directory.unlink()
         moved.rename(storage.directory)
         await wait_for_backup(member)
+        assert (await get_backup_report(member)).archived == writer.last_revision
         # Verification and cleanup are not retried until later, so their errors may remain.
         retried_later = ("test", "old backups")
         errors = (await get_backup_report(member)).errors
