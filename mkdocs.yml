@@ -37,6 +37,7 @@ nav:
       - reference/testing.md
   - Operating:
       - operating.md
+      - autopilot.md
       - backups.md
       - damage.md
       - dashboard.md

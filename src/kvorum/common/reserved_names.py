@@ -8,6 +8,8 @@ KEY_PREFIX: Final = "kvorum/"
 """The prefix of all such keys."""
 JOIN_USER_PREFIX: Final = "kvorum-join-"
 """The prefix of the user and the role that each join token has."""
+AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
+"""The autopilot is paused while this role exists."""
 
 
 def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:

@@ -53,6 +53,22 @@ class BackupSettings:
 
 
 @settings_section
+class AutopilotSettings:
+    """Settings for the autopilot, which etcd does not have."""
+
+    SECTION: ClassVar[str] = "Autopilot"
+
+    autopilot: bool = setting(
+        False,
+        "Free space before the quota is reached, and move leadership away from a slow disk. Set "
+        "this on every member. Kvorum only.",
+    )
+    autopilot_min_history: float = setting(
+        300.0, "The autopilot never compacts history that is newer than this. Kvorum only."
+    )
+
+
+@settings_section
 class LoggingSettings:
     """Settings for the log."""
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NoReturn
 from kvorum.config.clustering_settings import ClusteringSettings
 from kvorum.config.member_settings import MemberSettings
 from kvorum.config.operational_settings import (
+    AutopilotSettings,
     BackupSettings,
     CheckAndTuningSettings,
     LoggingSettings,
@@ -36,6 +37,7 @@ class ServerConfig(
     SecuritySettings,
     AuthSettings,
     MonitoringSettings,
+    AutopilotSettings,
     BackupSettings,
     LoggingSettings,
     TracingSettings,

@@ -123,6 +123,10 @@ class Settings(TypedDict, total=False):
     listen_metrics_urls: Urls
     ui: str
 
+    # Autopilot
+    autopilot: bool
+    autopilot_min_history: float
+
     # Backups
     backup_to: str
     backup_full: float

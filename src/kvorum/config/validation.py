@@ -170,6 +170,14 @@ def _check_backup_settings(config: ServerConfig) -> None:
             raise ConfigError(f"{flag} has no effect without --backup-to")
 
 
+def _check_autopilot_settings(config: ServerConfig) -> None:
+    # With less, a compaction could cancel even a watch that keeps up.
+    if config.autopilot_min_history < 1:
+        raise ConfigError("--autopilot-min-history must be at least 1s")
+    if not config.autopilot and config.autopilot_min_history != ServerConfig.autopilot_min_history:
+        raise ConfigError("--autopilot-min-history has no effect without --autopilot")
+
+
 def check_largest_request_fits_budget(config: ServerConfig) -> None:
     """Raise ConfigError if the largest request does not fit into the budget."""
     if config.memory_budget < config.min_memory_budget:
@@ -228,6 +236,7 @@ _CHECKS: Final[tuple[Callable[[ServerConfig], None], ...]] = (
     _require_advertise_client_urls,
     _check_compaction,
     _check_backup_settings,
+    _check_autopilot_settings,
     check_largest_request_fits_budget,
     _check_tracing,
     _check_feature_gates,

@@ -75,7 +75,7 @@ class Member:
         self.runs_sidecar_inline = not can_spawn_python()
         """Whether the dashboard, diagnoses and backups run in this process instead of another
         one."""
-        self.starts_sidecar_eagerly = bool(config.backup_to)
+        self.starts_sidecar_eagerly = bool(config.backup_to) or config.autopilot
         """Whether the sidecar process is started together with the member, and not when something
         needs it."""
         self._reset_state()

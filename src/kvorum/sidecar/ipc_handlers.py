@@ -46,6 +46,7 @@ class SidecarIpcHandlers:
             "dashboard_file": self.serve_dashboard_file,
             "open files": self.open_database,
             "compacting": self.wait_until_safe_to_compact,
+            "archived revision": lambda: self._backups.archived_revision if self._backups else 0,
         }
 
     def start(
@@ -69,6 +70,11 @@ class SidecarIpcHandlers:
 
             self.insight.backups = self._backups = MemberBackupService(self.insight)
             self._spawn_task(self._backups.run())
+        if settings.autopilot:
+            from kvorum.sidecar.autopilot import Autopilot
+
+            autopilot = Autopilot(self.server, context.files, self.insight.release_files_if_idle)
+            self._spawn_task(autopilot.run())
 
     def _spawn_task(self, coro: Any) -> None:
         task = asyncio.get_running_loop().create_task(coro)

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from playwright.sync_api import Route, expect
 
+from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE
+from kvorum.testing import Factory
 from tests.e2e.ui.fake_responses import (
     DEGRADED_TIME,
     HEALTHY_TIME,
@@ -19,6 +21,7 @@ from tests.e2e.ui.fake_responses import (
     make_fact,
     make_members_response,
 )
+from tests.harness.grpc_client import ROLE_ADD, GrpcClient
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab
@@ -239,3 +242,15 @@ def test_login_succeeds_after_wrong_password_and_stores_no_secrets(
     assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
     assert tab.context.cookies() == []
     assert not any("secret" in url or "right" in url for url in tab.requested_urls)
+
+
+def test_space_page_shows_autopilot_and_links_to_its_events(
+    open_tab: TabFactory, kvorum_factory: Factory
+) -> None:
+    with kvorum_factory.member(autopilot=True) as member, GrpcClient(member.endpoint) as client:
+        client.call(ROLE_ADD, name=AUTOPILOT_PAUSED_ROLE)
+        page = open_tab(member.url).open("#/space")
+        expect(page.get_by_text("The autopilot is paused.")).to_be_visible()
+        page.get_by_role("link", name="Show actions").click()
+        expect(page.locator(".events li")).to_contain_text("The autopilot was paused")
+        page.goto("about:blank")  # stop polling before the member stops

@@ -74,6 +74,8 @@ def test_flag_declaration_matches_etcd(row: dict[str, Any]) -> None:
 
 
 KVORUM_ONLY_FLAGS = {
+    "autopilot",
+    "autopilot-min-history",
     "backup-full",
     "backup-keep",
     "backup-recipient",

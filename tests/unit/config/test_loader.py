@@ -296,6 +296,8 @@ PEER_HTTPS_FLAGS = "--listen-peer-urls=https://127.0.0.1:1"
         ("--auto-compaction-retention=-1h", "error parsing CompactionRetention"),
         ("--auto-compaction-mode=revision --auto-compaction-retention=1h", "not a number of rev"),
         ("--compact-hash-check-time=0s", "--compact-hash-check-time must be >0"),
+        ("--autopilot --autopilot-min-history=0s", "must be at least 1s"),
+        ("--autopilot-min-history=1m", "has no effect without --autopilot"),
         ("--backup-full=0s", "--backup-full must be >0"),
         ("--backup-full=6h", "--backup-full has no effect without --backup-to"),
         ("--backup-recipient=age1x", "--backup-recipient has no effect without --backup-to"),

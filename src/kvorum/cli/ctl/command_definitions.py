@@ -261,6 +261,27 @@ _CLUSTER_COMMANDS: Final = (
         ),
     ),
     Command(
+        "autopilot",
+        "Show, pause or resume the cluster's automatic maintenance",
+        commands=(
+            Command(
+                "pause",
+                "Stop the autopilot from acting until you resume it",
+                ".ctl.autopilot_commands:run_autopilot_pause",
+            ),
+            Command(
+                "resume",
+                "Let the autopilot act again",
+                ".ctl.autopilot_commands:run_autopilot_resume",
+            ),
+            Command(
+                "status",
+                "Show what the autopilot is doing, and what it has done",
+                ".ctl.autopilot_commands:run_autopilot_status",
+            ),
+        ),
+    ),
+    Command(
         "backup",
         "Manage continuous backups, including those of etcd clusters",
         commands=(

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.cli.ctl.connection import Connection
 from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import CommandError
 from kvorum.client.errors import AccessDenied, Error, InvalidRequest, Unavailable
 from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.session import Endpoint
@@ -54,6 +55,26 @@ def query_member(
         if authenticated is connection:
             raise
         return authenticated.request(method, request, endpoint=endpoint)
+
+
+def query_any_member(
+    invocation: Invocation, method: RpcMethod[M], request: Message, unsupported: str
+) -> M:
+    """Return the response of the first member that responds. Raises the client's errors, or
+    CommandError with the text ``unsupported`` if the member runs etcd."""
+    connection = Connection(invocation)
+    first_error: Error | None = None
+    for name in connection.endpoints:
+        try:
+            return query_member(
+                invocation, connection, method, request, endpoint=connection.make_endpoint(name)
+            )
+        except Error as error:
+            first_error = first_error or error
+    assert first_error is not None, "there is always an endpoint"
+    if first_error.code == UNKNOWN_METHOD:
+        raise CommandError(unsupported) from None
+    raise first_error
 
 
 def _get_authenticated_connection(

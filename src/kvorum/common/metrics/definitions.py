@@ -389,6 +389,23 @@ class BackupMetrics:
         )
 
 
+class AutopilotMetrics:
+    """The autopilot. Only members with ``--autopilot`` have these metrics."""
+
+    def __init__(self, r: MetricRegistry) -> None:
+        self.actions = r.counter_family(
+            "kvorum_autopilot_actions_total", "Actions that the autopilot has started.", "action"
+        )
+        self.failures = r.counter_family(
+            "kvorum_autopilot_failures_total", "Autopilot actions that have failed.", "action"
+        )
+        self.paused = r.gauge("kvorum_autopilot_paused", "1 if the autopilot is paused.")
+        self.blocked = r.gauge(
+            "kvorum_autopilot_blocked",
+            "1 on the leader if the database is filling up and the autopilot cannot free space.",
+        )
+
+
 class LeaseMetrics:
     """Leases that were granted, renewed, revoked or expired."""
 

@@ -20,6 +20,7 @@ MEMBER_CHANGED: Final = "member"
 LEADER_CHANGED: Final = "leader"
 MANY_KEYS_CHANGED: Final = "keys"
 RECORD_REPAIRED: Final = "mended"
+AUTOPILOT_EVENT: Final = "autopilot"
 """Kinds of `ClusterEvent`. The others are kinds of requests."""
 
 
@@ -68,6 +69,7 @@ class ClusterEvent(NamedTuple):
     - `LEADER_CHANGED`: the leader's ID (0: none), the term, whether this member leads, and whether
       leadership was transferred to it
     - `RECORD_REPAIRED`: the revision of a corrupt record, and the member that supplied a copy
+    - `AUTOPILOT_EVENT`: a text, and whether it is a warning
     - `MANY_KEYS_CHANGED`: the number of keys that similar requests changed in a second, "wrote",
       "deleted" or "changed", and the keys' common prefix. The other fields are the first request's
     """
@@ -169,3 +171,5 @@ class ServerStatus(NamedTuple):
     this member's leader or follower. These are negative if it never has."""
     integrity: bytes = b""
     """An encoded ``insightpb.Integrity``."""
+    autopilot: bytes = b""
+    """An encoded ``insightpb.AutopilotReport``, or empty if the autopilot is off."""

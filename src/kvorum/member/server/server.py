@@ -140,7 +140,8 @@ class Server:
                 state, consensus, peers, maintenance, coordinator, authn, repair
             )
             events.attach_components(components)
-            self.reporter, self.sidecar = wiring.make_sidecar(deps, components)
+            self.reporter, self.sidecar, handlers = wiring.make_sidecar(deps, components)
+            self.autopilot = wiring.make_autopilot(deps, self.reporter, self.sidecar, handlers)
             self.insight = SidecarRequestForwarder(self.sidecar, state)
             self.disk = DiskAndCertStatus(deps.config)
             wiring.subscribe_to_applied_batches(deps, components, self.reporter)
@@ -204,6 +205,8 @@ class Server:
             every(interval, task)
         if autocompactor is not None:
             every(autocompactor.interval, autocompactor.compact_if_due)
+        if self.autopilot is not None:
+            self.autopilot.start()
         self._send_progress_notifications()
 
     async def transfer_leadership_after_failure(self) -> None:
@@ -299,6 +302,7 @@ class Server:
         kvorum_routes = {
             **self.repair.get_peer_routes(),
             **self.insight.get_peer_routes(),
+            **(self.autopilot.get_peer_routes() if self.autopilot else {}),
             EXIT_REPORT_PATH: self.peers.exit_reports.handle_request,
         }
         restrict = partial(require_peer_host_and_cluster_id, self.config, self.state.cluster)

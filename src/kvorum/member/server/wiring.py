@@ -13,13 +13,14 @@ import pickle
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from random import Random
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import MemberMetricGroups
+from kvorum.common.metrics.definitions import AutopilotMetrics, MemberMetricGroups
 from kvorum.config import ServerConfig, parse_compaction_retention
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
+from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.lease.lessor import Lessor, LessorLimits
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.store import Store
@@ -105,6 +106,9 @@ from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+
+if TYPE_CHECKING:
+    from kvorum.member.server.autopilot.agent import AutopilotAgent
 
 MAX_APPEND_BYTES: Final = 64 * 1024
 """Maximum size of the log entries in one append message to a follower, in bytes. A single larger
@@ -586,8 +590,8 @@ def make_auth_components(
 
 def make_sidecar(
     deps: ServerDependencies, components: ServerComponents
-) -> tuple[ActivityReporter, SidecarSupervisor]:
-    """Create the sidecar's event reporter and its process supervisor."""
+) -> tuple[ActivityReporter, SidecarSupervisor, SidecarIpcHandlers]:
+    """Create the sidecar's event reporter, process supervisor and call handlers."""
     reporter = ActivityReporter(components, deps.telemetry, deps.unix_time)
     handlers = SidecarIpcHandlers(
         components,
@@ -611,7 +615,36 @@ def make_sidecar(
         components.maintenance.compactions.before_delete = (
             sidecar.wait_for_backups_before_compaction
         )
-    return reporter, sidecar
+    return reporter, sidecar, handlers
+
+
+def make_autopilot(
+    deps: ServerDependencies,
+    reporter: ActivityReporter,
+    sidecar: SidecarSupervisor,
+    handlers: SidecarIpcHandlers,
+) -> AutopilotAgent | None:
+    """Create the server's part of the autopilot, or return None if it is off."""
+    if not deps.config.autopilot:
+        return None
+    from kvorum.member.server.autopilot.agent import AutopilotAgent
+    from kvorum.member.server.autopilot.executor import AutopilotExecutor
+
+    agent = AutopilotAgent(
+        components=handlers.components,
+        config=deps.config,
+        peers=PeerClient(deps.http, handlers.components.state.cluster.id),
+        tasks=deps.events.tasks,
+        metrics=AutopilotMetrics(deps.telemetry.registry),
+        record_event=reporter.on_autopilot_event,
+        get_status=lambda: ServerStatus(*handlers.get_status()),
+        fetch_archived_revision=lambda: sidecar.call("archived revision"),
+        clock=deps.loop.time,
+    )
+    sidecar.add_handlers(AutopilotExecutor(agent).get_handlers())
+    handlers.encode_autopilot_report = lambda: agent.build_autopilot_report().SerializeToString()
+    deps.events.sync_listeners.append(agent.record_wal_sync)
+    return agent
 
 
 def make_corruption_checker(

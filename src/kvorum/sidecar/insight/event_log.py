@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
+from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE, JOIN_USER_PREFIX, is_reserved_key
 from kvorum.member.alarm import get_alarm_name
 from kvorum.member.ipc.key_truncation import (
     EMPTY_LABEL,
@@ -22,6 +22,7 @@ from kvorum.member.ipc.key_truncation import (
     truncate_label,
 )
 from kvorum.member.ipc.sidecar_messages import (
+    AUTOPILOT_EVENT,
     LEADER_CHANGED,
     MANY_KEYS_CHANGED,
     MEMBER_CHANGED,
@@ -52,7 +53,7 @@ FAST_POLLS_TO_RECOVER: Final = 30
 """A disk counts as fast again after half a minute without a slow sync."""
 
 # The values of Event.Kind and Severity. The module that defines them is only loaded on demand.
-KIND_MEMBERS, KIND_KEYS, KIND_USERS, KIND_SPACE, _, KIND_BACKUPS = range(6)
+KIND_MEMBERS, KIND_KEYS, KIND_USERS, KIND_SPACE, _, KIND_BACKUPS, KIND_AUTOPILOT = range(7)
 SEVERITY_OK, _, SEVERITY_WARNING, SEVERITY_FAILING = range(4)
 
 lg = get_logger(__name__)
@@ -88,6 +89,10 @@ _AUTH_EVENT_TEMPLATES: Final = {
 """The texts for changes of users and roles. The first follows the name of the user who made the
 change, and the second is used if that user is unknown. The placeholders are fields of the
 request."""
+_PAUSE_EVENT_TEMPLATES: Final = {
+    "auth_role_add": ("paused the autopilot", "The autopilot was paused"),
+    "auth_role_delete": ("resumed the autopilot", "The autopilot was resumed"),
+}
 
 
 @dataclass(eq=False, repr=False)
@@ -267,6 +272,14 @@ class ClusterEventLog:
             )
         )
 
+    def _on_autopilot_event(self, event: ClusterEvent) -> None:
+        text, is_warning = event.content
+        event_id = f"autopilot {self._context.config.name} {event.time}"
+        severity = SEVERITY_WARNING if is_warning else SEVERITY_OK
+        self.record(
+            ClusterEventRecord(event.time, text, event_id, kind=KIND_AUTOPILOT, severity=severity)
+        )
+
     # Users
 
     def _on_auth_change(self, event: ClusterEvent) -> None:
@@ -276,6 +289,9 @@ class ClusterEventLog:
             if isinstance(value, str)
         }
         active, passive = _AUTH_EVENT_TEMPLATES[event.kind]
+        kind = KIND_USERS
+        if event.kind in _PAUSE_EVENT_TEMPLATES and AUTOPILOT_PAUSED_ROLE in names.values():
+            (active, passive), kind = _PAUSE_EVENT_TEMPLATES[event.kind], KIND_AUTOPILOT
         if _is_join_token_change(event, names):
             # A token causes about ten changes. One event is enough.
             if event.kind != "auth_user_add":
@@ -285,7 +301,7 @@ class ClusterEventLog:
         # Empty names are missing from the fields.
         values = {"name": "", "user": "", "role": "", **names}
         text = f"{user} {active.format_map(values)}" if user else passive.format_map(values)
-        self._record_request_event(event, text, kind=KIND_USERS, user=user)
+        self._record_request_event(event, text, kind=kind, user=user)
 
     def _record_request_event(self, event: ClusterEvent, text: str, **fields: Any) -> None:
         """Record the effect of a request."""
@@ -320,6 +336,7 @@ _EVENT_HANDLERS: Final = {
     MEMBER_CHANGED: ClusterEventLog._on_member_changed,
     LEADER_CHANGED: ClusterEventLog._on_leader_changed,
     RECORD_REPAIRED: ClusterEventLog._on_record_repaired,
+    AUTOPILOT_EVENT: ClusterEventLog._on_autopilot_event,
     "compaction": ClusterEventLog._on_compaction,
     "alarm": ClusterEventLog._on_alarm,
     "cluster_version_set": ClusterEventLog._on_cluster_version_set,

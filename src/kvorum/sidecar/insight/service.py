@@ -109,7 +109,11 @@ class InsightService:
         if self._requests_in_flight:
             # They may still read the store, so replace its transactions instead of ending them.
             await self.context.files.get_recent_store()
-        else:
+        self.release_files_if_idle()
+
+    def release_files_if_idle(self) -> None:
+        """Let the server reuse the store's pages, unless a request may still read them."""
+        if not self._requests_in_flight:
             self.context.files.release_if_unused()
 
     async def query(self, method: str, request: Message) -> Any:

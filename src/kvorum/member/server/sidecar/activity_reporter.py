@@ -13,6 +13,7 @@ from kvorum.common.errors import EtcdError
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.ipc.sidecar_messages import (
+    AUTOPILOT_EVENT,
     LEADER_CHANGED,
     MANY_KEYS_CHANGED,
     MEMBER_CHANGED,
@@ -122,6 +123,9 @@ class ActivityReporter:
     def on_record_repaired(self, revision: int, member: str) -> None:
         """Report that a corrupt record was replaced with a copy from another member."""
         self._record_event(RECORD_REPAIRED, (revision, member))
+
+    def on_autopilot_event(self, text: str, is_warning: bool) -> None:
+        self._record_event(AUTOPILOT_EVENT, (text, is_warning))
 
     def on_leader_changed(self) -> None:
         raft = self._raft

@@ -57,6 +57,7 @@ class SidecarIpcHandlers:
 
     def __post_init__(self) -> None:
         self._metrics: BackupMetrics | None = None
+        self.encode_autopilot_report: Callable[[], bytes] = bytes
 
     def get_handlers(self) -> Mapping[str, MessageHandler]:
         """Return the functions that the sidecar may call, by name."""
@@ -109,6 +110,7 @@ class SidecarIpcHandlers:
             raft.inbox.last_term_and_index,
             {int(id): self._get_peer_connectivity(id) for id in state.cluster.members},
             self._encode_integrity_status(),
+            self.encode_autopilot_report(),
         )
 
     def _encode_integrity_status(self) -> bytes:

@@ -119,6 +119,10 @@ class SidecarSupervisor:
         self._waiting = 0  # callers that wait for the start
         self._unacked = self._dropped = self._last_acked = 0
 
+    def add_handlers(self, handlers: Mapping[str, MessageHandler]) -> None:
+        """Let the sidecar call more functions."""
+        self._handlers.update(handlers)
+
     def keep_running(self) -> None:
         """Start the sidecar, and keep it running even when there are no requests for it."""
         self._keep_running = True

@@ -69,7 +69,8 @@ class DiagnoseHandler(InsightHandler):
             member for member, (is_connected, _) in status.contacts.items() if is_connected
         ]
         size = status.size if status.alarms else 0
-        cache_key = (status.alarms, status.compacted, size, status.leader, connected)
+        is_paused = pb.AutopilotReport.FromString(status.autopilot).paused
+        cache_key = (status.alarms, status.compacted, size, status.leader, connected, is_paused)
         if cache_key != self._cache_key:
             self._cache_key = cache_key
             self._cached_state.invalidate()

@@ -52,7 +52,7 @@ class ClusterEventsHandler(FanOutHandler):
         )
 
 
-_PUBLIC_EVENT_KINDS: Final = (pb.Event.MEMBERS, pb.Event.SPACE)
+_PUBLIC_EVENT_KINDS: Final = (pb.Event.MEMBERS, pb.Event.SPACE, pb.Event.AUTOPILOT)
 
 
 def event_to_proto(event: ClusterEventRecord) -> pb.Event:

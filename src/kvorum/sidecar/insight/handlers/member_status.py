@@ -109,6 +109,8 @@ class MemberStatusHandler(InsightHandler):
             report.launch.CopyFrom(self.insight.launches.local)
             report.launch.ClearField("command")
         report.integrity.MergeFromString(status.integrity)
+        if status.autopilot:
+            report.autopilot.MergeFromString(status.autopilot)
         report.compacted = max(0, status.compacted)
         report.state, report.learner = _get_raft_role(status, local_member), local_member.is_learner
         report.term, report.leader = status.term, status.leader

@@ -24,13 +24,16 @@ from kvorum.sidecar.insight.rules.formatting import (
 )
 from kvorum.sidecar.insight.rules.member_outliers import SLOW_CALL_SECONDS
 from kvorum.sidecar.insight.rules.quorum import format_failure_count
-from kvorum.sidecar.insight.rules.space_and_alarms import (
+from kvorum.sidecar.insight.rules.quota import (
     QUOTA_CRITICAL_FRACTION,
     QUOTA_WARNING_FRACTION,
-    SECONDS_PER_DAY,
-    SECONDS_PER_WEEK,
     get_quota_usage,
     has_quota_headroom,
+)
+from kvorum.sidecar.insight.rules.space_and_alarms import (
+    SECONDS_PER_DAY,
+    SECONDS_PER_WEEK,
+    is_growth_handled_by_autopilot,
     predict_first_full_disk,
 )
 from kvorum.sidecar.insight.rules.thresholds import SLOW_FSYNC_SECONDS
@@ -210,7 +213,7 @@ def summarize_database_space(cluster: ClusterState) -> pb.Fact:
         return pb.Fact(answer="The database has free space again", detail=used)
     if cluster.get_members_with_alarm("NOSPACE"):
         return pb.Fact(severity=pb.FAILING, answer="The database is full", detail=used)
-    remaining = full_in
+    remaining = inf if is_growth_handled_by_autopilot(cluster) else full_in
     severity = pb.SOUND
     if get_quota_usage(fullest) >= QUOTA_CRITICAL_FRACTION or remaining < SECONDS_PER_DAY:
         severity = pb.FAILING

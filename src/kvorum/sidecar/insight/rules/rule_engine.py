@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import (
+    autopilot,
     backups,
     certificate_expiry,
     connectivity,
@@ -52,6 +53,9 @@ RULES: Final = (
     DiagnosticRule("stray-alarm", quorum.check_orphaned_alarms, "The leftover alarm was cleared."),
     DiagnosticRule("slow-disk", member_outliers.check_slow_disks, "{member}'s disk is fast again."),
     DiagnosticRule(
+        "slow-leader", autopilot.check_slow_leader, "Leadership no longer needs to move."
+    ),
+    DiagnosticRule(
         "damaged-disk",
         member_outliers.check_disk_corruption,
         "No more damage has been found since {member} started.",
@@ -95,6 +99,9 @@ RULES: Final = (
         "nearly-full",
         space_and_alarms.check_database_nearly_full,
         "The database has enough free space again.",
+    ),
+    DiagnosticRule(
+        "autopilot", autopilot.check_autopilot_blocked, "The autopilot is no longer held back."
     ),
     DiagnosticRule(
         "backup-bad", backups.check_backup_restorable, "The newest backup can be restored."
@@ -144,6 +151,7 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
         ),
         checks=len(RULES),
         members=cluster.members,
+        autopilot=autopilot.describe_status(cluster),
     )
 
 

@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import remediation
+from kvorum.sidecar.insight.rules import autopilot, remediation
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_age,
@@ -15,10 +15,13 @@ from kvorum.sidecar.insight.rules.formatting import (
     format_percent,
     format_size,
 )
+from kvorum.sidecar.insight.rules.quota import (
+    QUOTA_CRITICAL_FRACTION,
+    QUOTA_WARNING_FRACTION,
+    get_quota_usage,
+    has_quota_headroom,
+)
 
-QUOTA_WARNING_FRACTION: Final = 0.8
-"""Share of the quota that is used."""
-QUOTA_CRITICAL_FRACTION: Final = 0.95
 MIN_RECLAIMABLE_FRACTION: Final = 0.2
 """Minimum share of free pages in the database at which defragmentation is worthwhile."""
 MIN_HISTORY_FRACTION: Final = 0.02
@@ -34,19 +37,6 @@ SECONDS_PER_WEEK: Final = 7 * 86400
 SECONDS_PER_DAY: Final = 86400
 _CORRUPT_ALARM_TEXT: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
 _RERUN_DOCTOR_TEXT: Final = "then run `kvorumctl doctor` again."
-
-
-def get_quota_usage(member: pb.MemberReport) -> float:
-    """Return the share of the quota that is used, or 0 if there is no quota."""
-    return member.db_size / member.quota if member.quota else 0.0
-
-
-def has_quota_headroom(cluster: ClusterState) -> bool:
-    """Whether enough space is free to clear a NOSPACE alarm. With less, it would soon be raised
-    again."""
-    return all(
-        get_quota_usage(member) < QUOTA_WARNING_FRACTION for member in cluster.responsive_members
-    )
 
 
 def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
@@ -79,6 +69,8 @@ def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
 def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -> tuple[str, str]:
     """Return the next command to run to free space in the database, and a sentence about it. If
     only the operator can decide what to delete, there is no command."""
+    if not autopilot.find_safety_obstacle(cluster):
+        return _suggest_step_with_autopilot(cluster)
     free = member.db_size - member.db_size_in_use
     defrag = (
         "kvorumctl defrag --cluster",
@@ -103,6 +95,26 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         f"Current keys take up this space{location}. Delete some with `kvorumctl del --prefix`, or"
         " raise quota-backend-bytes on each member and restart them one at a time."
     )
+
+
+def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
+    """Never compete with the autopilot. If writes are refused and it has to keep the history, the
+    operator can take over."""
+    decision = autopilot.decide(cluster)
+    if not any(decision):
+        return "", "The autopilot compacts history when necessary, but never deletes current keys."
+    is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA)
+    if is_held_back and cluster.get_members_with_alarm("NOSPACE"):
+        return "kvorumctl autopilot pause", (
+            f"{decision.describe()}. To free space yourself, pause it, {_RERUN_DOCTOR_TEXT}"
+        )
+    return "", autopilot.describe_status(cluster)
+
+
+def is_growth_handled_by_autopilot(cluster: ClusterState) -> bool:
+    """Whether the database is mostly history, which the autopilot will compact in time."""
+    space = cluster.space or pb.SpaceResponse()
+    return space.history > space.live and not autopilot.decide(cluster).obstacle
 
 
 def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) -> int:
@@ -137,6 +149,7 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
         cluster.space.full_in if cluster.space and cluster.space.HasField("full_in") else None
     )
     soon = remaining is not None and remaining < SECONDS_PER_WEEK
+    soon = soon and not is_growth_handled_by_autopilot(cluster)
     if get_quota_usage(fullest) < QUOTA_WARNING_FRACTION and not soon:
         return
     urgent = get_quota_usage(fullest) >= QUOTA_CRITICAL_FRACTION or (

@@ -14,7 +14,7 @@ const POLL_INTERVAL_SECONDS = 5;
 /** Number of events to show at first. */
 const INITIAL_EVENT_COUNT = 200;
 const MAX_EVENTS = "1000";
-const KINDS = { "": "All", members: "Members", keys: "Keys", users: "Users", space: "Space", traffic: "Traffic", backups: "Backups" };
+const KINDS = { "": "All", members: "Members", keys: "Keys", users: "Users", space: "Space", traffic: "Traffic", backups: "Backups", autopilot: "Autopilot" };
 
 export function Page() {
   const { name, text, seconds, until } = getSelectedTimeRange("since", "3h");

@@ -24,7 +24,14 @@ export function Page() {
   const bySize = route.value.params["sort"] !== "growth";
   const state = useQuery("insight/space", { limit: MAX_ROWS, by_growth: !bySize }, POLL_INTERVAL_SECONDS);
   const { response } = state;
-  return html`<${QueryErrorBoundary} state=${state}><${SpaceUsage} response=${response} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
+  return html`<${QueryErrorBoundary} state=${state}><${SpaceUsage} response=${response} /><${AutopilotStatus} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
+}
+
+function AutopilotStatus() {
+  const status = useDiagnosis().response?.autopilot;
+  if (!status) return null;
+  const link = html`<a href=${buildUrl("events", { kind: "autopilot" })}>Show actions</a>`;
+  return html`<${Section} title="Autopilot" more=${link}><p>${status}</p><//>`;
 }
 
 /** @param {{ response?: pb.SpaceResponse }} props */

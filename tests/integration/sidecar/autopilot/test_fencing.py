@@ -1,0 +1,77 @@
+"""The server ignores decisions that are out of date. These tests play the sidecar."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE
+from kvorum.member.ipc.autopilot_action import COMPACT, AutopilotAction
+from kvorum.member.server.autopilot.agent import DEFRAGMENT_PATH
+from kvorum.member.server.autopilot.executor import AutopilotExecutor
+from kvorum.pb import etcdserverpb as pb
+from kvorum.sidecar.autopilot import HistoryScan
+from tests.harness.async_runner import async_test
+from tests.harness.embedded_member import run_embedded_member
+from tests.harness.inprocess_cluster import run_inprocess_cluster
+
+COMPACTION = AutopilotAction(COMPACT, 2, "compacting")
+
+
+@pytest.mark.parametrize("change", ["nothing", "term", "pause", "alarm", "time", "action"])
+@async_test
+async def test_action_needs_a_current_observation(tmp_path: Path, change: str) -> None:
+    async with run_inprocess_cluster(tmp_path, "a", autopilot=True) as cluster:
+        node = await cluster.wait_for_leader()
+        await node.put("key")
+        server: Any = node.server
+        server.autopilot.clock = lambda: 0.0
+        executor = AutopilotExecutor(server.autopilot)
+        await executor.observe(0)
+        if change == "term":
+            raft = server.consensus.raft._node.raft
+            term = raft.term
+            raft.become_follower(term, 0)
+            await cluster.wait_until("a new term", lambda: server.consensus.applier.term > term)
+        elif change == "pause":
+            await node.propose("auth_role_add", pb.AuthRoleAddRequest(name=AUTOPILOT_PAUSED_ROLE))
+        elif change == "alarm":
+            request = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.NOSPACE)
+            await node.propose("alarm", request)
+        elif change == "time":
+            server.autopilot.clock = lambda: 6.0
+        elif change == "action":
+            assert not await executor.execute(COMPACTION._replace(target=999))
+            assert server.autopilot.metrics.failures.with_labels(COMPACT).value == 1
+        await executor.execute(COMPACTION)
+        assert (server.state.store.compact_rev == 2) is (change == "nothing")
+
+
+@async_test
+async def test_peer_request_defragments_only_in_the_members_turn(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, autopilot=True) as (member, _):
+        server: Any = member.server
+        agent, term = server.autopilot, server.consensus.raft.term
+        urls = server.state.cluster.members[server.id].peer_urls
+        statuses = []
+        for agent.turn in ({}, {term - 1: server.id}, {term: 1}, {term: server.id}):
+            response = await agent.peers.request(urls, DEFRAGMENT_PATH, {}, timeout=30)
+            statuses.append(response.status)
+        assert statuses == [409, 409, 409, 200]
+
+
+@async_test
+async def test_scan_finds_the_oldest_revision_that_frees_enough(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path, "a") as cluster:
+        node = await cluster.wait_for_leader()
+        for key in "abcdaa":  # revisions 2 to 7
+            await node.put(key, "x" * 1000)
+        await node.propose("delete_range", pb.DeleteRangeRequest(key=b"a", range_end=b"z"))
+        store = node.server.state.store
+        await store.backend.commit()
+        scan = HistoryScan(0)
+        for limit, wanted, expected in ((5, 1, (5, 0)), (8, 1, (6, 1)), (8, 9999, (8, 6))):
+            assert scan.advance(store, limit, wanted)
+            assert (scan.revision, scan.freed // 1000) == expected
