@@ -130,6 +130,8 @@ def build_member_settings(
         "initial-advertise-peer-urls": str(addresses.peer_advertise_url),
         "quota-backend-bytes": choose_quota_bytes(disk_bytes),
         "auto-compaction-retention": COMPACTION_RETENTION,
+        # etcd and earlier releases ignore unknown keys in this file, so they can still use it.
+        "autopilot": True,
         "log-outputs": [member_dir.log_file],
         "enable-log-rotation": True,
         "log-rotation-config-json": _LOG_ROTATION,
