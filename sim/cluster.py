@@ -9,6 +9,7 @@ from typing import Any
 from kvorum.common.types import MemberID
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.consensus.proposer import NullCaller
+from sim.autopilot import AutopilotChecker
 from sim.client_network import ClientNetwork
 from sim.fake_stdlib import FakeStdlibModules
 from sim.invariants import InvariantChecker
@@ -35,6 +36,7 @@ class SimCluster:
         self.network = PeerNetwork(scheduler, scheduler.derive_random("network"), scenario.network)
         self.client_network = ClientNetwork(scheduler, scheduler.derive_random("clientnet"))
         self.invariants = InvariantChecker(self)
+        self.autopilot = AutopilotChecker(self)
         self.members: list[SimMember] = []
         self.removed: list[SimMember] = []
         self.unconfirmed: list[SimMember] = []
@@ -65,9 +67,14 @@ class SimCluster:
         member = SimMember(
             self.scheduler, self._system, self.network, self._last_member_number, clock, settings
         )
-        member.on_boot = self.invariants.on_member_boot
+        member.on_boot = self._on_member_boot
         member.on_failure = self._on_member_failure
         return member
+
+    def _on_member_boot(self, member: SimMember) -> None:
+        self.invariants.on_member_boot(member)
+        if self.scenario.autopilot_quota:
+            self.autopilot.instrument(member)
 
     def bootstrap(
         self, size: int, before_start: Callable[[SimMember], None] = lambda member: None

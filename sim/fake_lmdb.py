@@ -20,6 +20,7 @@ from sim.fake_stdlib import FakeStdlibModules
 
 PAGE_BYTES: Final = 4096
 _ENTRIES_PER_PAGE: Final = 16
+ENTRY_BYTES: Final = PAGE_BYTES // _ENTRIES_PER_PAGE
 TableItems = dict[bytes, bytes]
 
 
@@ -170,7 +171,7 @@ class FakeLmdbEnvironment:
         process.disk.io_seconds += process.sample_sync_duration()
         self.contents.tables.update(tables)
         self.contents.commits += 1
-        _update_file_size(self.file)
+        _update_file_size(self.file, at_least=self.file.size)  # only a compact copy is smaller
 
 
 class FakeLmdbTransaction:
@@ -319,10 +320,10 @@ def _make_table_stats(table: FakeLmdbTable | None) -> dict[str, int]:
     return {"branch_pages": 0, "leaf_pages": leaves, "overflow_pages": 0, "entries": entries}
 
 
-def _update_file_size(file: SimFileInode) -> None:
+def _update_file_size(file: SimFileInode, at_least: int = 0) -> None:
     """Resize a database file to match its number of entries, and sync the new size."""
     entries = sum(len(table.items) for table in file.database.tables.values())
-    file.resize((entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES)
+    file.resize(max(at_least, (entries // _ENTRIES_PER_PAGE + 8) * PAGE_BYTES))
     file.sync()
 
 

@@ -207,7 +207,8 @@ class FakeOs:
         return _make_stat_result(self._system.current_process.disk.require_node(os.fspath(path)))
 
     def statvfs(self, path: AnyPath) -> SimpleNamespace:
-        return SimpleNamespace(f_bavail=FREE_SPACE_BYTES // 4096, f_frsize=4096)
+        blocks = FREE_SPACE_BYTES // 4096
+        return SimpleNamespace(f_bavail=blocks, f_blocks=2 * blocks, f_frsize=4096)
 
     def lseek(self, fd: int, position: int, whence: int) -> int:
         assert whence == os.SEEK_SET, "only seeking from the start is simulated"

@@ -23,7 +23,7 @@ from sim.peer_http import SimHttpClient, SimPeerServer
 from sim.peer_network import PeerNetwork, SimTransport
 from sim.process import SimProcess, SkewedClock
 from sim.scheduler import EventScheduler, enter_process_context, exit_process_context
-from sim.sidecar import SimSidecarLauncher
+from sim.sidecar import SidecarHooks, SimSidecarLauncher
 
 if TYPE_CHECKING:
     from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
@@ -77,6 +77,7 @@ class SimMember:
         self.http: SimHttpClient | None = None
         self.on_boot: Callable[[SimMember], None] = lambda member: None
         self.on_failure: Callable[[SimMember, BaseException], None] = lambda member, error: None
+        self.sidecar_hooks = SidecarHooks()
         self._scheduler = scheduler
         self._system = system
         self._network = network
@@ -158,7 +159,7 @@ class SimMember:
             server.failure.add_done_callback(lambda future: self.on_failure(self, future.result()))
             self.on_boot(self)
             server.sidecar.launch = SimSidecarLauncher(
-                server, process, self._scheduler.derive_random(process.name)
+                server, process, self._scheduler.derive_random(process.name), self.sidecar_hooks
             )
             server.sidecar.keep_running()
             server.start()

@@ -46,6 +46,8 @@ from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
 from kvorum.member.server.apply import meta_bucket
 from kvorum.member.server.apply.state_machine import StateMachine
+from kvorum.member.server.autopilot.agent import AutopilotAgent
+from kvorum.member.server.autopilot.measurements import RevisionAgeTracker
 from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
@@ -64,6 +66,7 @@ from kvorum.member.server.snapshots import sender
 from kvorum.member.wal.encoder import Encoder
 from kvorum.member.wal.reader import ReadResultBuilder, read_log
 from kvorum.pb import etcdserverpb as pb
+from kvorum.sidecar.insight.rules import autopilot as autopilot_rules
 from sim.fake_stdlib import FakeOs
 from sim.peer_network import SimTransport
 
@@ -778,6 +781,26 @@ def _inject_rolled_back_leader_votes(patcher: MonkeyPatcher) -> None:
     """After a leader's disk is rolled back, let that member vote for a candidate even if the
     candidate lacks entries that were replicated before the rollback."""
     patcher.set_attribute(LogLossDetector, "_restrict_votes", lambda self, report: None)
+
+
+@register_bug("autopilot-ignores-backups", max_seeds=30, fault="backup_outage")
+def _inject_compaction_of_unarchived_history(patcher: MonkeyPatcher) -> None:
+    """Let the autopilot compact history that the backups still need."""
+    patcher.set_attribute(autopilot_rules, "_get_archived_revision", lambda cluster: None)
+
+
+@register_bug("autopilot-ignores-age", max_seeds=50, fault="backup_outage")
+def _inject_compaction_of_recent_history(patcher: MonkeyPatcher) -> None:
+    """Let the autopilot compact history that is newer than the minimum."""
+    patcher.wrap_attribute(
+        RevisionAgeTracker, "__init__", lambda init: lambda self, min_age: init(self, 0.0)
+    )
+
+
+@register_bug("autopilot-actions-overlap", max_seeds=30, fault="backup_outage")
+def _inject_overlapping_actions(patcher: MonkeyPatcher) -> None:
+    """Do not tell the autopilot that a member is still defragmenting."""
+    patcher.set_attribute(AutopilotAgent, "is_busy", False)
 
 
 @register_bug("corruption-as-txn-error", max_seeds=200, fault="corruption")

@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -26,7 +26,7 @@ import lmdb
 
 from kvorum.common import thread_pool
 from kvorum.member.api.rpc import kv, large_delete_queue
-from kvorum.member.backend import commit_thread, integrity_check, lmdb_pages, raw_file_copy
+from kvorum.member.backend import commit_thread, defrag, integrity_check, lmdb_pages, raw_file_copy
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server.consensus import raftnode
@@ -36,9 +36,10 @@ from kvorum.member.server.maintenance import index_flush
 from kvorum.member.server.repair import replace_db, scrubber, startup_check
 from kvorum.member.wal import encoder, log
 from kvorum.member.wal.log import WAL
+from kvorum.sidecar import autopilot
 from sim import fake_lmdb_file_copy as sim_image
 from sim import peer_http as sim_http
-from sim.fake_lmdb import FakeLmdbModule
+from sim.fake_lmdb import ENTRY_BYTES, FakeLmdbModule
 from sim.fake_stdlib import FakeStdlibModules
 from sim.process import SimProcess, SimWorkerThread
 from sim.scheduler import EventScheduler
@@ -114,6 +115,10 @@ def install_fakes(
             (event_dispatcher, "MAX_UNFLUSHED_CHANGES", 2 * INDEX_FLUSH_CHANGES),
             (disk_index, "KEYS_PER_TXN", INDEX_FLUSH_CHANGES // 4),
             (disk_index, "COMPACTION_STEP_ROWS", INDEX_FLUSH_CHANGES),
+            (autopilot, "RECORDS_PER_STEP", INDEX_FLUSH_CHANGES),
+            (autopilot, "STEPS_PER_OBSERVATION", 2),
+            (autopilot, "estimate_size_on_disk", lambda size: ENTRY_BYTES),
+            (defrag, "fsync_in_background", nullcontext),
         ):
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value

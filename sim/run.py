@@ -260,6 +260,7 @@ class Simulation:
             self.corruption_injector.stopped = True
         cluster = self.cluster
         cluster.trace("healing")
+        cluster.autopilot.has_faults = False
         cluster.network.heal()
         cluster.network.conditions.loss_rate = cluster.network.conditions.duplicate_rate = 0.0
         cluster.client_network.unreachable.clear()
@@ -283,6 +284,8 @@ class Simulation:
                 f" {self._describe_cluster_state()}"
             )
         self._check_apply_lag()
+        # This needs HTTP requests in both directions, and reverse dialing is not simulated.
+        self._check_autopilot_clears_alarms()
         self._block_follower_dialing()
         all_succeeded = self._start_write_probes()
         self._wait_until(all_succeeded)
@@ -300,6 +303,16 @@ class Simulation:
         if not self._is_quiescent():
             self._report_first_violation(
                 f"not quiescent {RECOVERY_TIMEOUT_SECONDS} s after the last request:"
+                f" {self._describe_cluster_state()}"
+            )
+
+    def _check_autopilot_clears_alarms(self) -> None:
+        has_recovered = self.cluster.autopilot.has_recovered
+        if not has_recovered():
+            self._wait_until(has_recovered)
+        if not has_recovered():
+            self._report_first_violation(
+                f"the NOSPACE alarm is still active after {RECOVERY_TIMEOUT_SECONDS} s:"
                 f" {self._describe_cluster_state()}"
             )
 

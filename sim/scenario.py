@@ -18,6 +18,7 @@ effective to do many short runs than a few long ones."""
 LONG_RUN_SECONDS = 20.0
 """A few runs use this longer duration in order to catch bugs that take more time to appear."""
 LONG_RUN_ONE_IN = 25
+MIN_HISTORY_SECONDS = 1.0
 
 
 @dataclass(slots=True)
@@ -49,6 +50,8 @@ class FaultIntervals:
     """A disk corrupts or loses data."""
     etcd_proposal: float = 0.0
     """A member receives a type of proposal that only etcd members send."""
+    backup_outage: float = 0.0
+    """The backups fall behind. If this is 0, the cluster has no backups."""
 
 
 CLUSTER_ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
@@ -111,10 +114,12 @@ class Scenario:
     heartbeat_ms: int = 100
     election_ms: int = 1000
     pre_vote: bool = True
+    autopilot_quota: int = 0
+    """If this is not 0, the autopilot is on, and the quota is this many bytes."""
 
     def member_settings(self) -> dict[str, object]:
         """Return the server settings that all members share."""
-        return {
+        settings: dict[str, object] = {
             "snapshot_count": self.snapshot_count,
             "snapshot_catchup_entries": self.catchup_entries,
             "heartbeat_interval": self.heartbeat_ms,
@@ -124,6 +129,14 @@ class Scenario:
             "max_wals": 3,
             "self_check_interval": 86400.0 if self.corruption is None else 3.0,
         }
+        if self.autopilot_quota:
+            settings |= {
+                "autopilot": True,
+                "autopilot_min_history": MIN_HISTORY_SECONDS,
+                "quota_backend_bytes": self.autopilot_quota,
+                "backup_to": "file:///backups" if self.faults.backup_outage else "",
+            }
+        return settings
 
 
 def generate_scenario(seed: int) -> Scenario:
@@ -189,7 +202,19 @@ def generate_scenario(seed: int) -> Scenario:
     has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
     short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
     scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
+    _add_autopilot(scenario, Random(f"autopilot {seed}"))
     return scenario
+
+
+def _add_autopilot(scenario: Scenario, random: Random) -> None:
+    """In some runs, turn on the autopilot, with a quota that the clients fill within seconds."""
+    if random.random() < 0.25:
+        scenario.autopilot_quota = (random.choice([64, 80, 96]) + scenario.keys) * 1024
+        scenario.duration = max(scenario.duration, 1.5 * RUN_SECONDS)
+        scenario.faults.backup_outage = random.choice([0.0, 1.5, 4.0])
+        scenario.compaction_interval = random.choice([0.0, 0.0, scenario.compaction_interval])
+        if scenario.slow_disks == 1:
+            scenario.duration = LONG_RUN_SECONDS  # a disk is judged over ten seconds
 
 
 def _generate_corruption_scenario(random: Random) -> CorruptionScenario:

@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import marshal
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
 from kvorum.member.server.server import Server
+from kvorum.sidecar.autopilot import Autopilot
 from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 
 if TYPE_CHECKING:
@@ -26,6 +28,13 @@ if TYPE_CHECKING:
 MEAN_LATENCY_SECONDS: Final = 0.001
 """The average latency of messages between the server and the sidecar."""
 ALL_KEYS: Final = (b"\0", b"\0")
+
+
+class SidecarHooks(NamedTuple):
+    """Connects a sidecar to the rest of the simulation."""
+
+    get_archived_revision: Callable[[], int | None] = lambda: None
+    has_faults: Callable[[], bool] = lambda: True
 
 
 class SimIpcTransport:
@@ -67,7 +76,10 @@ class SimSidecarLauncher:
     """Replaces `SidecarSupervisor.launch` for one server. Failed checks are reported through the
     member's event loop."""
 
-    def __init__(self, server: Server, process: SimProcess, random: Random) -> None:
+    def __init__(
+        self, server: Server, process: SimProcess, random: Random, hooks: SidecarHooks
+    ) -> None:
+        self._hooks = hooks
         self._server = server
         self._process = process
         self._random = random
@@ -80,7 +92,11 @@ class SimSidecarLauncher:
             connection,
         )
         sidecar = SimSidecarProcess(
-            self._server, self._process, self._random, (server_side, sidecar_side)
+            self._server,
+            self._process,
+            self._random,
+            (server_side, sidecar_side),
+            hooks=self._hooks,
         )
         sidecar_side.connection = sidecar.connection
         connection.connection_made(server_side)  # type: ignore[arg-type] # duck-typed fake
@@ -97,7 +113,10 @@ class SimSidecarProcess:
         process: SimProcess,
         random: Random,
         transports: tuple[SimIpcTransport, SimIpcTransport],
+        *,
+        hooks: SidecarHooks,
     ) -> None:
+        self._hooks = hooks
         self._server = server
         self._process = process
         self._random = random
@@ -110,17 +129,22 @@ class SimSidecarProcess:
             "report": self.check_report,
             "open files": lambda: self.files.open(),
             "compacting": lambda revision: None,
+            "archived revision": hooks.get_archived_revision,
         }
         self.connection = ProcessConnection(process.loop, handlers, self._ended.set)
         self.files = MemberDatabaseReader(server.state.backend.path.parent, self.connection)
-        self._task = process.loop.create_task(self._run_checks_with_faults())
+        self._tasks = [process.loop.create_task(self._run_checks_with_faults())]
+        if server.config.autopilot:
+            autopilot = Autopilot(self.connection, self.files, self.files.release_if_unused)
+            self._tasks.append(process.loop.create_task(autopilot.run()))
 
     def kill(self) -> None:
         self.connection.close()
 
     async def wait_for_exit(self) -> str:
         await self._ended.wait()
-        self._task.cancel()
+        for task in self._tasks:
+            task.cancel()
         return "killed"
 
     def check_report(self, data: bytes) -> None:
@@ -149,7 +173,7 @@ class SimSidecarProcess:
     async def _run_checks_with_faults(self) -> None:
         while True:
             await asyncio.sleep(self._random.expovariate(4))
-            roll = self._random.random()
+            roll = self._random.random() if self._hooks.has_faults() else 1.0
             if roll < 0.02:
                 self.connection.close()
                 return
