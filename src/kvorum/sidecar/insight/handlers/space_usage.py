@@ -163,6 +163,8 @@ class SpaceUsageHandler(FanOutHandler):
             response.counted = int(tracker.scanned_at * 1000)
             response.estimated = tracker.is_estimated
             self._add_prefix_sizes(response, request)
+            if response.estimated:  # compacted history is still counted until the next scan
+                response.history = min(response.history, max(0, status.used - response.live))
         return response
 
     def _add_growth_forecast(self, response: pb.SpaceResponse, current: DbSizeSample) -> None:
