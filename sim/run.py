@@ -284,7 +284,7 @@ class Simulation:
                 f" {self._describe_cluster_state()}"
             )
         self._check_apply_lag()
-        # This needs HTTP requests in both directions, and reverse dialing is not simulated.
+        # This comes first, because a member must be able to dial the leader before it defragments.
         self._check_autopilot_clears_alarms()
         self._block_follower_dialing()
         all_succeeded = self._start_write_probes()
