@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE
+from kvorum.member.backend.defrag import get_defrag_copy_path
 from kvorum.member.ipc.autopilot_action import COMPACT, AutopilotAction
 from kvorum.member.server.autopilot.agent import DEFRAGMENT_PATH
 from kvorum.member.server.autopilot.executor import AutopilotExecutor
 from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import insightpb
 from kvorum.sidecar.autopilot import HistoryScan
 from tests.harness.async_runner import async_test
 from tests.harness.embedded_member import run_embedded_member
@@ -75,3 +78,24 @@ async def test_scan_finds_the_oldest_revision_that_frees_enough(tmp_path: Path) 
         for limit, wanted, expected in ((5, 1, (5, 0)), (8, 1, (6, 1)), (8, 9999, (8, 6))):
             assert scan.advance(store, limit, wanted)
             assert (scan.revision, scan.freed // 1000) == expected
+
+
+@pytest.mark.parametrize("cause", ["copy", "firewall"])
+@async_test
+async def test_failed_defragmentation_is_retried_with_backoff(tmp_path: Path, cause: str) -> None:
+    async with run_inprocess_cluster(tmp_path, "a", autopilot=True) as cluster:
+        server: Any = (await cluster.wait_for_leader()).server
+        agent = server.autopilot
+        agent.turn = {server.consensus.raft.term: server.id}
+        agent.clock = clock = Mock(return_value=0)
+        if cause == "copy":
+            get_defrag_copy_path(server.state.backend.path).mkdir()
+        else:
+            agent.fetch_report = AsyncMock(return_value=insightpb.MemberReport(silence="timeout"))
+        for delay in (10, 20, 40, 80, 160, 300, 300):
+            await agent.defragment_if_permitted()
+            await cluster.wait_until("the failure", lambda: not agent.is_busy)
+            clock.return_value += delay - 1
+            assert agent.build_autopilot_report().defragment_failed
+            clock.return_value += 1
+            assert not agent.build_autopilot_report().defragment_failed

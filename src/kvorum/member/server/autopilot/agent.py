@@ -37,7 +37,11 @@ BACKUP_TIMEOUT_SECONDS: Final = 0.5
 """How long a report waits for the sidecar to say what the backups need."""
 AGE_SAMPLE_INTERVAL_SECONDS: Final = 0.25
 COOLDOWN_SECONDS: Final = 300.0
-"""The minimum time between two leadership transfers, and after a failed defragmentation."""
+"""The minimum time between two leadership transfers."""
+MIN_RETRY_SECONDS: Final = 10.0
+MAX_RETRY_SECONDS: Final = 300.0
+"""The wait after a failed defragmentation doubles each time. It starts short, because writes may be
+refused until the next attempt."""
 
 lg = get_logger()
 
@@ -70,7 +74,7 @@ class AutopilotAgent:
         self._ages = RevisionAgeTracker(self.config.autopilot_min_history)
         self._syncs = SyncLatencyWindow()
         self._is_confirming = self._is_defragmenting = False
-        self._defragment_failed_at = -inf
+        self._retry_at, self._retry_delay = -inf, MIN_RETRY_SECONDS
         self._defragmented_sizes = (0, 0)
 
     def start(self) -> None:
@@ -114,7 +118,7 @@ class AutopilotAgent:
             aged_revision=self._ages.aged_revision,
             transferred=now - self.transferred_at < COOLDOWN_SECONDS,
             defragmented=self._get_sizes() == self._defragmented_sizes,
-            defragment_failed=now - self._defragment_failed_at < COOLDOWN_SECONDS,
+            defragment_failed=now < self._retry_at,
             turn=self.turn.get(raft.term, 0),
             history=self.history if raft.is_leader else None,
         )
@@ -209,6 +213,10 @@ class AutopilotAgent:
             report = await self.fetch_report(leader)
         finally:
             self._is_confirming = False
+        if report.silence and self.clock() >= self._retry_at:
+            # Otherwise, the leader would keep choosing this member, and never do anything else.
+            lg.warn("cannot defragment, because the leader's peer URL does not respond")
+            self._postpone_defragmentation()
         if (report.autopilot.turn, report.term) != (cluster.local, raft.term):
             return False
         self._is_defragmenting = True
@@ -220,11 +228,16 @@ class AutopilotAgent:
         try:
             await defragment(state.backend, state.quota)
             self._defragmented_sizes = self._get_sizes()
+            self._retry_delay = MIN_RETRY_SECONDS
         except (BackendError, OSError) as error:
             lg.warn("the autopilot's defragmentation has failed", error=str(error))
             # Every user can read the event, and the error may contain paths.
             self.record_event(f"Defragmenting {self.config.name} has failed: see its log", True)
             self.metrics.failures.with_labels(DEFRAGMENT).value += 1
-            self._defragment_failed_at = self.clock()
+            self._postpone_defragmentation()
         finally:
             self._is_defragmenting = False
+
+    def _postpone_defragmentation(self) -> None:
+        self._retry_at = self.clock() + self._retry_delay
+        self._retry_delay = min(2 * self._retry_delay, MAX_RETRY_SECONDS)
