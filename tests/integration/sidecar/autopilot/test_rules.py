@@ -12,6 +12,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import autopilot as rules
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.rule_engine import diagnose_cluster
+from kvorum.sidecar.insight.rules.space_and_alarms import suggest_space_reclaim_step
 
 MIB = 1 << 20
 
@@ -159,6 +160,17 @@ def test_doctor_suggests_compacting_protected_history_only_after_a_pause() -> No
     assert get_findings(cluster)["full"].command == "kvorumctl autopilot pause"
     cluster.members[0].autopilot.paused = True
     assert get_findings(cluster)["full"].command == "kvorumctl compaction 900 --physical"
+
+
+@pytest.mark.parametrize("alarm", ["", "NOSPACE"])
+def test_doctor_protects_history_while_a_member_is_down(alarm: str) -> None:
+    cluster = make_cluster(90, 90, alarm=alarm)
+    cluster.members[2].CopyFrom(pb.MemberReport(id=3, name="n3", silence="connection refused"))
+    command, text = suggest_space_reclaim_step(cluster, cluster.members[0])
+    assert command == "kvorumctl autopilot pause"
+    assert "n3 is not responding" in text
+    cluster.members[1].ClearField("autopilot")  # now it would not act even if n3 came back
+    assert "compaction" in suggest_space_reclaim_step(cluster, cluster.members[0])[0]
 
 
 def test_revisions_from_before_the_start_count_as_new() -> None:

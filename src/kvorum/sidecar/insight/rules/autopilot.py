@@ -82,6 +82,13 @@ def is_enabled(cluster: ClusterState) -> bool:
     return any(member.HasField("autopilot") for member in cluster.members)
 
 
+def is_in_charge(cluster: ClusterState) -> bool:
+    """Whether the autopilot frees space, or will once the cluster is healthy again."""
+    members = [m for m in cluster.responsive_members if not m.secondhand or m.release == "etcd"]
+    is_on = is_enabled(cluster) and all(member.HasField("autopilot") for member in members)
+    return is_on and find_safety_obstacle(cluster) != PAUSED
+
+
 def decide(cluster: ClusterState) -> Decision:
     """Return the autopilot's next step."""
     if obstacle := find_safety_obstacle(cluster):

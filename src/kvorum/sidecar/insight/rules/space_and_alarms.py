@@ -69,7 +69,7 @@ def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
 def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -> tuple[str, str]:
     """Return the next command to run to free space in the database, and a sentence about it. If
     only the operator can decide what to delete, there is no command."""
-    if not autopilot.find_safety_obstacle(cluster):
+    if autopilot.is_in_charge(cluster):
         return _suggest_step_with_autopilot(cluster)
     free = member.db_size - member.db_size_in_use
     defrag = (
@@ -98,13 +98,14 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
 
 
 def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
-    """Never compete with the autopilot. If writes are refused and it has to keep the history, the
-    operator can take over."""
+    """Never compete with the autopilot. If it cannot act at all, or writes are refused and it has
+    to keep the history, the operator can take over."""
     decision = autopilot.decide(cluster)
     if not any(decision):
         return "", "The autopilot compacts history when necessary, but never deletes current keys."
     is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA)
-    if is_held_back and cluster.get_members_with_alarm("NOSPACE"):
+    has_alarm = bool(cluster.get_members_with_alarm("NOSPACE"))
+    if (is_held_back and has_alarm) or autopilot.find_safety_obstacle(cluster):
         return "kvorumctl autopilot pause", (
             f"{decision.describe()}. To free space yourself, pause it, {_RERUN_DOCTOR_TEXT}"
         )
