@@ -63,6 +63,7 @@ def get_findings(cluster: ClusterState) -> dict[str, pb.Finding]:
         (make_cluster(freed=1), rules.RECENT_HISTORY),
         (make_cluster(100, 100, freed=45, alarm="NOSPACE"), (COMPACT, 500)),
         (make_cluster(100, 55, alarm="NOSPACE"), (DEFRAGMENT, 1)),
+        (make_cluster(100, 79, freed=1, alarm="NOSPACE"), (DEFRAGMENT, 1)),
         (make_cluster(55, 55, alarm="NOSPACE"), (CLEAR_ALARM, 2)),
         (make_cluster(100, 100, freed=10, total=10, alarm="NOSPACE"), rules.LIVE_DATA),
         (make_cluster(alarm="CORRUPT"), "the members' data differs"),

@@ -180,10 +180,14 @@ def _decide_on_space(cluster: ClusterState, leader: pb.MemberReport) -> Decision
     if alarmed and has_quota_headroom(cluster):
         description = "clearing the NOSPACE alarm, because every member has free space again"
         return Decision(AutopilotAction(CLEAR_ALARM, alarmed[0], description))
+    defragmentation = _decide_on_defragmentation(cluster, has_alarm=bool(alarmed))
+    # More history comes of age all the time, and writes must not wait for all those compactions.
+    is_compact_enough = max(map(_get_data_usage, cluster.members)) < QUOTA_WARNING_FRACTION
+    if alarmed and is_compact_enough and defragmentation.action:
+        return defragmentation
     compaction = _decide_on_compaction(cluster, leader, has_alarm=bool(alarmed))
     if compaction.action or compaction.in_progress:
         return compaction
-    defragmentation = _decide_on_defragmentation(cluster, has_alarm=bool(alarmed))
     return defragmentation if any(defragmentation) else compaction
 
 
