@@ -17,6 +17,7 @@ from kvorum.client.errors import (
     TLS_ERROR_MARKER,
     Error,
     InvalidRequest,
+    OutcomeUnknown,
     Unavailable,
     is_transient,
     to_client_error,
@@ -484,6 +485,8 @@ class RetryState:
         if self._attempt_count % len(session.endpoints) == 0:
             # No other server worked, and waiting does not help against a wrong certificate.
             if tls_failure:
+                if method.writes and self._maybe_applied:
+                    raise OutcomeUnknown(tls_failure, "UNAVAILABLE")
                 raise Unavailable(tls_failure, "UNAVAILABLE")
             if self._deadline is not None and monotonic() >= self._deadline:
                 raise self._make_final_error(method, *failure) from None
