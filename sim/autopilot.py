@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 MAX_DEFRAGMENT_SECONDS: Final = 0.8
 """Defragmentations are drawn out, so that faults and elections happen during them."""
 UPLOAD_INTERVAL_SECONDS: Final = 0.3
+SLOW_LEADER_SYNC_SECONDS: Final = 0.06
 
 
 class SimBackups:
@@ -67,6 +68,14 @@ class AutopilotChecker:
         self._first_seen: list[tuple[int, float]] = [(0, 0.0)]
         """Revisions, with the simulated time at which the first member reached them."""
         self._defragmenting: set[Server] = set()
+
+    def slow_down_leader(self) -> None:
+        """Make the leader's disk slow for the rest of the run, as soon as there is a leader."""
+        if leader := self._cluster.find_leader():
+            self._cluster.trace(f"the disk of the leader {leader} becomes slow")
+            leader.disk.extra_sync_seconds += SLOW_LEADER_SYNC_SECONDS
+        elif self.has_faults:
+            self._cluster.scheduler.call_later(0.1, self.slow_down_leader)
 
     def instrument(self, member: SimMember) -> None:
         """Observe a server that is about to start."""

@@ -29,6 +29,7 @@ from kvorum.member.api.rpc import kv, large_delete_queue
 from kvorum.member.backend import commit_thread, defrag, integrity_check, lmdb_pages, raw_file_copy
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
+from kvorum.member.server.autopilot import measurements
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import aio_fsync, disk_thread
 from kvorum.member.server.kv import range_requests, txn
@@ -117,6 +118,7 @@ def install_fakes(
             (disk_index, "COMPACTION_STEP_ROWS", INDEX_FLUSH_CHANGES),
             (autopilot, "RECORDS_PER_STEP", INDEX_FLUSH_CHANGES),
             (autopilot, "STEPS_PER_OBSERVATION", 2),
+            (measurements, "SYNC_WINDOW_SLICES", 2),
             (autopilot, "estimate_size_on_disk", lambda size: ENTRY_BYTES),
             (defrag, "fsync_in_background", nullcontext),
         ):

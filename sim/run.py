@@ -211,6 +211,8 @@ class Simulation:
         if scenario.faults.membership and scenario.members > 1:
             self.membership_client.start()
         self.fault_injector.start()
+        if scenario.has_slow_leader:
+            self.cluster.autopilot.slow_down_leader()
         if self.corruption_injector is not None and not self.violations:
             self.corruption_injector.start()
         if scenario.corruption is not None and scenario.corruption.origin == "purged":

@@ -116,6 +116,8 @@ class Scenario:
     pre_vote: bool = True
     autopilot_quota: int = 0
     """If this is not 0, the autopilot is on, and the quota is this many bytes."""
+    has_slow_leader: bool = False
+    """Whether the first leader's disk becomes slow, so that the autopilot replaces it."""
 
     def member_settings(self) -> dict[str, object]:
         """Return the server settings that all members share."""
@@ -213,8 +215,7 @@ def _add_autopilot(scenario: Scenario, random: Random) -> None:
         scenario.duration = max(scenario.duration, 1.5 * RUN_SECONDS)
         scenario.faults.backup_outage = random.choice([0.0, 1.5, 4.0])
         scenario.compaction_interval = random.choice([0.0, 0.0, scenario.compaction_interval])
-        if scenario.slow_disks == 1:
-            scenario.duration = LONG_RUN_SECONDS  # a disk is judged over ten seconds
+        scenario.has_slow_leader = scenario.members > 1 and random.random() < 0.3
 
 
 def _generate_corruption_scenario(random: Random) -> CorruptionScenario:
