@@ -51,7 +51,12 @@ def measure_p99(member: MemberProcess, seconds: float, pause: float = 0.01) -> f
     return sorted(latencies)[len(latencies) * 99 // 100]
 
 
-@pytest.mark.parametrize("endpoint", [0, 1], ids=["via slow member", "via other member"])
+STAYS_SLOW = pytest.mark.xfail(strict=True, reason="a member applies only what it has synced")
+
+
+@pytest.mark.parametrize(
+    "endpoint", [pytest.param(0, marks=STAYS_SLOW), 1], ids=["via slow member", "via other member"]
+)
 def test_p99_is_back_to_normal_within_30_seconds(disks: Disks, endpoint: int) -> None:
     cluster = list(disks)
     normal = measure_p99(cluster[endpoint], 10)
