@@ -21,7 +21,7 @@ from tests.harness.user_project import ROOT
 # The simulator monkeypatches modules, which does not work if they are compiled.
 pytestmark = pytest.mark.interpreted_only
 
-SEEDS = (4, 7, 13, 16)
+SEEDS = (4, 7, 13, 16, 76)
 """Together, these seeds trigger every type of fault that the tests below expect."""
 
 QUICK_MUTATIONS = [
@@ -51,7 +51,7 @@ def test_seeds_exercise_operations_and_faults(reports: list[RunReport]) -> None:
     )
     assert sum(report.operations for report in reports) > 500
     assert words["leads"] > len(reports)
-    for word in ("power", "partition", "killed", "compacted"):
+    for word in ("power", "partition", "killed", "compacted", "autopilot:"):
         assert words[word], f"no {word} in any trace"
 
 
