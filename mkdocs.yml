@@ -36,9 +36,20 @@ nav:
       - testing.md
       - reference/testing.md
   - Operating:
-      - operating.md
-      - autopilot.md
+      - operations/index.md
+      - operations/setup.md
+      - operations/production.md
+      - operations/tls.md
+      - operations/monitoring.md
+      - operations/troubleshooting.md
       - backups.md
+      - operations/members.md
+      - operations/upgrades.md
+      - operations/migration.md
+      - operations/kubernetes.md
+      - operations/memory.md
+      - operations/secrets.md
+      - autopilot.md
       - damage.md
       - dashboard.md
       - users.md

@@ -1,5 +1,6 @@
 # Alerts for Kvorum and etcd members, based on the metrics they share. tests/e2e/deploy/alerts.yaml triggers each alert.
 # Rules that use `up` identify members by their scrape job, which must have "kvorum" or "etcd" in its name.
+# docs/operations/monitoring.md says what to do about each alert.
 groups:
   - name: kvorum
     rules:

@@ -25,7 +25,13 @@ TESTED_ELSEWHERE: Final = {
     "backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
-    "operating.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "members.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "tls.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "migration.md": "covered by tests/interop/test_etcd_releases.py",
+    "secrets.md": "covered by tests/e2e/up/test_join_security.py",
 }
 
 

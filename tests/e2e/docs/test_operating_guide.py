@@ -1,4 +1,4 @@
-"""Run the commands in docs/operating.md as one scenario. The commands are unchanged, except that
+"""Run the commands in docs/operations as scenarios. The commands are unchanged, except that
 they use local addresses and directories."""
 
 from __future__ import annotations
@@ -8,6 +8,8 @@ import os
 import re
 import shlex
 import shutil
+import socket
+import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,14 +17,16 @@ from typing import Final
 from urllib.request import urlopen
 
 import pytest
+import yaml
 
+from tests.harness.doc_sections import read_command_blocks, read_first_column
 from tests.harness.grpc_client import PUT, GrpcClient
 from tests.harness.member_process import wait_for_exit_code
 from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries
 from tests.harness.user_project import ROOT
 
-GUIDE_PATH: Final = ROOT / "docs/operating.md"
+TLS_PAGE: Final = "operations/tls.md"
 ADDRESS_PREFIX: Final = "10.0.0."
 PATH_PREFIX: Final = "/var/lib/"
 MEMBER_ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{16}\b")
@@ -31,14 +35,6 @@ TRANSIENT_ERRORS: Final = ("unhealthy cluster", "in sync with leader", "not enou
 occur just after a member starts."""
 RETRY_TIMEOUT_SECONDS: Final = 30.0
 QUOTA_BYTES: Final = 1_000_000
-
-
-def read_command_blocks(section: str) -> list[list[str]]:
-    """Return the code blocks in a section of the guide, each as a list of commands."""
-    text = GUIDE_PATH.read_text().partition(f"\n## {section}\n")[2].partition("\n## ")[0]
-    blocks = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)
-    assert blocks, section
-    return [[line.strip() for line in block.replace("\\\n", " ").splitlines()] for block in blocks]
 
 
 class LoopbackHosts:
@@ -67,8 +63,8 @@ class LoopbackHosts:
         args = shlex.split(command)
         for index, arg in enumerate(args):
             if args[index - 1] != "--initial-cluster":
-                args[index] = re.sub(r"^n1$", f"n{number}", arg).replace(
-                    f"{ADDRESS_PREFIX}1:", f"{ADDRESS_PREFIX}{number}:"
+                args[index] = re.sub(r"^n1\b", f"n{number}", arg).replace(
+                    f"{ADDRESS_PREFIX}1", f"{ADDRESS_PREFIX}{number}"
                 )
         return shlex.join(args)
 
@@ -142,14 +138,18 @@ def hosts(tmp_path: Path, kvorum: Path, etcd35: EtcdBinaries) -> Iterator[Loopba
 
 
 def test_operating_guide_commands_work(hosts: LoopbackHosts) -> None:
-    (start_command,), status = read_command_blocks("Create a cluster manually")
+    (start_command,), status = read_command_blocks(
+        "operations/setup.md", "Create a cluster manually"
+    )
     for number in (1, 2, 3):
         hosts.start(hosts.adapt_for_host(start_command, number), number)
     hosts.wait_ready(1, 2, 3)
     for command in status:
         hosts.run(command)
     hosts.run("etcdctl put k v")
-    (traffic,), (space,) = read_command_blocks("Traffic and database growth")
+    (traffic,), (space,) = read_command_blocks(
+        "operations/monitoring.md", "Traffic and database growth"
+    )
     assert json.loads(hosts.run(traffic))["lines"]
     # Space usage is computed from the backend, which may not have committed the key yet.
     wait_for(lambda: json.loads(hosts.run(space)).get("prefixes"), "key in the database")
@@ -179,7 +179,9 @@ def start_added_member(hosts: LoopbackHosts, start_command: str, add_output: str
 
 
 def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
-    ((add, promote),) = read_command_blocks("Add a member as a learner first")
+    ((add, promote),) = read_command_blocks(
+        "operations/members.md", "Add a member as a learner first"
+    )
     add_output = hosts.run(add)
     start_added_member(hosts, start_command, add_output)
     hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(add_output), promote))
@@ -187,7 +189,9 @@ def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
 
 def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
     """Kill n4, delete its data, and add it back as a new member."""
-    ((list_members, remove, add),) = read_command_blocks("Replace a member")
+    ((list_members, remove, add),) = read_command_blocks(
+        "operations/members.md", "Replace a member"
+    )
     hosts.kill(4)
     (lost,) = (line for line in hosts.run(list_members).splitlines() if " n4," in line)
     hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(lost), remove))
@@ -198,7 +202,7 @@ def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
 
 def restore_backup(hosts: LoopbackHosts, start_command: str) -> None:
     """Take a backup, and restore it into a new cluster with a small quota."""
-    save, (restore,) = read_command_blocks("Back up and restore")
+    save, (restore,) = read_command_blocks("backups.md", "Save and restore a snapshot")
     for command in save:
         hosts.run(command)
     hosts.kill(*hosts.running)
@@ -216,10 +220,62 @@ def restore_backup(hosts: LoopbackHosts, start_command: str) -> None:
 
 
 def recover_from_full_quota(hosts: LoopbackHosts) -> None:
-    ((*block,),) = read_command_blocks("When the database reaches its quota")
+    ((*block,),) = read_command_blocks("operations/troubleshooting.md", "The database is full")
     with GrpcClient(hosts.get_endpoint(1)) as client:
         put = PUT.request(key=b"large", value=bytes(QUOTA_BYTES // 10)).SerializeToString()
         wait_for(lambda: "space exceeded" in client.call_raw(PUT.path, put).details, "quota error")
     assert "alarm:NOSPACE" in hosts.run("\n".join(block))
     assert hosts.run("etcdctl alarm list") == ""
     hosts.run("etcdctl put k w")
+
+
+def test_tls_guide_commands_work(hosts: LoopbackHosts) -> None:
+    (create_ca,), (issue_member,), (issue_client,) = read_command_blocks(
+        TLS_PAGE, "Create the certificates"
+    )
+    ((start_command,),) = read_command_blocks(TLS_PAGE, "Start the members")
+    hosts.run(create_ca)
+    hosts.run(issue_client)
+    for number in (1, 2, 3):
+        hosts.run(hosts.adapt_for_host(issue_member, number))
+        hosts.start(hosts.adapt_for_host(start_command, number), number)
+    connect, enable_auth = read_command_blocks(TLS_PAGE, "Connect a client")
+    for command in (*connect, *enable_auth):
+        hosts.run(command)
+    hosts.run(issue_member)  # rotates n1's certificate
+    assert_other_certificates_are_refused(hosts, issue_member)
+    renewed = ssl.PEM_cert_to_DER_cert((hosts.directory / "n1.pem").read_text())
+    wait_for(lambda: fetch_server_certificate(hosts) == renewed, "the new certificate")
+    assert hosts.run("etcdctl put k v") == "OK\n"
+
+
+def assert_other_certificates_are_refused(hosts: LoopbackHosts, issue_member: str) -> None:
+    """Use a certificate that differs from a member's only in its common name."""
+    hosts.run(issue_member.replace("CN=member", "CN=web").replace("n1.", "web."))
+    put = "ETCDCTL_CERT=web.pem ETCDCTL_KEY=web.key etcdctl put k v"
+    assert "permission denied" in hosts.run(f"! {put} 2>&1")
+    curl = f"curl --fail --cacert ca.pem https://{ADDRESS_PREFIX}1"
+    hosts.run(f"{curl}:2380/version --cert n2.pem --key n2.key")
+    hosts.run(f"! {curl}:2380/version --cert web.pem --key web.key")
+    hosts.run(f"! {curl}:2379/version")
+
+
+def fetch_server_certificate(hosts: LoopbackHosts) -> bytes | None:
+    context = ssl.create_default_context(cafile=hosts.directory / "ca.pem")
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
+    context.load_cert_chain(hosts.directory / "root.pem", hosts.directory / "root.key")
+    host, port = hosts.get_endpoint(1).split(":")
+    with (
+        socket.create_connection((host, int(port)), RETRY_TIMEOUT_SECONDS) as connection,
+        context.wrap_socket(connection, server_hostname=host) as tls_connection,
+    ):
+        return tls_connection.getpeercert(binary_form=True)
+
+
+@pytest.mark.parametrize(
+    ("severity", "title"), [("critical", "Critical alerts"), ("warning", "Warnings")]
+)
+def test_monitoring_guide_lists_every_alert(severity: str, title: str) -> None:
+    (group,) = yaml.safe_load((ROOT / "deploy/prometheus-rules.yaml").read_text())["groups"]
+    alerts = {rule["alert"] for rule in group["rules"] if rule["labels"]["severity"] == severity}
+    assert set(read_first_column("operations/monitoring.md", title)) == alerts

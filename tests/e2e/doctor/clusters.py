@@ -251,7 +251,7 @@ class EtcdFlagsCluster(EmulatedMachineCluster):
         self._export_endpoints()
 
     def _export_endpoints(self) -> None:
-        """Set ETCDCTL_ENDPOINTS on each machine, as in docs/operating.md. It lists all members,
+        """Set ETCDCTL_ENDPOINTS on each machine, as in the setup guide. It lists all members,
         starting with the local one."""
         for machine in self.machines:
             ordered = sorted(self.machines, key=lambda other: other is not machine)

@@ -320,7 +320,7 @@ def test_writing_keys_cannot_trigger_member_removal(cluster: JoinSecurityCluster
 def test_documented_secret_rotation_works(machines: SimulatedHostFactory) -> None:
     first, second = machines("n1"), machines("n2")
     first.up()
-    page = (ROOT / "docs/operating.md").read_text()
+    page = (ROOT / "docs/operations/secrets.md").read_text()
     (command,) = re.findall(r"^ +(openssl req .*)$", page, re.MULTILINE)
     stolen = first.member_dir.load_access()
     assert stolen is not None

@@ -1,4 +1,4 @@
-"""Check that docs/operating.md describes ``kvorum up`` correctly."""
+"""Check that docs/operations describes ``kvorum up`` correctly."""
 
 from __future__ import annotations
 
@@ -12,21 +12,14 @@ from typing import Final
 
 import kvorum
 import kvorum.cli.up
+from tests.harness.doc_sections import read_command_blocks, read_first_column
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.simulated_hosts import SimulatedHostFactory
-from tests.harness.user_project import ROOT
 
-OPERATING_DOC: Final = (ROOT / "docs/operating.md").read_text()
+TROUBLESHOOTING_PAGE: Final = "operations/troubleshooting.md"
 OS_ERROR_MESSAGES: Final = [
     os.strerror(error).lower() for error in (errno.ENOSPC, errno.ECONNREFUSED)
 ]
-
-
-def get_doc_section(title: str) -> str:
-    return OPERATING_DOC.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-
-
-QUICKSTART_SECTION: Final = get_doc_section("A cluster in a minute")
 
 
 def read_sources(directory: Path) -> str:
@@ -35,21 +28,16 @@ def read_sources(directory: Path) -> str:
     return re.sub(r'"\s*\n\s*f?"', "", sources)
 
 
-def parse_first_column(text: str) -> list[str]:
-    """Return the first column of the Markdown tables in `text`."""
-    return re.findall(r"^\| `([^`]+)` \|", text, re.MULTILINE)
-
-
 def test_troubleshooting_messages_exist_in_source() -> None:
     sources = read_sources(Path(kvorum.cli.up.__file__).parent)
-    documented = parse_first_column(QUICKSTART_SECTION.partition("### Troubleshoot")[2])
+    documented = read_first_column(TROUBLESHOOTING_PAGE, "`kvorum up` fails")
     assert len(documented) > 10
     assert [text for text in documented if text not in sources] == []
 
 
 def test_documented_failure_messages_exist_in_source() -> None:
     sources = read_sources(Path(kvorum.__file__).parent)
-    documented = parse_first_column(get_doc_section("When something fails"))
+    documented = read_first_column(TROUBLESHOOTING_PAGE, "Troubleshooting")
     assert len(documented) > 5
     found = [text for text in documented if text in sources or text.lower() in OS_ERROR_MESSAGES]
     assert found == documented
@@ -60,7 +48,12 @@ def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
     and supply a password when prompted."""
     first = machines("n1")
     first.up()
-    commands = re.findall(r"^    (.+)$", QUICKSTART_SECTION, re.MULTILINE)
+    blocks = [
+        *read_command_blocks("operations/setup.md", "A cluster in a minute"),
+        *read_command_blocks("operations/members.md", "With `kvorum up`"),
+        *read_command_blocks(TROUBLESHOOTING_PAGE, "The root password is lost"),
+    ]
+    commands = [command for block in blocks for command in block]
     assert commands[0] == "kvorum up"
     client_commands = [
         shlex.split(command) for command in commands if not command.startswith("kvorum up")

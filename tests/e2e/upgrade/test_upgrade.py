@@ -319,7 +319,7 @@ def test_each_release_restores_the_backups_of_the_other(
 def test_pip_upgrades_and_downgrades_in_place(
     releases: tuple[InstalledRelease, InstalledRelease], tmp_path: Path
 ) -> None:
-    """Switch releases by following the instructions in docs/support.md.
+    """Switch releases by following the instructions in docs/operations/upgrades.md.
 
     Between releases, a file can move from the client distribution to the server distribution, or
     vice versa. Such a file must still exist after pip has run, and no files from the replaced
