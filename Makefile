@@ -71,7 +71,8 @@ torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON=
 	PYTHON=$(PYTHON) scripts/test_torch.sh $(ARGS)
 
 docs: $(VENV)/.ready ## Build the documentation in build/site
-	$(BIN)/zensical build --strict --clean
+	$(BIN)/python -m scripts.ui.copy_mermaid
+	$(BIN)/python -m zensical build --strict --clean
 results: ## Publish the results of `make conformance` and `make kubernetes` in the documentation
 	$(PYTHON) scripts/publish_results.py
 recording: etcd37 ## Record the README's terminal session again
