@@ -49,7 +49,19 @@ nav:
       - support.md
       - differences.md
       - how-kvorum-is-tested.md
-  - Developing:
+  - Internals:
+      - internals/index.md
+      - internals/code.md
+      - internals/requests.md
+      - internals/event-loop.md
+      - internals/storage.md
+      - internals/cluster.md
+      - internals/startup.md
+      - internals/sidecar.md
+      - internals/network.md
+      - internals/client.md
+      - internals/embedding.md
+      - internals/dependencies.md
       - adding.md
   - Reference:
       - reference/client.md
@@ -72,6 +84,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 
 extra_css: [assets/pages.css]
+extra_javascript: [assets/diagrams.js]
 
 plugins:
   - search
@@ -100,6 +113,9 @@ markdown_extensions:
   - pymdownx.highlight: { default_lang: sh, pygments_lang_class: true }
   - pymdownx.quotes: { callouts: true } # boxes, as GitHub has them
   - pymdownx.snippets: { base_path: ., check_paths: true } # includes files from examples/
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      # With the class "mermaid", the theme would load Mermaid from another host.
+      custom_fences: [{ name: mermaid, class: diagram }]
+  - scripts.architecture_links:ArchitectureLinkExtension
   - tables
   - toc: { permalink: true }

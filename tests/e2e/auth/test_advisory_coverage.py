@@ -72,7 +72,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     "CVE-2020-15114: the TCP gateway forwards to itself": (_GATEWAY_LOOP_TEST,),
     "CVE-2020-15136: the TCP gateway trusts SRV records": (_SRV_TLS_TEST,),
-    "CVE-2020-15115: short passwords, which are accepted as in etcd; ARCHITECTURE.md says so": (
+    "CVE-2020-15115: short passwords, which are accepted as in etcd; the threat model says so": (
         f"{THIS_FILE}::test_lack_of_minimum_password_length_is_documented",
     ),
     "CVE-2021-28235: passwords in logs and on disk": (
@@ -271,8 +271,8 @@ async def test_host_whitelist_blocks_dns_rebinding(tmp_path: Path) -> None:
 
 
 def test_lack_of_minimum_password_length_is_documented() -> None:
-    text = " ".join((ROOT / "ARCHITECTURE.md").read_text().split())
-    assert "there is no minimum length for passwords" in text
+    text = " ".join((ROOT / "docs" / "threat-model.md").read_text().split())
+    assert "no minimum password length" in text
 
 
 @async_test
