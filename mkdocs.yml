@@ -11,6 +11,12 @@ nav:
       - index.md
       - tutorial.md
       - from-another-client.md
+  - Evaluate:
+      - when-to-use.md
+      - guarantees.md
+      - differences.md
+      - performance.md
+      - how-kvorum-is-tested.md
   - Guide:
       - keys.md
       - transactions.md
@@ -47,8 +53,6 @@ nav:
       - http.md
       - proxies.md
       - support.md
-      - differences.md
-      - how-kvorum-is-tested.md
   - Developing:
       - adding.md
   - Reference:
