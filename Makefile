@@ -72,8 +72,8 @@ torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON=
 
 docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/zensical build --strict --clean
-results: ## Publish the results of `make conformance` and `make kubernetes` in the documentation
-	$(PYTHON) scripts/publish_results.py
+results: ## Publish test and benchmark results in the README and the documentation
+	$(PYTHON) -m scripts.publish_results
 recording: etcd37 ## Record the README's terminal session again
 	$(BIN)/python scripts/record_demo.py "$$($(BIN)/python -m tests.harness.etcd37_build)"
 pb: $(VENV)/.ready ## Generate the protobuf modules from proto/

@@ -1,4 +1,4 @@
-"""Copy the latest results to ``docs/results``, and update the page "How Kvorum is tested".
+"""Copy the latest results to ``docs/results``, and update the pages and charts that show them.
 
 Only the text between ``<!-- begin NAME -->`` and ``<!-- end NAME -->`` is generated.
 """
@@ -9,12 +9,14 @@ import json
 import shutil
 import tomllib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from scripts.benchmark_results import render_charts, render_headline, render_performance_blocks
+from scripts.markdown_blocks import fill_blocks, format_table
+
 ROOT: Final = Path(__file__).resolve().parents[1]
-PAGE_PATH: Final = ROOT / "docs" / "how-kvorum-is-tested.md"
 PUBLISHED_DIR: Final = ROOT / "docs" / "results"
 EXPECTED_FAILURES_PATH: Final = ROOT / "tests" / "conformance" / "expected_failures.toml"
 
@@ -46,10 +48,6 @@ def copy_results(source: Path, target: Path) -> None:
 
 def load_results(directory: Path) -> Results:
     return {path.stem: json.loads(path.read_text()) for path in sorted(directory.glob("*.json"))}
-
-
-def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
 
 def format_problem(problem: str) -> str:
@@ -155,27 +153,43 @@ def render_injected_bugs(results: Results) -> str:
     return format_table(["bug", "command", "result", "date and commit"], rows)
 
 
-def replace_block(page: str, name: str, text: str) -> str:
-    before, begin, rest = page.partition(f"<!-- begin {name} -->")
-    _, end, after = rest.partition(f"<!-- end {name} -->")
-    if not end:
-        raise ValueError(f"{PAGE_PATH.name} lacks the markers of the block {name!r}")
-    return f"{before}{begin}\n\n{text}\n\n{end}{after}"
+def render_test_summary(results: Results) -> str:
+    """Return the README's table of the results of other projects' tests."""
+    suites, kubernetes = results["conformance-kvorum"], results["kubernetes-kvorum"]
+    rows = [[f"etcd's `{name}` suite", format_count(n)] for name, n in suites["counts"].items()]
+    if not suites["passed"]:
+        rows.append(["etcd's suites as a whole", "**Failed**"])
+    outcome = "**Failed**"
+    if kubernetes["passed"]:
+        template = "Passed, with {acknowledged writes:,} writes and {leader kills} killed leaders"
+        outcome = template.format_map(kubernetes["counts"])
+    version = kubernetes["versions"]["kubernetes"]
+    rows.append([f"A Kubernetes {version} control plane, without nodes", outcome])
+    return format_table(["Test", "Result"], rows)
 
 
-def render_page(results: Results) -> str:
-    page = PAGE_PATH.read_text()
-    for command in ("conformance", "kubernetes"):
-        page = replace_block(page, command, render_comparison(results, command))
-    page = replace_block(page, "expected-failures", render_expected_failures())
-    return replace_block(page, "injected-bugs", render_injected_bugs(results))
+def render_files() -> dict[Path, str]:
+    """Return the contents that every generated file should have."""
+    results, reports = load_results(PUBLISHED_DIR), load_results(PUBLISHED_DIR / "bench")
+    pages = {
+        "README.md": {"headline": render_headline(reports), "tests": render_test_summary(results)},
+        "docs/performance.md": render_performance_blocks(reports),
+        "docs/how-kvorum-is-tested.md": {
+            "conformance": render_comparison(results, "conformance"),
+            "kubernetes": render_comparison(results, "kubernetes"),
+            "expected-failures": render_expected_failures(),
+            "injected-bugs": render_injected_bugs(results),
+        },
+    }
+    charts = {ROOT / "docs" / "assets" / name: svg for name, svg in render_charts(reports).items()}
+    return charts | {ROOT / name: fill_blocks(ROOT / name, pages[name]) for name in pages}
 
 
 def main() -> None:
     copy_results(ROOT / "build" / "results", PUBLISHED_DIR)
-    results = load_results(PUBLISHED_DIR)
-    PAGE_PATH.write_text(render_page(results))
-    print(f"Updated {PAGE_PATH.relative_to(ROOT)}. Results: {', '.join(results) or 'none'}")
+    for path, text in render_files().items():
+        path.write_text(text)
+        print(f"Wrote {path.relative_to(ROOT)}")
 
 
 if __name__ == "__main__":

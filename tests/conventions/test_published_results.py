@@ -1,18 +1,23 @@
-"""Checks that the "How Kvorum is tested" page matches the result files."""
+"""Checks that the figures and charts in the documentation match the result files."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
+import pytest
+
+from bench.report import build_json_report
+from bench.runner import WorkloadResult
+from scripts.benchmark_results import build_overview_row, describe_capacity, render_failover
 from scripts.publish_results import (
-    PAGE_PATH,
     PUBLISHED_DIR,
     copy_results,
     load_results,
     render_comparison,
+    render_files,
     render_injected_bugs,
-    render_page,
+    render_test_summary,
 )
 
 FAILED_RUN: Final = {
@@ -27,8 +32,46 @@ FAILED_RUN: Final = {
 }
 
 
-def test_page_is_up_to_date() -> None:
-    assert PAGE_PATH.read_text() == render_page(load_results(PUBLISHED_DIR)), "run `make results`"
+def test_pages_and_charts_are_up_to_date() -> None:
+    for path, text in render_files().items():
+        assert path.read_text() == text, f"{path.name} is out of date: run `make results`"
+
+
+@pytest.mark.parametrize("name", ["conformance-kvorum", "kubernetes-kvorum"])
+def test_readme_shows_failed_run(name: str) -> None:
+    results = load_results(PUBLISHED_DIR)
+    results[name]["passed"] = False
+    assert "**Failed**" in render_test_summary(results)
+
+
+def test_higher_ratio_is_a_win_only_for_throughput() -> None:
+    workloads = [{"ratios": {"rate": ratio, "p99_ms": ratio}} for ratio in (0.5, 1.01, 2, 3)]
+    assert build_overview_row(workloads, "rate")[1:] == ["0.5 to 3.0", "1 of 4", "2 of 4"]
+    assert build_overview_row(workloads, "p99_ms")[2:] == ["2 of 4", "1 of 4"]
+
+
+def test_capacity_counts_only_steps_that_the_server_passed() -> None:
+    steps = [
+        {"title": "1,000 writes/s", "samples": {"etcd": []}, "errors": {}},
+        {"title": "2,000 writes/s", "samples": {"kvorum": []}, "errors": {}},
+        {"title": "3,000 writes/s", "samples": {"etcd": []}, "errors": {"etcd": "slow"}},
+    ]
+    assert describe_capacity(steps, "etcd") == ["1,000", "3,000: slow"]
+    assert describe_capacity(steps, "kvorum") == ["2,000", "not run"]
+
+
+def test_failover_section_needs_a_successful_run() -> None:
+    samples = {
+        server: [{"failover_ms": ms * n, "failover_max_ms": ms * n + 1} for n in (1, 2, 3)]
+        for server, ms in {"etcd": 1000.0, "kvorum": 100.0}.items()
+    }
+    report = build_json_report([WorkloadResult("cluster-failover", "", samples)], [*samples], {})
+    text = render_failover({"failover": report})
+    assert "| Median, ms | 2,000 | 200 |\n| Slowest, ms | 3,001 | 301 |" in text
+    assert render_failover({}) == ""
+    report["workloads"][0]["errors"] = {"kvorum": "no leader"}
+    with pytest.raises(ValueError, match="cluster-failover"):
+        render_failover({"failover": report})
 
 
 def test_failed_and_missing_runs_are_shown() -> None:

@@ -1,0 +1,254 @@
+"""Turn the reports of ``python -m bench`` into the documentation's figures, tables and charts."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+from scripts.markdown_blocks import format_table
+from scripts.ratio_chart import draw_chart
+
+Workload = dict[str, Any]
+Reports = dict[str, dict[str, Any]]
+"""The contents of the files in ``docs/results/bench``, by name without the suffix."""
+
+SERVERS: Final = {"etcd": "etcd", "kvorum": "Kvorum"}
+THROUGHPUT_REPORTS: Final = ("etcd-benchmark", "kubernetes-requests")
+TOOL_LABELS: Final = {
+    "tool-put-1": "put, 1 client",
+    "tool-put-leader": "put to the leader, 1,000 clients",
+    "tool-put-spread": "put, 1,000 clients",
+    "tool-range-l-1": "get, 1 client",
+    "tool-range-s-1": "serializable get, 1 client",
+    "tool-range-l": "get, 1,000 clients",
+    "tool-range-s": "serializable get, 1,000 clients",
+    "tool-txn-put": "transaction, 100 clients",
+}
+"""The reports' own titles for these workloads are whole command lines."""
+OVERVIEW_METRICS: Final = {
+    "rate": "Throughput",
+    "p99_ms": "p99 latency",
+    "server_us": "CPU time per operation",
+    "anonymous_mib": "Memory without mapped files",
+    "peak_mib": "Peak memory with mapped files",
+    "database_mib": "Database size",
+}
+PROFILE_METRICS: Final = {
+    "p99_ms": "p99 latency of writes, ms",
+    "list_p99_ms": "p99 latency of lists, ms",
+    "watch_p99_ms": "p99 delay of watch events, ms",
+    "server_us": "CPU time per write, µs",
+    "anonymous_mib": "Memory, MiB",
+    "database_mib": "Database size, MiB",
+}
+TIE_MARGIN: Final = 0.05
+"""Smaller differences are noise, as in the benchmark's own report."""
+
+FAILOVER_SECTION: Final = """\
+## Failover
+
+This is the time from `kill -9` of the leader of three members to the next successful write.
+Kvorum's followers notice that the process has exited, and start an election early. If the leader's
+machine loses power or its network instead, Kvorum waits for the election timeout, as etcd does.
+
+{table}"""
+
+
+def get_workloads(reports: Reports, names: Iterable[str] = THROUGHPUT_REPORTS) -> list[Workload]:
+    """Return the workloads of some reports. Raises ValueError if one failed, because the medians of
+    its remaining rounds would look like a valid result."""
+    workloads = [workload for name in names for workload in reports[name]["workloads"]]
+    if failed := [workload["name"] for workload in workloads if workload["errors"]]:
+        raise ValueError(f"cannot publish failed workloads: {', '.join(failed)}")
+    return workloads
+
+
+def select_workloads(reports: Reports, prefix: str) -> list[Workload]:
+    return [workload for workload in get_workloads(reports) if workload["name"].startswith(prefix)]
+
+
+def get_label(workload: Workload) -> str:
+    return str(TOOL_LABELS.get(workload["name"], workload["title"]))
+
+
+def format_metric(workload: Workload, metric: str, statistic: str = "median") -> list[str]:
+    """Return etcd's value and Kvorum's."""
+    values = (workload["summary"][server][metric][statistic] for server in SERVERS)
+    return [f"{value:#.2g}" if value < 9.95 else f"{value:,.0f}" for value in values]
+
+
+def format_ratio_range(workloads: list[Workload], metric: str) -> str:
+    ratios = [workload["ratios"][metric] for workload in workloads]
+    return f"{min(ratios):.1f} to {max(ratios):.1f}"
+
+
+def join_distinct(values: Iterable[str]) -> str:
+    return " and ".join(sorted(set(values)))
+
+
+def get_etcd_version(context: dict[str, Any]) -> str:
+    return str(context["versions"].get("etcd", "")).removeprefix("etcd Version: ")
+
+
+def render_headline(reports: Reports) -> str:
+    workloads = select_workloads(reports, "tool-")
+    contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
+    return (
+        "With etcd's own `benchmark` tool, Kvorum has"
+        f" **{format_ratio_range(workloads, 'rate')} times the throughput** of"
+        f" etcd {join_distinct(map(get_etcd_version, contexts))},\n"
+        f"and needs **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**."
+        f" We measured this on {join_distinct(context['date'] for context in contexts)},"
+        " with all members and the tool\n"
+        f"on one machine ({join_distinct(context['machine'] for context in contexts)})."
+        " With more cores, we expect etcd to be faster."
+    )
+
+
+def render_charts(reports: Reports) -> dict[str, str]:
+    """Return the charts by file name. They share a scale, because they appear side by side."""
+    workloads = select_workloads(reports, "tool-")
+    charts = {
+        name: {get_label(workload): workload["ratios"][metric] for workload in workloads}
+        for name, metric in (("throughput", "rate"), ("memory", "anonymous_mib"))
+    }
+    axis_max = max(1, *(max(ratios.values()) for ratios in charts.values()))
+    return {
+        f"bench-{name}.svg": draw_chart(
+            f"Kvorum's {name}, relative to etcd",
+            ratios,
+            axis_max=axis_max,
+            higher_is_better=name == "throughput",
+        )
+        for name, ratios in charts.items()
+    }
+
+
+def build_overview_row(workloads: list[Workload], metric: str) -> list[str]:
+    higher = sum(workload["ratios"][metric] > 1 + TIE_MARGIN for workload in workloads)
+    lower = sum(workload["ratios"][metric] < 1 - TIE_MARGIN for workload in workloads)
+    wins = (lower, higher) if metric == "rate" else (higher, lower)
+    counts = (f"{count} of {len(workloads)}" for count in wins)
+    return [OVERVIEW_METRICS[metric], format_ratio_range(workloads, metric), *counts]
+
+
+def render_overview(reports: Reports) -> str:
+    rows = [build_overview_row(get_workloads(reports), metric) for metric in OVERVIEW_METRICS]
+    return format_table(["", "Kvorum ÷ etcd", "etcd wins", "Kvorum wins"], rows, numeric=3)
+
+
+def render_workloads(workloads: list[Workload]) -> str:
+    columns = {
+        "rate": "per second",
+        "p99_ms": "p99, ms",
+        "server_us": "CPU, µs",
+        "anonymous_mib": "memory, MiB",
+        "database_mib": "database, MiB",
+    }
+    rows = [
+        [
+            get_label(workload) + ("&nbsp;†" if workload["notes"] else ""),
+            "<br>".join(SERVERS.values()),
+            *("<br>".join(format_metric(workload, metric)) for metric in columns),
+        ]
+        for workload in workloads
+    ]
+    return format_table(["workload", "server", *columns.values()], rows, numeric=len(columns))
+
+
+def group_profile_steps(reports: Reports) -> dict[str, list[Workload]]:
+    """Return the steps of each Kubernetes profile, which can be spread over several reports."""
+    profiles: dict[str, list[Workload]] = defaultdict(list)
+    for report in reports.values():
+        if "highest_passing_load" in report:
+            settings = report["context"]["settings"]
+            label = "`{name}`, scale {scale:g}, {seconds:g} s".format_map(settings)
+            profiles[label + ("" if settings["rereads"] else ", no rereads")] += report["workloads"]
+    return {label: sorted(profiles[label], key=get_write_rate) for label in sorted(profiles)[::-1]}
+
+
+def get_write_rate(step: Workload) -> int:
+    """Return the rate that a step attempted, which reports have only in its title."""
+    (rate,) = re.findall(r"([\d,]+) writes/s", step["title"])
+    return int(rate.replace(",", ""))
+
+
+def has_passed(step: Workload, server: str) -> bool:
+    return server in step["samples"] and server not in step["errors"]
+
+
+def describe_capacity(steps: list[Workload], server: str) -> list[str]:
+    """Return the highest write rate that passed, and the next higher one that failed."""
+    highest = max((get_write_rate(step) for step in steps if has_passed(step, server)), default=0)
+    failures = (
+        f"{get_write_rate(step):,}: {step['errors'][server].partition(':')[0]}"
+        for step in steps
+        if server in step["errors"] and get_write_rate(step) > highest
+    )
+    return [f"{highest:,}" if highest else "none", next(failures, "not run")]
+
+
+def render_equal_loads(profiles: dict[str, list[Workload]]) -> Iterator[str]:
+    for label, steps in profiles.items():
+        if shared := [step for step in steps if all(has_passed(step, name) for name in SERVERS)]:
+            step = shared[-1]
+            yield f"Both servers passed at {get_write_rate(step):,} writes per second ({label}):"
+            rows = [[title, *format_metric(step, name)] for name, title in PROFILE_METRICS.items()]
+            yield format_table(["", *SERVERS.values()], rows, numeric=2)
+
+
+def render_profiles(reports: Reports) -> str:
+    profiles = group_profile_steps(reports)
+    rows = [
+        [label, title, *describe_capacity(steps, server)]
+        for label, steps in profiles.items()
+        for server, title in SERVERS.items()
+    ]
+    header = ["profile", "server", "highest rate that passed", "next rate that failed, and why"]
+    return "\n\n".join([format_table(header, rows), *render_equal_loads(profiles)])
+
+
+def render_failover(reports: Reports) -> str:
+    if "failover" not in reports:
+        return ""
+    (workload,) = get_workloads(reports, ["failover"])
+    rows = [
+        ["Median, ms", *format_metric(workload, "failover_ms")],
+        ["Slowest, ms", *format_metric(workload, "failover_max_ms", "max")],
+    ]
+    return FAILOVER_SECTION.format(table=format_table(["", *SERVERS.values()], rows, numeric=2))
+
+
+def describe_run(context: dict[str, Any]) -> list[str]:
+    return [
+        context["date"],
+        f"`{context['commit']}`" + ("" if context["compiled"] else ", **not compiled**"),
+        get_etcd_version(context),
+        str(context["settings"].get("rounds", 1)),
+        f"{context['fdatasync_ms']:.2f}",
+    ]
+
+
+def render_sources(reports: Reports) -> str:
+    template = "{machine} ({processor}), {memory_gib} GiB of memory, {filesystem}, Python {python}"
+    machines = join_distinct(template.format_map(report["context"]) for report in reports.values())
+    rows = [
+        [f"[{name}](results/bench/{name}.json)", *describe_run(report["context"])]
+        for name, report in reports.items()
+    ]
+    header = ["file", "date", "commit", "etcd", "rounds", "disk sync, ms"]
+    return f"Measured on {machines}.\n\n{format_table(header, rows, numeric=2)}"
+
+
+def render_performance_blocks(reports: Reports) -> dict[str, str]:
+    return {
+        "headline": render_headline(reports),
+        "overview": render_overview(reports),
+        "tool": render_workloads(select_workloads(reports, "tool-")),
+        "kubernetes-requests": render_workloads(select_workloads(reports, "k8s-")),
+        "profiles": render_profiles(reports),
+        "failover": render_failover(reports),
+        "sources": render_sources(reports),
+    }
