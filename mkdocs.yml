@@ -11,6 +11,12 @@ nav:
       - index.md
       - tutorial.md
       - from-another-client.md
+  - Evaluate:
+      - when-to-use.md
+      - guarantees.md
+      - differences.md
+      - performance.md
+      - how-kvorum-is-tested.md
   - Guide:
       - keys.md
       - transactions.md
@@ -58,8 +64,6 @@ nav:
       - http.md
       - proxies.md
       - support.md
-      - differences.md
-      - how-kvorum-is-tested.md
   - Internals:
       - internals/index.md
       - internals/code.md
