@@ -536,6 +536,20 @@ interface Alarm {
   name?: string;
 }
 
+interface AutopilotReport {
+  paused?: boolean;
+  busy?: boolean;
+  min_history?: number;
+  aged_revision?: string;
+  sync_low?: number;
+  sync_high?: number;
+  transferred?: boolean;
+  defragmented?: boolean;
+  defragment_failed?: boolean;
+  turn?: string;
+  history?: HistoryEstimate;
+}
+
 interface BackupReport {
   member?: string;
   name?: string;
@@ -550,6 +564,7 @@ interface BackupReport {
   encrypted?: boolean;
   damage?: string;
   signing_key?: string;
+  archived?: string;
 }
 
 interface BackupTimeline {
@@ -598,12 +613,13 @@ interface DiagnoseResponse {
   checks?: number;
   members?: (MemberReport)[];
   evidence?: Evidence;
+  autopilot?: string;
 }
 
 interface Event {
   time?: string;
-  kind?: "MEMBERS" | "KEYS" | "USERS" | "SPACE" | "TRAFFIC" | "BACKUPS";
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  kind?: "MEMBERS" | "KEYS" | "USERS" | "SPACE" | "TRAFFIC" | "BACKUPS" | "AUTOPILOT";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   text?: string;
   member?: string;
   user?: string;
@@ -635,15 +651,15 @@ interface Evidence {
 
 interface Fact {
   question?: "WRITES" | "FAILURES" | "SPACE" | "BACKUP" | "CERTIFICATES" | "DATA";
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   answer?: string;
   detail?: string;
-  detail_severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  detail_severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
 }
 
 interface Finding {
   rule?: string;
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   fault?: string;
   figures?: string;
   since?: string;
@@ -696,6 +712,14 @@ interface HeldResponse {
   leases?: (HeldLease)[];
   all_leases?: string;
   locks?: (HeldLock)[];
+}
+
+interface HistoryEstimate {
+  complete?: boolean;
+  compacted?: string;
+  revision?: string;
+  freed?: string;
+  total?: string;
 }
 
 interface Integrity {
@@ -812,6 +836,7 @@ interface MemberReport {
   peer_urls?: (string)[];
   compacted?: string;
   integrity?: Integrity;
+  autopilot?: AutopilotReport;
 }
 
 interface MembersRequest {

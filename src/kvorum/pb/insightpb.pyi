@@ -41,6 +41,8 @@ class _SeverityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Severity.Val
     WARNING: _Severity.ValueType  # 2
     FAILING: _Severity.ValueType  # 3
     UNKNOWN: _Severity.ValueType  # 4
+    NOTE: _Severity.ValueType  # 5
+    """only for facts: a risk that the operator has chosen, such as running without TLS"""
 
 class Severity(_Severity, metaclass=_SeverityEnumTypeWrapper):
     """How serious something is. Only the rules of Diagnose decide this, so that the dashboard and
@@ -53,6 +55,8 @@ LATER: Severity.ValueType  # 1
 WARNING: Severity.ValueType  # 2
 FAILING: Severity.ValueType  # 3
 UNKNOWN: Severity.ValueType  # 4
+NOTE: Severity.ValueType  # 5
+"""only for facts: a risk that the operator has chosen, such as running without TLS"""
 Global___Severity: _TypeAlias = Severity  # noqa: Y015
 
 @_typing.final

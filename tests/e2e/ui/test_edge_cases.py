@@ -4,6 +4,7 @@ quorum is lost, when the cluster is empty or huge, and when the user lacks permi
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -20,6 +21,7 @@ from tests.e2e.ui.fake_responses import (
     make_event,
     make_fact,
     make_members_response,
+    to_epoch_ms,
 )
 from tests.harness.grpc_client import ROLE_ADD, GrpcClient
 
@@ -254,3 +256,18 @@ def test_space_page_shows_autopilot_and_links_to_its_events(
         page.get_by_role("link", name="Show actions").click()
         expect(page.locator(".events li")).to_contain_text("The autopilot was paused")
         page.goto("about:blank")  # stop polling before the member stops
+
+
+def test_charts_of_new_cluster_start_with_its_data(open_tab: TabFactory) -> None:
+    responses = make_cluster_responses(degraded=False)
+    for member in responses["insight/diagnose"]["members"]:
+        member["started"] = to_epoch_ms(HEALTHY_TIME - timedelta(minutes=1))
+    responses["insight/traffic"] = lambda request: {
+        "start": to_epoch_ms(HEALTHY_TIME - timedelta(minutes=5)),
+        "step": 5,
+        "lines": [{"values": [-1] * 48 + [77] * 12}] if request["range"] == "300" else [],
+    }
+    tab = open_tab()
+    tab.mock_responses(responses)
+    tab.open()
+    expect(tab.find_row("Requests per second", "77")).to_have_count(12)

@@ -1,12 +1,12 @@
 // Charts over time. Lines are labeled directly instead of in a legend, and have gaps where values are unknown. uPlot
 // draws the lines and the axes, and this module draws the labels.
 
-import { useLayoutEffect, useRef } from "preact/hooks";
+import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import uPlot from "uplot";
 
 import { html } from "./components.js";
 import { themeVersion } from "./theme.js";
-import { formatCount, formatDuration, formatHourMinute, formatList, formatRate, formatTraffic } from "./format.js";
+import { formatCount, formatDuration, formatHourMinute, formatList, formatRate, formatTimeOfDay, formatTraffic } from "./format.js";
 
 /** @typedef {import("./components.js").Severity} Severity */
 
@@ -34,13 +34,16 @@ const MARGINS_PX = { top: 9, right: 80, bottom: 20, left: 46 };
 const MIN_LABEL_GAP_PX = 14;
 /** Number of rows in the table for screen readers. */
 const MAX_ROWS = 12;
+/** The shortest time that a chart spans. */
+const MIN_SPAN_SECONDS = 30;
 
 const FORMATTERS = { calls: formatRate, bytes: formatTraffic, seconds: formatDuration };
 /** The ticks of the axis for durations, which is logarithmic and always the same. */
 const DURATION_TICKS_SECONDS = [0.001, 0.01, 0.1, 1, 10];
 
-/** @param {ChartProps} props */
-export function Chart(props) {
+/** @param {ChartProps} fullRange */
+export function Chart(fullRange) {
+  const props = useMemo(() => fitToData(fullRange), [fullRange]);
   const { title, of, lines = [], start, step } = props;
   const container = useRef(/** @type {HTMLDivElement | null} */ (null));
   const rendererRef = useRef(/** @type {ChartRenderer | undefined} */ (undefined));
@@ -59,11 +62,26 @@ export function Chart(props) {
       <thead><tr><th scope="col">Time</th>${lines.map(({ name }) => html`<th scope="col">${name}</th>`)}</tr></thead>
       <tbody>
         ${sampleIndexes(lines[0]?.values.length ?? 0).map(
-          (index) => html`<tr><th scope="row">${formatHourMinute(start + index * step * 1000)}</th>${lines.map(({ values }) => html`<td>${formatValue(of, values[index])}</td>`)}</tr>`,
+          (index) => html`<tr><th scope="row">${formatChartTime(start + index * step * 1000, step)}</th>${lines.map(({ values }) => html`<td>${formatValue(of, values[index])}</td>`)}</tr>`,
         )}
       </tbody>
     </table></div>
   </figure>`;
+}
+
+/** Leave out the time before the first known value. @param {ChartProps} props @returns {ChartProps} */
+function fitToData(props) {
+  const { lines, start, step } = props;
+  if (!lines?.[0]) return props;
+  const latestFirst = lines[0].values.length - 1 - Math.ceil(MIN_SPAN_SECONDS / step);
+  const firstKnown = lines.map(({ values }) => values.findIndex((value) => value >= 0)).filter((index) => index >= 0);
+  const first = Math.max(0, Math.min(latestFirst, ...firstKnown));
+  return { ...props, start: start + first * step * 1000, lines: lines.map((line) => ({ ...line, values: line.values.slice(first) })) };
+}
+
+/** Show seconds only if they are needed to tell two steps apart. @param {number} time @param {number} stepSeconds */
+function formatChartTime(time, stepSeconds) {
+  return stepSeconds < 60 ? formatTimeOfDay(time) : formatHourMinute(time);
 }
 
 /** @param {ChartProps["of"]} of @param {number} [value] */
@@ -165,10 +183,10 @@ class ChartRenderer {
           ...axis,
           size: MARGINS_PX.bottom,
           gap: 6,
-          space: (_, __, ___, ____, width) => Math.max(44, width / 6),
+          space: (_, __, ___, ____, width) => Math.max(54, width / 6),
           grid: { show: false },
-          incrs: [60, 300, 900, 1800, 3600, 7200, 21600],
-          values: (_, times) => times.map((time) => formatHourMinute(time * 1000)),
+          incrs: [10, 30, 60, 120, 300, 900, 1800, 3600, 7200, 21600],
+          values: (_, times, __, ___, step) => times.map((time) => formatChartTime(time * 1000, step)),
         },
         {
           ...axis,

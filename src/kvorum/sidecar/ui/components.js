@@ -23,6 +23,7 @@ export function Prefix({ of }) {
 const CIRCLE = html`<circle cx="7" cy="7" r="6" />`;
 const SHAPES = {
   SOUND: html`${CIRCLE}<path d="M4.4 7.2 6.3 9l3.4-3.8" />`,
+  NOTE: html`${CIRCLE}<path d="M7 6.5v3.6M7 4v.2" />`,
   LATER: html`${CIRCLE}<path d="M7 3.6V7l2.3 1.4" />`,
   WARNING: html`<path d="M7 1.4 13.2 12.4H.8z" /><path d="M7 5.3v3.2M7 10.3v.2" />`,
   FAILING: html`<path class="solid" d="M4.3.6h5.4l3.7 3.7v5.4l-3.7 3.7H4.3L.6 9.7V4.3z" /><path
@@ -35,6 +36,7 @@ const SHAPES = {
 /** What screen readers say for a shape. */
 const SCREEN_READER_LABELS = {
   SOUND: "",
+  NOTE: "Note:",
   LATER: "Later:",
   WARNING: "Warning:",
   FAILING: "Failing:",
@@ -160,7 +162,8 @@ export function Meter({ part, severity = "SOUND" }) {
 const SPARKLINE = { width: 62, height: 16, low: 0.001, high: 1 };
 
 /**
- * A chart as small as a word, for values from 1 ms to 1 s. It has gaps where values are unknown (-1).
+ * A chart as small as a word, for values from 1 ms to 1 s. It starts at the first known value, and has gaps where
+ * values are unknown (-1).
  * @param {{ values?: number[], severity?: Severity }} props
  */
 export function Sparkline({ values = [], severity = "SOUND" }) {
@@ -168,10 +171,11 @@ export function Sparkline({ values = [], severity = "SOUND" }) {
   const span = Math.log(high / low);
   let path = "";
   let isDrawn = false;
+  const first = values.findIndex((value) => value >= 0);
   values.forEach((value, index) => {
     if (value >= 0) {
       const up = Math.log(Math.min(high, Math.max(low, value)) / low) / span;
-      const x = (width * index) / Math.max(1, values.length - 1);
+      const x = (width * (index - first)) / Math.max(1, values.length - 1 - first);
       path += `${isDrawn ? "L" : "M"}${x.toFixed(1)} ${(height - 2 - up * (height - 4)).toFixed(1)}`;
     }
     isDrawn = value >= 0;

@@ -8,7 +8,7 @@ import { useQuery } from "./queries.js";
 const POLL_INTERVAL_SECONDS = 3;
 
 /** From the least to the most severe. */
-const SEVERITY_ORDER = /** @type {const} */ (["SOUND", "LATER", "UNKNOWN", "WARNING", "FAILING"]);
+const SEVERITY_ORDER = /** @type {const} */ (["SOUND", "NOTE", "LATER", "UNKNOWN", "WARNING", "FAILING"]);
 
 /** Return the diagnosis, which includes the state of all members. @returns {import("./queries.js").QueryState<"insight/diagnose">} */
 export function useDiagnosis() {

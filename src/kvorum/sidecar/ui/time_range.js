@@ -3,7 +3,8 @@
 import { clock } from "./queries.js";
 import { ChoiceLinks, html } from "./components.js";
 import { buildUrlWithParams, route } from "./route.js";
-import { formatShortTime } from "./format.js";
+import { useDiagnosis } from "./findings.js";
+import { formatShortTime, toNumber } from "./format.js";
 
 /** @typedef {{ name: string, text: string, seconds: number }} TimeRange */
 
@@ -26,6 +27,21 @@ export function getSelectedTimeRange(parameter, defaultRange) {
   const { [parameter]: name = defaultRange, until } = route.value.params;
   const range = TIME_RANGES[name] ?? /** @type {TimeRange} */ (TIME_RANGES[defaultRange]);
   return { ...range, until: Number(until) || undefined };
+}
+
+/** The ranges for a new cluster, in seconds. There are only two, because each change of the range reloads the charts. */
+const SHORT_RANGES_SECONDS = [300, 900];
+
+/**
+ * Shorten a range if no member has run for that long. Members keep their traffic only in memory, so no data is left
+ * out, and a shorter range has finer steps.
+ * @param {number} seconds
+ */
+export function useFittedRange(seconds) {
+  const { response, at = 0 } = useDiagnosis();
+  const uptimes = (response?.members ?? []).flatMap(({ started }) => (started ? [(at - toNumber(started)) / 1000] : []));
+  if (!uptimes.length) return seconds;
+  return Math.min(seconds, ...SHORT_RANGES_SECONDS.filter((range) => range > Math.max(...uptimes)));
 }
 
 /**

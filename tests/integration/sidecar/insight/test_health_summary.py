@@ -75,7 +75,7 @@ def test_summary_shows_failure_tolerance() -> None:
         "n2 and n3 are not responding",
         pb.FAILING,
     )
-    assert summarize_failures(N1) == ("Cannot survive a failure", "only one member", pb.SOUND)
+    assert summarize_failures(N1) == ("Cannot survive a failure", "only one member", pb.NOTE)
     assert summarize_failures(N1, N2)[2] == pb.WARNING
     five = [make_report(f"n{number}") for number in range(1, 6)]
     assert summarize_failures(*five)[0] == "Survives two failures"
@@ -140,7 +140,7 @@ def test_summary_shows_certificate_expiry() -> None:
     def summarize_certificates(*members: pb.MemberReport) -> tuple[str, str, int]:
         return get_summary(pb.Fact.CERTIFICATES, *members)
 
-    assert summarize_certificates()[0] == "No certificates"
+    assert summarize_certificates() == ("No certificates", "connections are not encrypted", pb.NOTE)
     cert = pb.Certificate(use="server", file="/n.pem", ends=NOW_MS + 64 * DAY_MS)
     summary = summarize_certificates(N1, N2, make_report("n3", certificates=[cert]))
     assert summary == ("Certificate expires in 64 days", "on n3", pb.SOUND)

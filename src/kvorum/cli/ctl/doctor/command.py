@@ -20,13 +20,17 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import insightpb as pb
 
+# Monitoring programs such as Nagios expect these codes.
 EXIT_HEALTHY: Final = 0
+"""No problems were found."""
 EXIT_WARNING: Final = 1
+"""Warning: the cluster works, but may fail soon, or could not survive another failure."""
 EXIT_FAILING: Final = 2
-"""Exit codes, as expected by monitoring programs such as Nagios."""
+"""Something has failed, or no member responds."""
 
 _SEVERITY_LABELS: Final = {
     pb.SOUND: "ok",
+    pb.NOTE: "note",
     pb.LATER: "later",
     pb.WARNING: "WARNING",
     pb.FAILING: "FAILING",

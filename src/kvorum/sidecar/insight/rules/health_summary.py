@@ -171,7 +171,7 @@ def summarize_fault_tolerance(cluster: ClusterState) -> pb.Fact:
     else:
         detail = "only one member" if len(voters) == 1 else "all voting members are needed"
     # A cluster of one member is a choice, not a problem.
-    severity = pb.WARNING if len(voters) > 1 else pb.SOUND
+    severity = pb.WARNING if len(voters) > 1 else pb.NOTE
     return pb.Fact(
         severity=severity if cluster.has_majority else pb.FAILING,
         answer="Cannot survive a failure" if cluster.has_majority else "Majority lost",
@@ -238,7 +238,9 @@ def summarize_certificates(cluster: ClusterState) -> pb.Fact:
         reason = f"the files have not been read yet on {join_names(unread)}"
         return pb.Fact(severity=pb.UNKNOWN, answer="Certificates unknown", detail=reason)
     if not expiries:
-        return pb.Fact(answer="No certificates", detail="connections are not encrypted")
+        return pb.Fact(
+            severity=pb.NOTE, answer="No certificates", detail="connections are not encrypted"
+        )
     remaining, location = expiries[0].get_remaining_seconds(cluster.now), f"on {expiries[0].member}"
     if remaining <= 0:
         return pb.Fact(severity=pb.FAILING, answer="Certificate has expired", detail=location)

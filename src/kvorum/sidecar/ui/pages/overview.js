@@ -11,6 +11,7 @@ import { buildMemberColumns, buildMemberUrl, describeOffline, isOffline } from "
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
+import { useFittedRange } from "../time_range.js";
 import { decodeKey, formatDate, formatGrowth, formatHourMinute, formatPercent, formatRate, formatSize, formatTimeOfDay, isToday, toNumber } from "../format.js";
 import { ExpiresNext } from "./expiry_table.js";
 
@@ -178,10 +179,13 @@ function RecentEvents() {
   </div>`;
 }
 
-/** The time range of the charts in seconds. */
-const CHART_RANGE_SECONDS = "3600";
+/** The longest time range of the charts in seconds. */
+const CHART_RANGE_SECONDS = 3600;
+
 /** The query without a filter. All components share it, so that it is sent only once. */
-const UNFILTERED_REQUEST = { range: CHART_RANGE_SECONDS };
+function useUnfilteredRequest() {
+  return { range: String(useFittedRange(CHART_RANGE_SECONDS)) };
+}
 
 /** The worst finding about a client's traffic, which gets its own line in the chart. */
 function useClientFinding() {
@@ -191,8 +195,9 @@ function useClientFinding() {
 function RequestRateChart() {
   const clientFinding = useClientFinding();
   const { user, address: from } = clientFinding ?? {};
-  const all = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
-  const filtered = useQuery("insight/traffic", clientFinding ? { ...UNFILTERED_REQUEST, user, address: from } : UNFILTERED_REQUEST, clientFinding ? 2 * POLL_INTERVAL_SECONDS : POLL_INTERVAL_SECONDS);
+  const request = useUnfilteredRequest();
+  const all = useQuery("insight/traffic", request, POLL_INTERVAL_SECONDS);
+  const filtered = useQuery("insight/traffic", clientFinding ? { ...request, user, address: from } : request, clientFinding ? 2 * POLL_INTERVAL_SECONDS : POLL_INTERVAL_SECONDS);
   const { start, step = 1, lines } = filtered.response ?? all.response ?? {};
   const visible = lines
     ?.filter(({ quantity = "CALLS", member }) => quantity === "CALLS" && !member)
@@ -206,7 +211,7 @@ function RequestRateChart() {
 }
 
 function LatencyChart() {
-  const state = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
+  const state = useQuery("insight/traffic", useUnfilteredRequest(), POLL_INTERVAL_SECONDS);
   const findings = useFindings();
   const { start, step = 1, lines } = state.response ?? {};
   const slow = findings.find(({ member, column = "" }) => member && /^(sync|call|behind|cpu|memory)/.test(column));
@@ -227,7 +232,7 @@ function formatChartNote({ fault = "" }) {
 }
 
 function BusiestClients() {
-  const state = useQuery("insight/traffic", UNFILTERED_REQUEST, POLL_INTERVAL_SECONDS);
+  const state = useQuery("insight/traffic", useUnfilteredRequest(), POLL_INTERVAL_SECONDS);
   const findings = useFindings();
   const all = state.response?.all?.bytes ?? 0;
   /** @type {import("../table.js").Column<pb.Load>[]} */

@@ -6,7 +6,7 @@ import { getLoadSeverity, useFindings } from "../findings.js";
 import { Section, html } from "../components.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
-import { TimeRangePicker, getSelectedTimeRange } from "../time_range.js";
+import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
 import { Table } from "../table.js";
 import { decodeKey, encodeKey, formatDuration, formatRate, formatTimeOfDay, formatTraffic, toNumber } from "../format.js";
 
@@ -25,12 +25,13 @@ const FILTER_KINDS = [
 
 export function Page() {
   const { seconds, until } = getSelectedTimeRange("range", "1h");
+  const fittedSeconds = useFittedRange(seconds);
   const { params } = route.value;
   const filters = FILTER_KINDS.filter(({ kind }) => params[kind]);
   const chosen = Object.fromEntries(
     filters.map(({ kind }) => [kind, kind === "prefix" ? encodeKey(params[kind] ?? "") : params[kind]]),
   );
-  const request = { range: String(seconds), limit: String(MAX_ROWS), ...(until && { until: String(until) }), ...chosen };
+  const request = { range: String(until ? seconds : fittedSeconds), limit: String(MAX_ROWS), ...(until && { until: String(until) }), ...chosen };
   const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS);
   const name = filters.map(({ kind }) => params[kind]).join(", ");
   return html`
