@@ -1,0 +1,30 @@
+"""Test what ``make run`` prints."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from itertools import takewhile
+from pathlib import Path
+
+from tests.harness.doc_example_runner import make_free_port_env
+from tests.harness.user_project import ROOT
+
+COMMAND = [sys.executable, ROOT / "scripts" / "dev_server.py"]
+
+
+def test_log_is_only_shown_if_the_member_fails(tmp_path: Path) -> None:
+    env = os.environ | make_free_port_env()
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(COMMAND, cwd=tmp_path, env=env, **output) as first:
+        try:
+            welcome = "".join(takewhile(lambda line: "get greeting" not in line, first.stdout))
+            second = subprocess.run(COMMAND, cwd=tmp_path, env=env, check=False, **output)
+        finally:
+            first.terminate()
+    assert f"{env['ETCD_ADVERTISE_CLIENT_URLS']}/ui/" in welcome
+    assert "starting an etcd server" not in welcome
+    assert (tmp_path / "kvorum.log").read_text().count("starting an etcd server") == 2
+    assert (first.returncode, second.returncode) == (0, 1)
+    assert "already in use" in second.stdout
