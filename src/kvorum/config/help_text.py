@@ -1,4 +1,4 @@
-"""Writes the text of ``kvorum --help``."""
+"""Writes the texts of ``kvorum help`` and ``kvorum --help``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,30 @@ from typing import Final
 from kvorum.config.feature_gates import FEATURE_GATES
 from kvorum.config.server_config import all_settings
 from kvorum.config.setting_spec import SettingSpec
+
+SHORT_HELP: Final = """\
+Kvorum is a distributed key-value store that is compatible with etcd.
+
+Usage:
+  kvorum [flags]             Start a member, by default on localhost:2379
+  kvorum up [--join TOKEN]   Create or join a secure cluster
+  kvorum service install     Run this machine's member under systemd
+  kvorum gateway start       Forward TCP connections to a cluster
+  kvorum grpc-proxy start    Serve a cluster's API, and merge requests
+  kvorum --version           Print the version
+
+Common flags:
+  --name NAME                    Name of this member
+  --data-dir DIR                 Where to store the data
+  --listen-client-urls URLS      Where to listen for clients
+  --advertise-client-urls URLS   Where clients can reach this member
+  --config-file FILE             Read all settings from a YAML file instead
+
+Each member serves a dashboard, by default at http://localhost:2379/ui/.
+Use kvorumctl to read and write keys, and kvorumutl to work on data files.
+
+Run `kvorum --help` for all flags, or `kvorum help COMMAND` for a command.
+"""
 
 USAGE: Final = """\
 Usage:
@@ -32,7 +56,7 @@ Usage:
     Print the version and exit.
 
   kvorum -h | --help
-    Print this help and exit.
+    Print this help and exit. `kvorum help` prints a short version.
 
 Each flag can also be set as an environment variable: ETCD_SOME_FLAG sets --some-flag.
 """

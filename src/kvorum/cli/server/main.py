@@ -8,6 +8,7 @@ import sys
 
 from kvorum.common import stdio
 
+COMMANDS = ("up", "service", "gateway", "grpc-proxy")
 _HAS_ASSERTIONS = __debug__
 
 
@@ -22,8 +23,13 @@ def main(argv: list[str] | None = None) -> int:
     for signum in (signal.SIGPIPE, signal.SIGINT):
         signal.signal(signum, signal.SIG_DFL)
     args = sys.argv[1:] if argv is None else argv
+    if args == ["help"]:
+        from kvorum.config.help_text import SHORT_HELP
+
+        sys.stdout.write(SHORT_HELP)
+        return 0
     if args[:1] == ["help"]:
-        args = ["--help"]
+        args = [*args[1:], "--help"] if args[1] in COMMANDS else ["--help"]
     if args in (["--version"], ["-version"]):
         from kvorum.common.buildinfo import format_version_output
 

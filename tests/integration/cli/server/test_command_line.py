@@ -127,6 +127,18 @@ def test_help_lists_all_flags(
     assert max(map(len, descriptions)) <= 100
 
 
+def test_help_command_shows_overview_or_one_command(
+    in_process_cli: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.main(["help"]) == 0
+    overview = capsys.readouterr().out
+    assert all(f"kvorum {name}" in overview for name in (*main.COMMANDS, "--help"))
+    assert "--snapshot-count" not in overview
+    with pytest.raises(SystemExit, match="0"):
+        main.main(["help", "up"])
+    assert capsys.readouterr().out.startswith("usage: kvorum up")
+
+
 EXIT_CODE_CASES = [
     ("--nope", 2),
     ("--name", 2),
