@@ -16,12 +16,16 @@ class ClusteringSettings:
     SECTION: ClassVar[str] = "Clustering"
 
     initial_advertise_peer_urls: tuple[URL, ...] = setting(
-        parse_urls("http://localhost:2380"), "URLs at which other members can reach this member."
+        parse_urls("http://localhost:2380"),
+        "URLs at which other members can reach this member. They must match its entry in "
+        "initial-cluster. To change them later, run `kvorumctl member update`.",
     )
     initial_cluster: str = setting(
         "default=http://localhost:2380",
         "Initial members of the cluster, as name=URL pairs with their peer URLs, separated by "
-        "commas. By default, only this member.",
+        "commas. By default, only this member. Example: "
+        "`a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380`. After the first "
+        "start, the member uses the list in its data directory instead.",
     )
     initial_cluster_state: str = setting(
         "new",
@@ -36,7 +40,9 @@ class ClusteringSettings:
     )
     advertise_client_urls: tuple[URL, ...] = setting(
         parse_urls("http://localhost:2379"),
-        "URLs at which clients can reach this member. Required if listen-client-urls is set.",
+        "URLs at which clients can reach this member. Clients find them in the member list, so "
+        "use localhost only if all clients are on this machine. Required if listen-client-urls is "
+        "set.",
     )
     discovery_token: str = setting(
         "",
@@ -44,8 +50,8 @@ class ClusteringSettings:
     )
     discovery_endpoints: tuple[str, ...] = setting(
         (),
-        "gRPC endpoints of a v3 discovery service. Cannot be combined with initial-cluster or "
-        "discovery-srv.",
+        "gRPC endpoints of a v3 discovery service: another cluster, through which new members "
+        "find each other. Cannot be combined with initial-cluster or discovery-srv.",
         kind=STRING_SET,
     )
     discovery_dial_timeout: float = setting(2.0, "Timeout for connecting to the discovery service.")
@@ -81,8 +87,7 @@ class ClusteringSettings:
     )
     discovery_max_request_bytes: int = setting(
         0,
-        "Maximum size of a request to the discovery service, in bytes; 0 means the client's "
-        "default.",
+        "Has no effect. Accepted for compatibility.",
         flag=False,
     )
     discovery_max_recv_bytes: int = setting(
@@ -98,8 +103,15 @@ class ClusteringSettings:
         kind=ChoiceType("exit", "proxy"),
         in_file=False,
     )
-    discovery_srv: str = setting("", "DNS domain whose SRV records list the initial members.")
-    discovery_srv_name: str = setting("", "Suffix for the service names in SRV queries.")
+    discovery_srv: str = setting(
+        "",
+        "DNS domain whose SRV records list the initial members. Use it instead of initial-cluster.",
+    )
+    discovery_srv_name: str = setting(
+        "",
+        "Suffix for the service names in SRV queries, so that clusters can share the domain in "
+        "discovery-srv.",
+    )
     strict_reconfig_check: bool = setting(
         True, "Refuse membership changes that would cause the loss of the quorum."
     )
@@ -110,8 +122,10 @@ class ClusteringSettings:
     )
     auto_compaction_retention: str = setting(
         "0",
-        "How much history to keep; 0 disables automatic compaction. A number without a unit "
-        "means hours in periodic mode, and revisions in revision mode.",
+        "How much history (old versions of keys) to keep, such as 30m. Reads and watches cannot "
+        "go back further. 0 disables automatic compaction, so the database grows with every write "
+        "unless something else compacts it. A number without a unit means hours in periodic mode, "
+        "and revisions in revision mode (see auto-compaction-mode).",
         zero_is_default=True,
     )
     auto_compaction_mode: str = setting(

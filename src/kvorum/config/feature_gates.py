@@ -34,10 +34,10 @@ FEATURE_GATES: Final[Mapping[str, FeatureGate]] = {
         FeatureGate("InitialCorruptCheck", "ALPHA", "compare data with other members at startup"),
         FeatureGate("LeaseCheckpoint", "ALPHA", "replicate the remaining lease times"),
         FeatureGate("LeaseCheckpointPersist", "ALPHA", "store the remaining lease times on disk"),
-        FeatureGate("PriorityRequest", "ALPHA", "allow a larger backlog for lease revocations"),
+        FeatureGate("PriorityRequest", "ALPHA", "has no effect in Kvorum"),
         FeatureGate("SetMemberLocalAddr", "ALPHA", "connect to members from a fixed local address"),
-        FeatureGate("StopGRPCServiceOnDefrag", "ALPHA", "report NOT_SERVING while defragmenting"),
-        FeatureGate("TxnModeWriteWithSharedBuffer", "BETA", "use the shared buffer for txn checks"),
+        FeatureGate("StopGRPCServiceOnDefrag", "ALPHA", "has no effect in Kvorum"),
+        FeatureGate("TxnModeWriteWithSharedBuffer", "BETA", "has no effect in Kvorum"),
     )
 }
 """All gates by name."""

@@ -16,9 +16,14 @@ class MonitoringSettings:
     SECTION: ClassVar[str] = "Profiling and Monitoring"
 
     enable_pprof: bool = setting(False, "Serve profiling data at /debug/pprof/.")
-    metrics: str = setting("basic", "basic, or extensive to add histograms of gRPC latencies.")
+    metrics: str = setting(
+        "basic",
+        "Level of detail at /metrics: basic, or extensive to add histograms of gRPC latencies.",
+    )
     listen_metrics_urls: tuple[URL, ...] = setting(
-        (), "Additional URLs to listen on for /metrics and the health endpoints."
+        (),
+        "Additional URLs to listen on for /metrics and the health endpoints. They serve no keys, "
+        "so monitoring does not need access to the client port.",
     )
     ui: str = setting(
         "read",
@@ -74,11 +79,11 @@ class LoggingSettings:
 
     SECTION: ClassVar[str] = "Logging"
 
-    logger: str = setting("zap", "Only zap is supported.")
+    logger: str = setting("zap", "Name of etcd's logging library. Only zap is accepted.")
     log_outputs: tuple[str, ...] = setting(
         ("default",),
         "Where to write the log: default, stderr, stdout, systemd/journal, or paths of files, "
-        "separated by commas.",
+        "separated by commas. default means stderr.",
         kind=STRING_SET,
         zero_is_default=True,
     )
@@ -132,7 +137,10 @@ class CheckAndTuningSettings:
     SECTION: ClassVar[str] = "Features"
 
     corrupt_check_time: float = setting(
-        0.0, "Interval between checks that all members have the same data; 0 disables them."
+        0.0,
+        "Interval at which the leader compares hashes of all members' keys, and raises a CORRUPT "
+        "alarm if they differ; 0 disables this. Kvorum's own checks run regardless: see "
+        "self-check-interval.",
     )
     self_check_interval: float = setting(
         86400.0,
@@ -146,7 +154,8 @@ class CheckAndTuningSettings:
     )
     compaction_batch_limit: int = setting(
         1000,
-        "Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.",
+        "Maximum number of revisions that a compaction deletes in one batch; 0 means 1000. "
+        "Smaller batches delay requests less, but the compaction takes longer.",
         zero_is_default=True,
     )
     peer_skip_client_san_verification: bool = setting(
@@ -154,8 +163,8 @@ class CheckAndTuningSettings:
     )
     watch_progress_notify_interval: float = setting(
         600.0,
-        "Interval between progress notifications on idle watches; 0 means 10m. The minimum is "
-        "100ms.",
+        "Interval at which idle watches receive the current revision, if they have asked for "
+        "progress notifications; 0 means 10m. The minimum is 100ms.",
         zero_is_default=True,
     )
     warning_apply_duration: float = setting(
@@ -167,15 +176,25 @@ class CheckAndTuningSettings:
         "0 disables this.",
         kind=UINT,
     )
-    max_learners: int = setting(1, "Maximum number of learners in the cluster.")
+    max_learners: int = setting(
+        1,
+        "Maximum number of learners in the cluster. A learner is a member that receives the data, "
+        "but does not vote until it is promoted.",
+    )
     compaction_sleep_interval: float = setting(
-        0.01, "Pause between batches of a compaction; 0 means 10ms.", zero_is_default=True
+        0.01,
+        "Pause between batches of a compaction, which leaves time for requests; 0 means 10ms.",
+        zero_is_default=True,
     )
     downgrade_check_time: float = setting(
         5.0, "Interval between checks whether the cluster is being downgraded."
     )
     snapshot_catchup_entries: int = setting(
-        5000, "Number of log entries to keep after a snapshot, for slow followers.", kind=UINT
+        5000,
+        "Number of applied log entries to keep in memory for slow followers. A follower that is "
+        "further behind receives a copy of the whole database. Fewer entries are kept if they are "
+        "very large.",
+        kind=UINT,
     )
 
 
@@ -186,8 +205,13 @@ class UnsafeSettings:
     SECTION: ClassVar[str] = "Unsafe feature"
 
     force_new_cluster: bool = setting(
-        False, "Start a new cluster that has this member's data, and no other members."
+        False,
+        "Start a new cluster that has this member's data, and no other members. Use this only if "
+        "a majority is lost for good, and stop all other members first. Writes that had not "
+        "reached this member are lost.",
     )
     unsafe_no_fsync: bool = setting(
-        False, "Never call fsync. If the machine crashes, data can be lost."
+        False,
+        "Never call fsync. If the machine crashes, acknowledged writes can be lost. Use this only "
+        "for tests.",
     )

@@ -86,10 +86,15 @@ class ClusterMetrics:
 
     def __init__(self, r: MetricRegistry) -> None:
         self.version = r.gauge_family(
-            "etcd_cluster_version", "1 under the present cluster version.", "cluster_version"
+            "etcd_cluster_version",
+            "1 for the current cluster version, which is in the label.",
+            "cluster_version",
         )
         self.known_peers = r.gauge_family(
-            "etcd_network_known_peers", "1 for each member known here.", "Local", "Remote"
+            "etcd_network_known_peers",
+            "1 for each member that this member knows.",
+            "Local",
+            "Remote",
         )
         self.is_learner = r.gauge("etcd_server_is_learner", "1 while this member is a learner.")
 
@@ -99,26 +104,32 @@ class PeerMetrics:
 
     def __init__(self, r: MetricRegistry) -> None:
         self.active = r.gauge_family(
-            "etcd_network_active_peers", "Open links to a peer.", "Local", "Remote"
+            "etcd_network_active_peers",
+            "1 while this member is connected to the peer.",
+            "Local",
+            "Remote",
         )
         self.disconnected = r.counter_family(
-            "etcd_network_disconnected_peers_total", "Links that broke.", "Local", "Remote"
+            "etcd_network_disconnected_peers_total",
+            "Times that the connection to a peer was lost.",
+            "Local",
+            "Remote",
         )
         self.sent_bytes = r.counter_family(
             "etcd_network_peer_sent_bytes_total", "Bytes sent to a peer.", "To"
         )
         self.received_bytes = r.counter_family(
-            "etcd_network_peer_received_bytes_total", "Bytes taken from a peer.", "From"
+            "etcd_network_peer_received_bytes_total", "Bytes received from a peer.", "From"
         )
         self.sent_failures = r.counter_family(
             "etcd_network_peer_sent_failures_total", "Sends to a peer that failed.", "To"
         )
         self.received_failures = r.counter_family(
-            "etcd_network_peer_received_failures_total", "Receives that failed.", "From"
+            "etcd_network_peer_received_failures_total", "Failures to receive from a peer.", "From"
         )
         self.round_trip = r.histogram_family(
             "etcd_network_peer_round_trip_time_seconds",
-            "Round trip to a peer, as probed.",
+            "Round-trip time of probes to a peer.",
             exponential_buckets(0.0001, 2, 16),
             "To",
         )
@@ -132,7 +143,7 @@ class SnapshotTransferMetrics:
 
     def __init__(self, r: MetricRegistry) -> None:
         self.sent = r.counter_family(
-            "etcd_network_snapshot_send_success", "Snapshots sent whole.", "To"
+            "etcd_network_snapshot_send_success", "Snapshots sent successfully.", "To"
         )
         self.sending = r.gauge_family(
             "etcd_network_snapshot_send_inflights_total", "Snapshots being sent.", "To"
@@ -142,12 +153,12 @@ class SnapshotTransferMetrics:
         )
         self.send_seconds = r.histogram_family(
             "etcd_network_snapshot_send_total_duration_seconds",
-            "Time to send a snapshot whole.",
+            "Time to send a snapshot.",
             TRANSFER_BUCKETS,
             "To",
         )
         self.received = r.counter_family(
-            "etcd_network_snapshot_receive_success", "Snapshots received whole.", "From"
+            "etcd_network_snapshot_receive_success", "Snapshots received successfully.", "From"
         )
         self.receiving = r.gauge_family(
             "etcd_network_snapshot_receive_inflights_total", "Snapshots being received.", "From"
@@ -157,7 +168,7 @@ class SnapshotTransferMetrics:
         )
         self.receive_seconds = r.histogram_family(
             "etcd_network_snapshot_receive_total_duration_seconds",
-            "Time to receive a snapshot whole.",
+            "Time to receive a snapshot.",
             TRANSFER_BUCKETS,
             "From",
         )
@@ -169,25 +180,25 @@ class SnapshotFileMetrics:
     def __init__(self, r: MetricRegistry) -> None:
         self.marshal = r.histogram(
             "etcd_debugging_snap_save_marshalling_duration_seconds",
-            "Encoding of a raft snapshot that is being saved.",
+            "Time to encode a Raft snapshot.",
             DISK_BUCKETS,
         )
         self.save = r.histogram(
             "etcd_debugging_snap_save_total_duration_seconds",
-            "Saving of a raft snapshot.",
+            "Time to save a Raft snapshot.",
             DISK_BUCKETS,
         )
         self.fsync = r.histogram(
-            "etcd_snap_fsync_duration_seconds", "Fsync of a raft snapshot file.", DISK_BUCKETS
+            "etcd_snap_fsync_duration_seconds", "Time to sync a Raft snapshot file.", DISK_BUCKETS
         )
         self.db_save = r.histogram(
             "etcd_snap_db_save_total_duration_seconds",
-            "Saving of a received database snapshot.",
+            "Time to save a received database snapshot.",
             TRANSFER_BUCKETS,
         )
         self.db_fsync = r.histogram(
             "etcd_snap_db_fsync_duration_seconds",
-            "Fsync of a received database snapshot.",
+            "Time to sync a received database snapshot.",
             DISK_BUCKETS,
         )
 
@@ -202,10 +213,13 @@ class ClientTrafficMetrics:
         )
         self.received_bytes = r.counter(
             "etcd_network_client_grpc_received_bytes_total",
-            "Bytes of messages taken from clients.",
+            "Bytes of messages received from clients.",
         )
         self.stream_failures = r.counter_family(
-            "etcd_network_server_stream_failures_total", "Streams that broke.", "Type", "API"
+            "etcd_network_server_stream_failures_total",
+            "Client streams that failed.",
+            "Type",
+            "API",
         )
         self.requests = r.counter_family(
             "etcd_server_client_requests_total",
@@ -215,21 +229,23 @@ class ClientTrafficMetrics:
         )
         self.watch_send = r.histogram(
             prefix + "watch_stream_duration_seconds",
-            "Sending one response of events.",
+            "Time to send a watch response with events.",
             DISK_BUCKETS,
         )
         self.watch_send_per_event = r.histogram(
             prefix + "watch_stream_duration_per_event_seconds",
-            "Sending one response of events, divided by their number.",
+            "Time to send a watch response, divided by its number of events.",
             DISK_BUCKETS,
         )
         self.control_send = r.histogram(
             prefix + "control_stream_duration_seconds",
-            "Sending one control response.",
+            "Time to send a watch control response.",
             DISK_BUCKETS,
         )
         self.progress_send = r.histogram(
-            prefix + "progress_duration_seconds", "One round of progress notices.", DISK_BUCKETS
+            prefix + "progress_duration_seconds",
+            "Time to send a round of progress notifications.",
+            DISK_BUCKETS,
         )
 
 
@@ -244,7 +260,7 @@ class ServerMetrics:
 
     def _register_leadership_metrics(self, r: MetricRegistry) -> None:
         self.has_leader = r.gauge("etcd_server_has_leader", "1 while a leader is known.")
-        self.is_leader = r.gauge("etcd_server_is_leader", "1 while this member leads.")
+        self.is_leader = r.gauge("etcd_server_is_leader", "1 while this member is the leader.")
         self.leader_changes = r.counter(
             "etcd_server_leader_changes_seen_total", "Leader changes seen."
         )
@@ -252,7 +268,8 @@ class ServerMetrics:
             "etcd_server_learner_promote_failures", "Promotions refused, by reason.", "Reason"
         )
         self.promote_successes = r.counter(
-            "etcd_server_learner_promote_successes", "Promotions done here as the leader."
+            "etcd_server_learner_promote_successes",
+            "Learners that this member has promoted as the leader.",
         )
         self.late_heartbeats = r.counter(
             "etcd_server_heartbeat_send_failures_total",
@@ -270,19 +287,26 @@ class ServerMetrics:
         self.applied = r.gauge(
             "etcd_server_proposals_applied_total", "Index of the last applied entry."
         )
-        self.pending = r.gauge("etcd_server_proposals_pending", "Proposals that wait.")
+        self.pending = r.gauge(
+            "etcd_server_proposals_pending",
+            "Proposals (such as writes) that are waiting for their result.",
+        )
         self.failed = r.counter("etcd_server_proposals_failed_total", "Proposals that failed.")
 
     def _register_status_metrics(self, r: MetricRegistry) -> None:
         self.version = r.gauge_family(
-            "etcd_server_version", "1 under the server's version.", "server_version"
+            "etcd_server_version",
+            "Always 1. The label is the etcd version that the member is compatible with.",
+            "server_version",
         )
         self.go_version = r.gauge_family(
             "etcd_server_go_version",
-            "1 under the version of the language the server runs on.",
+            "Always 1. The label is the version of Python.",
             "server_go_version",
         )
-        self.id = r.gauge_family("etcd_server_id", "1 under the member's id in hex.", "server_id")
+        self.id = r.gauge_family(
+            "etcd_server_id", "Always 1. The label is the member's ID in hex.", "server_id"
+        )
         self.feature_enabled = r.gauge_family(
             "etcd_server_feature_enabled", "1 or 0 for each feature gate.", "name", "stage"
         )
@@ -292,7 +316,9 @@ class ServerMetrics:
             "server_id",
             "alarm_type",
         )
-        self.quota = r.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in use.")
+        self.quota = r.gauge(
+            "etcd_server_quota_backend_bytes", "The database's quota (--quota-backend-bytes)."
+        )
         self.disk_free = r.gauge_family("kvorum_disk_free_bytes", "Free disk space for the data.")
         self.repaired_records = r.counter(
             "kvorum_damaged_records_repaired_total",
@@ -320,19 +346,22 @@ class ServerMetrics:
     def _register_request_metrics(self, r: MetricRegistry) -> None:
         self.request_seconds = r.histogram_family(
             "etcd_server_request_duration_seconds",
-            "Time of a request, by kind of request and success.",
+            "Duration of requests.",
             DISK_BUCKETS,
             "type",
             "success",
         )
         self.slow_reads = r.counter(
-            "etcd_server_slow_read_indexes_total", "Read index rounds that were retried."
+            "etcd_server_slow_read_indexes_total",
+            "Leader confirmations for linearizable reads that were retried.",
         )
         self.failed_reads = r.counter(
-            "etcd_server_read_indexes_failed_total", "Read index rounds that failed."
+            "etcd_server_read_indexes_failed_total",
+            "Leader confirmations for linearizable reads that failed.",
         )
         self.slow_applies = r.counter(
-            "etcd_server_slow_apply_total", "Applies that took longer than the warning duration."
+            "etcd_server_slow_apply_total",
+            "Requests that took longer to apply than --warning-apply-duration.",
         )
         self.apply_seconds = r.histogram_family(
             "etcd_server_apply_duration_seconds",
@@ -343,7 +372,7 @@ class ServerMetrics:
             "success",
         )
         self.range_seconds = r.histogram_family(
-            "etcd_server_range_duration_seconds", "Time of a range.", APPLY_BUCKETS, "success"
+            "etcd_server_range_duration_seconds", "Duration of reads.", APPLY_BUCKETS, "success"
         )
         self.serving_failures = r.counter(
             "kvorum_server_failures_total",
@@ -413,11 +442,11 @@ class LeaseMetrics:
         self.granted = r.counter("etcd_debugging_lease_granted_total", "Leases granted.")
         self.revoked = r.counter("etcd_debugging_lease_revoked_total", "Leases revoked.")
         self.renewed = r.counter(
-            "etcd_debugging_lease_renewed_total", "Renewals seen here as the leader."
+            "etcd_debugging_lease_renewed_total", "Lease renewals handled as the leader."
         )
         self.ttls = r.histogram(
             "etcd_debugging_lease_ttl_total",
-            "Granted times in seconds.",
+            "TTLs of granted leases, in seconds.",
             exponential_buckets(1, 2, 24),
         )
         self.expired = r.counter("etcd_debugging_server_lease_expired_total", "Leases expired.")
@@ -428,33 +457,39 @@ class DiskMetrics:
 
     def __init__(self, r: MetricRegistry) -> None:
         self.wal_fsync = r.histogram(
-            "etcd_disk_wal_fsync_duration_seconds", "Fsync of the write-ahead log.", DISK_BUCKETS
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Time to sync the write-ahead log to disk. Every write waits for this.",
+            DISK_BUCKETS,
         )
         self.wal_write = r.histogram(
-            "etcd_disk_wal_write_duration_seconds", "Writes to the write-ahead log.", DISK_BUCKETS
+            "etcd_disk_wal_write_duration_seconds",
+            "Duration of writes to the write-ahead log.",
+            DISK_BUCKETS,
         )
         self.wal_bytes = r.gauge(
             "etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log."
         )
         self.commit = r.histogram(
-            "etcd_disk_backend_commit_duration_seconds", "Commits of the backend.", DISK_BUCKETS
+            "etcd_disk_backend_commit_duration_seconds",
+            "Duration of database commits.",
+            DISK_BUCKETS,
         )
         # These three are phases of a commit in bbolt. LMDB does not have them, so they stay at 0,
         # for etcd's dashboards.
         for phase in ("rebalance", "spill", "write"):
             name = f"etcd_debugging_disk_backend_commit_{phase}_duration_seconds"
-            r.histogram(name, f"{phase.capitalize()} part of a commit.", DISK_BUCKETS)
+            r.histogram(name, "Always 0 in Kvorum, which does not use bbolt.", DISK_BUCKETS)
         self.defrag = r.histogram(
             "etcd_disk_backend_defrag_duration_seconds",
-            "Defragments of the backend.",
+            "Duration of defragmentations.",
             exponential_buckets(0.1, 2, 13),
         )
         self.snapshot = r.histogram(
             "etcd_disk_backend_snapshot_duration_seconds",
-            "Snapshots of the backend.",
+            "Duration of database snapshots.",
             exponential_buckets(0.01, 2, 17),
         )
-        self.defragging = r.gauge("etcd_disk_defrag_inflight", "1 while a defragment runs.")
+        self.defragging = r.gauge("etcd_disk_defrag_inflight", "1 during a defragmentation.")
 
 
 class MvccMetrics:
@@ -467,20 +502,22 @@ class MvccMetrics:
         self._register_size_metrics(r)
 
     def _register_operation_metrics(self, r: MetricRegistry) -> None:
-        self.ranges = r.counter("etcd_mvcc_range_total", "Ranges seen by this member.")
+        self.ranges = r.counter("etcd_mvcc_range_total", "Reads seen by this member.")
         self.puts = r.counter("etcd_mvcc_put_total", "Puts seen by this member.")
         self.deletes = r.counter("etcd_mvcc_delete_total", "Deletes seen by this member.")
         self.txns = r.counter("etcd_mvcc_txn_total", "Transactions seen by this member.")
         self.keys = r.gauge("etcd_debugging_mvcc_keys_total", "Live keys.")
-        self.revision = r.gauge("etcd_debugging_mvcc_current_revision", "Present revision.")
+        self.revision = r.gauge("etcd_debugging_mvcc_current_revision", "Current revision.")
         self.put_bytes = r.gauge(
             "etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values put."
         )
         self.hash_seconds = r.histogram(
-            "etcd_mvcc_hash_duration_seconds", "Hash of the whole store.", HASH_BUCKETS
+            "etcd_mvcc_hash_duration_seconds", "Time to hash the whole store.", HASH_BUCKETS
         )
         self.hash_rev_seconds = r.histogram(
-            "etcd_mvcc_hash_rev_duration_seconds", "Hash at a revision.", HASH_BUCKETS
+            "etcd_mvcc_hash_rev_duration_seconds",
+            "Time to hash the keys at a revision.",
+            HASH_BUCKETS,
         )
 
     def _register_watch_metrics(self, r: MetricRegistry) -> None:
@@ -494,7 +531,7 @@ class MvccMetrics:
         self.events = r.counter("etcd_debugging_mvcc_events_total", "Events sent.")
         # This stays at 0, because a lagging watcher does not store events. It reads them from
         # history when it can send them.
-        r.gauge("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.")
+        r.gauge("etcd_debugging_mvcc_pending_events_total", "Always 0 in Kvorum.")
 
     def _register_compaction_metrics(self, r: MetricRegistry) -> None:
         self.compact_revision = r.gauge(
@@ -512,7 +549,7 @@ class MvccMetrics:
         )
         self.compaction_total = r.histogram(
             "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-            "The whole database compaction.",
+            "Duration of database compactions.",
             exponential_buckets(100, 2, 14),
         )
         self.compaction_last = r.gauge(
@@ -524,9 +561,12 @@ class MvccMetrics:
         )
 
     def _register_size_metrics(self, r: MetricRegistry) -> None:
-        self.db_size = r.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the backend's file.")
+        self.db_size = r.gauge(
+            "etcd_mvcc_db_total_size_in_bytes", "Size of the database, which the quota limits."
+        )
         self.db_in_use = r.gauge(
-            "etcd_mvcc_db_total_size_in_use_in_bytes", "Part of the backend's file in use."
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Part of the database that is in use. Defragmentation frees the rest.",
         )
         self.read_txns = r.gauge(
             "etcd_mvcc_db_open_read_transactions", "Open read transactions of the backend."
@@ -543,13 +583,18 @@ class GrpcMetrics:
 
     def __init__(self, r: MetricRegistry, *, extensive: bool) -> None:
         self.started = r.counter_family(
-            "grpc_server_started_total", "Calls begun.", *self._METHOD_LABELS
+            "grpc_server_started_total", "Calls started.", *self._METHOD_LABELS
         )
         self.handled = r.counter_family(
-            "grpc_server_handled_total", "Calls ended, by code.", "grpc_code", *self._METHOD_LABELS
+            "grpc_server_handled_total",
+            "Calls completed, by status code.",
+            "grpc_code",
+            *self._METHOD_LABELS,
         )
         self.received = r.counter_family(
-            "grpc_server_msg_received_total", "Messages taken from clients.", *self._METHOD_LABELS
+            "grpc_server_msg_received_total",
+            "Messages received from clients.",
+            *self._METHOD_LABELS,
         )
         self.sent = r.counter_family(
             "grpc_server_msg_sent_total", "Messages sent to clients.", *self._METHOD_LABELS
@@ -558,7 +603,7 @@ class GrpcMetrics:
         if extensive:
             self.handling_seconds = r.histogram_family(
                 "grpc_server_handling_seconds",
-                "Time of a call.",
+                "Duration of calls. Only with --metrics=extensive.",
                 DEFAULT_BOUNDS,
                 *self._METHOD_LABELS,
             )
