@@ -72,6 +72,10 @@ torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON=
 
 docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/zensical build --strict --clean
+reference: $(VENV)/.ready ## Generate the pages on flags, commands, metrics, errors and exit codes
+	$(BIN)/python -m scripts.reference
+screenshots: $(VENV)/.ready ## Take the README's pictures of the dashboard again (needs Chromium)
+	$(BIN)/python -m scripts.screenshot_dashboard
 results: ## Publish the results of `make conformance` and `make kubernetes` in the documentation
 	$(PYTHON) scripts/publish_results.py
 recording: etcd37 ## Record the README's terminal session again

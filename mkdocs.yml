@@ -52,6 +52,11 @@ nav:
   - Developing:
       - adding.md
   - Reference:
+      - reference/flags.md
+      - reference/commands.md
+      - reference/metrics.md
+      - reference/errors.md
+      - reference/exit-codes.md
       - reference/client.md
       - reference/async.md
       - reference/data.md

@@ -5,13 +5,20 @@ from __future__ import annotations
 from typing import Any, Final
 
 EXIT_ERROR: Final = 1
+"""The command failed: for example, no server responded, the server refused the request, a flag is
+unknown, or ``verify`` found damage. A write that timed out may still have taken effect."""
 EXIT_BAD_CONNECTION: Final = 2
+"""There are no endpoints, the password is wrong, or ``lease keep-alive --once`` did not find the
+lease."""
 EXIT_BAD_INPUT: Final = 3
-"""The exit code for invalid input, such as a transaction or the arguments of a watch."""
+"""The input is invalid, such as a transaction, an interactive watch, or a file to import."""
 EXIT_UNSUPPORTED: Final = 4
-"""The exit code for a value that this command does not support."""
+"""The command does not support a flag's value, such as the output format."""
 EXIT_INTERRUPTED: Final = 5
+"""The command did not finish: the server canceled a watch, a snapshot could not be saved, or you
+did not confirm a change."""
 EXIT_BAD_ARGS: Final = 128
+"""Arguments are missing, invalid or in conflict, or an ``ETCDCTL_`` variable is invalid."""
 
 
 class CommandError(Exception):

@@ -59,20 +59,19 @@ def _format_subcommands(command: Command) -> Iterable[str]:
 
 def format_flag_help(flags: Iterable[Flag]) -> str:
     """Return one line for each flag, sorted by name."""
-    rows = [(_format_flag_label(flag), flag) for flag in sorted(flags, key=lambda flag: flag.name)]
+    rows = [(format_flag_label(flag), flag) for flag in sorted(flags, key=lambda flag: flag.name)]
     width = max(len(label) for label, _ in rows)
     return "".join(
-        f"{label:{width}}   {flag.description}{_format_flag_default(flag)}\n"
-        for label, flag in rows
+        f"{label:{width}}   {flag.description}{format_flag_default(flag)}\n" for label, flag in rows
     )
 
 
-def _format_flag_label(flag: Flag) -> str:
+def format_flag_label(flag: Flag) -> str:
     short = f"-{flag.short}, " if flag.short else "    "
     return f"  {short}--{flag.name} {flag.kind.type_name}".rstrip()
 
 
-def _format_flag_default(flag: Flag) -> str:
+def format_flag_default(flag: Flag) -> str:
     value = flag.effective_default
     if value == flag.kind.zero_value:
         return " (required)" if flag.required else ""

@@ -108,11 +108,15 @@ lg = log.get_logger()
 
 def main(args: list[str]) -> int:
     """Run one of the commands until a signal stops it. Return the exit code if it cannot start."""
+    return runner.main(build_root_command(), args, run=_run_command)
+
+
+def build_root_command() -> Command:
     groups = (
         Command(name, summary, commands=[Command("start", summary, run, *_COMMON_FLAGS, *flags)])
         for name, summary, run, flags in _COMMAND_GROUPS
     )
-    return runner.main(Command("kvorum", "", commands=groups), args, run=_run_command)
+    return Command("kvorum", "", commands=groups)
 
 
 def _run_command(flags: Flags) -> int:

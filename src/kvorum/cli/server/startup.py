@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from kvorum import compiled_modules
 from kvorum.cli.server import process_setup
@@ -21,6 +21,14 @@ from kvorum.config.startup_log_fields import build_startup_log_fields
 
 if TYPE_CHECKING:
     from kvorum.member.ipc.exit_report import MemberExitReport
+
+EXIT_OK: Final = 0
+"""The command succeeded, or the member stopped because it was removed from its cluster."""
+EXIT_FAILED: Final = 1
+"""The settings are invalid, the start failed, or an error such as a full disk stopped the member.
+The end of the output or the log says why."""
+EXIT_BAD_FLAGS: Final = 2
+"""A flag is unknown, or its value cannot be parsed. The two proxies exit with 1 instead."""
 
 USAGE_HINT = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
 
@@ -41,12 +49,12 @@ def start_from_args(
             from kvorum.config.help_text import format_help
 
             sys.stdout.write(format_help() if loaded.wants_help else format_version_output())
-            return 0
+            return EXIT_OK
         process_setup.configure_signals()
         configure_logging(loaded.config)
     except FlagError as error:
         sys.stderr.write(f"{error}\n{USAGE_HINT}")
-        return 2
+        return EXIT_BAD_FLAGS
     except ConfigError as error:
         return _report_bad_settings(args, error)
     return _prepare_and_run(args, loaded, on_error)
@@ -77,7 +85,7 @@ def _report_bad_settings(args: list[str], error: ConfigError) -> int:
     lg.warn("failed to verify flags", error=error)
     if "--advertise-client-urls is required" in str(error):
         lg.warn("advertise client URLs are not set", error=error)
-    return 1
+    return EXIT_FAILED
 
 
 def _prepare_and_run(

@@ -43,7 +43,7 @@ _UNPRIVILEGED_UID: Final = -1
 
 def main(args: list[str]) -> int:
     """Run ``kvorum service`` with these arguments, and return the exit code."""
-    options = _build_parser().parse_args(args)
+    options = build_service_parser().parse_args(args)
     executable = str(Path(sys.argv[0]).absolute())
     up_options = _parse_up_flags(options.command)
     member_dir = (
@@ -133,7 +133,7 @@ def _report_failure(message: str) -> int:
     return 1
 
 
-def _build_parser() -> argparse.ArgumentParser:
+def build_service_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="kvorum service", description=_DESCRIPTION, allow_abbrev=False
     )

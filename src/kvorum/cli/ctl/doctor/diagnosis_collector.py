@@ -48,7 +48,7 @@ from kvorum.sidecar.insight.rules.rule_engine import (
 )
 
 EXIT_UNKNOWN: Final = 3
-"""The exit code if the cluster's health cannot be determined."""
+"""The state is unknown: you lack permission, or nothing shows whether writes work."""
 SHORT_WAIT_SECONDS: Final = 0.5
 """Seconds to wait for the other members once a diagnosis shows that writes work."""
 LONG_WAIT_SECONDS: Final = 1.8

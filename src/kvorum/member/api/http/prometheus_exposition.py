@@ -170,9 +170,8 @@ class MetricsHandler:
             requests.with_labels(code) for code in ("200", "500", "503")
         )
         registry.gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being served.")
-        self._renderer = PrometheusTextRenderer(
-            [telemetry.registry, build_process_metrics(), registry]
-        )
+        self.registries = [telemetry.registry, build_process_metrics(), registry]
+        self._renderer = PrometheusTextRenderer(self.registries)
 
     def handle(self, request: HttpRequest) -> HttpResponse:
         names = parse_query(request).get("name[]", [])

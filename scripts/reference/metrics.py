@@ -1,0 +1,68 @@
+"""The metrics of a member, grouped by the prefixes of their names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kvorum.common.metrics.definitions import AutopilotMetrics, BackupMetrics, MemberMetricGroups
+from kvorum.common.metrics.types import MetricFamily
+from kvorum.member.api.http.prometheus_exposition import MetricsHandler
+from scripts.reference.common import format_table, to_markdown
+
+SECTIONS: Final = {
+    "Server": ("etcd_server_", "etcd_cluster_", "etcd_debugging_"),
+    "Keys and watches": ("etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_server_watch_"),
+    "Leases": ("etcd_debugging_lease_", "etcd_debugging_server_lease_"),
+    "Disk": ("etcd_disk_", "etcd_snap_", "etcd_debugging_disk_", "etcd_debugging_snap_"),
+    "Network": ("etcd_network_",),
+    "gRPC calls": ("grpc_",),
+    "Kvorum's own checks and limits": ("kvorum_",),
+    "Backups": ("kvorum_backup_",),
+    "Autopilot": ("kvorum_autopilot_",),
+    "Process": ("process_", "os_", "promhttp_"),
+    "gRPC proxy": ("etcd_grpc_proxy_",),
+    "v2 store": ("etcd_debugging_store_",),
+}
+"""A metric belongs to the section with the longest matching prefix."""
+NOTES: Final = {
+    "Backups": "Only the member that currently takes the [backups](../backups.md) reports these.",
+    "Autopilot": "Only members that run the [autopilot](../autopilot.md) report these.",
+    "gRPC proxy": "The [proxy](../proxies.md) reports these at `/proxy/metrics`. On a member, they"
+    " are always 0.",
+    "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",
+}
+
+
+def render() -> Iterator[str]:
+    families = sorted(_list_families(), key=lambda family: family.name)
+    for section in SECTIONS:
+        yield f"## {section}"
+        if section in NOTES:
+            yield NOTES[section]
+        rows = (_build_row(family) for family in families if _find_section(family.name) == section)
+        yield format_table(("metric", "description"), rows)
+
+
+def _list_families() -> list[MetricFamily[Any]]:
+    groups = MemberMetricGroups(extensive=True)
+    BackupMetrics(groups.registry)
+    AutopilotMetrics(groups.registry)
+    return [family for registry in MetricsHandler(groups).registries for family in registry]
+
+
+def _find_section(name: str) -> str:
+    matches = [
+        (len(prefix), section)
+        for section, prefixes in SECTIONS.items()
+        for prefix in prefixes
+        if name.startswith(prefix)
+    ]
+    assert matches, f"add a prefix of {name} to SECTIONS"
+    return max(matches)[1]
+
+
+def _build_row(family: MetricFamily[Any]) -> tuple[str, str]:
+    labels = ", ".join(f"`{label}`" for label in family.labels)
+    text = to_markdown(family.help) + (f" Labels: {labels}." if labels else "")
+    return f"`{family.name}`", f"*{family.kind.capitalize()}.* {text}"
