@@ -75,6 +75,10 @@ docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/python -m zensical build --strict --clean
 results: ## Publish test and benchmark results in the README and the documentation
 	$(PYTHON) -m scripts.publish_results
+reference: $(VENV)/.ready ## Generate the pages on flags, commands, metrics, errors and exit codes
+	$(BIN)/python -m scripts.reference
+screenshots: $(VENV)/.ready ## Take the README's pictures of the dashboard again (needs Chromium)
+	$(BIN)/python -m scripts.screenshot_dashboard
 recording: etcd37 ## Record the README's terminal session again
 	$(BIN)/python scripts/record_demo.py "$$($(BIN)/python -m tests.harness.etcd37_build)"
 pb: $(VENV)/.ready ## Generate the protobuf modules from proto/

@@ -619,7 +619,7 @@ interface DiagnoseResponse {
 interface Event {
   time?: string;
   kind?: "MEMBERS" | "KEYS" | "USERS" | "SPACE" | "TRAFFIC" | "BACKUPS" | "AUTOPILOT";
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   text?: string;
   member?: string;
   user?: string;
@@ -651,15 +651,15 @@ interface Evidence {
 
 interface Fact {
   question?: "WRITES" | "FAILURES" | "SPACE" | "BACKUP" | "CERTIFICATES" | "DATA";
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   answer?: string;
   detail?: string;
-  detail_severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  detail_severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
 }
 
 interface Finding {
   rule?: string;
-  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
+  severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN" | "NOTE";
   fault?: string;
   figures?: string;
   since?: string;
