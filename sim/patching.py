@@ -118,6 +118,7 @@ def install_fakes(
             (autopilot, "RECORDS_PER_STEP", INDEX_FLUSH_CHANGES),
             (autopilot, "STEPS_PER_OBSERVATION", 2),
             (autopilot, "estimate_size_on_disk", lambda size: ENTRY_BYTES),
+            (defrag, "can_spawn_python", lambda: False),
             (defrag, "fsync_in_background", nullcontext),
         ):
             undo.append((vars(module), name, vars(module)[name]))

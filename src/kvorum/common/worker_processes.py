@@ -64,6 +64,7 @@ def run_worker_process(
     *arguments: str,
     should_stop: Callable[[], bool] = lambda: False,
     stall_timeout: float = STALL_TIMEOUT_SECONDS,
+    pass_fds: tuple[int, ...] = (),
 ) -> WorkerProcessResult:
     """Run a module in a new interpreter, and wait until it exits.
 
@@ -76,6 +77,7 @@ def run_worker_process(
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
+        pass_fds=pass_fds,
     )
     watchdog = _ProcessWatchdog(process, module, stall_timeout)
     while True:

@@ -1,7 +1,8 @@
 """Defragmentation: replaces the database with a compact copy while it is in use.
 
 1. A thread creates a compact copy of everything that is committed. Commits continue as usual, and
-   are also added to a backlog.
+   are also added to a backlog. LMDB's own copy is fast, but only omits free pages. If many pages
+   are partly empty, a worker process repacks the rows instead.
 2. The copy is opened, and the backlog is written to it in several rounds, until little is left.
 3. Commits are paused, while writes collect in memory. The rest of the backlog is written to the
    copy. The copy is renamed to replace the database, and the directory is synced.
@@ -24,11 +25,16 @@ from typing import Final
 import lmdb
 
 from kvorum.common import failpoint
+from kvorum.common.current_process import can_spawn_python
 from kvorum.common.fsync import fsync_directory, sync_data, sync_file
 from kvorum.common.thread_pool import ThreadPool
+from kvorum.common.worker_processes import run_worker_process
+from kvorum.member.backend import lmdb_pages
+from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import BackendError, DefragError
+from kvorum.member.backend.read_view import ReadView
 
 COPY_SUFFIX: Final = ".defrag"
 MAX_BACKLOG_BYTES: Final = 256 << 20
@@ -43,6 +49,12 @@ MAX_CATCH_UP_ROUNDS: Final = 20
 they are copied, and the defragmentation is canceled."""
 SYNC_INTERVAL_SECONDS: Final = 0.01
 """The time between two syncs of the copy while it is being written, in seconds."""
+MIN_REPACK_FRACTION: Final = 0.05
+MIN_REPACK_BYTES: Final = 128 << 10
+"""Repacking is slower than LMDB's copy, so it must free this much of the bytes in use."""
+REPACK_COMPLETE: Final = b"complete"
+"""What the worker prints once it has copied every row."""
+_REPACK_MODULE: Final = "kvorum.member.backend.repack_subprocess"
 _CHANGE_OVERHEAD_BYTES: Final = 64
 """The number of bytes counted for each change in addition to its value."""
 
@@ -65,6 +77,21 @@ def remove_defrag_leftovers(path: Path) -> None:
     """
     for leftover in (get_defrag_copy_path(path), get_lock_path(get_defrag_copy_path(path))):
         leftover.unlink(missing_ok=True)
+
+
+def estimate_repack_gain(database: Database) -> int:
+    """Estimate how many of the bytes in use a defragmentation would free. Return 0 if it would not
+    repack the rows. This reads from the disk, so call it in a thread."""
+    if not (can_spawn_python() and lmdb_pages.LAYOUT_SUPPORTED and os.path.exists("/dev/fd")):
+        return 0
+    try:
+        # A view also keeps the pages of later commits from being overwritten.
+        with ReadView(database):
+            gain = lmdb_pages.estimate_unused_leaf_bytes(database.path, Bucket.KEY.encode())
+    except (lmdb.Error, OSError, BackendError):
+        return 0  # reporting corruption is left to the scrubber
+    in_use = database.sizes.in_use
+    return min(gain, in_use) if gain >= max(MIN_REPACK_BYTES, MIN_REPACK_FRACTION * in_use) else 0
 
 
 class DefragJob:
@@ -132,7 +159,10 @@ class DefragJob:
                     failpoint.hit("defragBeforeCopy")
                     _raise_if_failpoint_set("defragdbFail")
                 with fsync_in_background(fd):
-                    self._database.env.copyfd(fd, compact=True)
+                    if estimate_repack_gain(self._database):
+                        self._repack(fd)
+                    else:
+                        self._database.env.copyfd(fd, compact=True)
             finally:
                 os.close(fd)
             old = self._database
@@ -141,6 +171,25 @@ class DefragJob:
             raise
         except (lmdb.Error, OSError, BackendError) as error:
             raise DefragError(f"cannot copy the database to {self._path}: {error}") from error
+
+    def _repack(self, fd: int) -> None:
+        """Let a worker process write the copy. Raises DefragError, OSError."""
+        source = self._database
+        arguments = (source.path, source.file_stat.st_ino, source.map_size, fd, os.getpid())
+        try:
+            result = run_worker_process(
+                _REPACK_MODULE,
+                *map(str, arguments),
+                should_stop=lambda: bool(self._cancel_reason),
+                pass_fds=(fd,),
+            )
+        finally:
+            source.env.reader_check()  # a killed worker's snapshot would make the file grow
+        self.raise_if_canceled()
+        # The output is the proof, because the exit code is always 0 if SIGCHLD is ignored.
+        if not result.output.endswith(REPACK_COMPLETE):
+            reason = result.reason or f"the worker has exited with code {result.code}"
+            raise DefragError(f"cannot copy the database to {self._path}: {reason}")
 
     def _create_copy_file(self) -> int:
         """Create an empty file for the copy, and return its descriptor."""

@@ -2,7 +2,8 @@
 
 This is the layout in LMDB's ``mdb.c`` on 64-bit machines, in the machine's own byte order::
 
-    page    number u64, u16, flags u16, end of the offsets u16, u16; then the offsets of its nodes
+    page    number u64, u16, flags u16, end of the offsets u16, start of the nodes u16; then the
+            offsets of its nodes
     meta    after the header of pages 0 and 1: magic, version (u32), address, map size (u64), two
             trees (the free list, which starts with the page size, and the list of tables), last
             page, transaction (u64)
@@ -17,6 +18,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from random import Random
 from typing import Final, NamedTuple
 
 from kvorum.member.backend.errors import CorruptDatabaseError
@@ -31,12 +33,14 @@ LAYOUT_SUPPORTED: Final = struct.calcsize("P") == 8
 _DATA_VERSION: Final = 1
 _BRANCH_PAGE_FLAG: Final = 0x01
 _LEAF_PAGE_FLAG: Final = 0x02
-_TREE_PAGE_HEADER: Final = struct.Struct("=Q2xHH2x")
+_TREE_PAGE_HEADER: Final = struct.Struct("=Q2xHHH")
 _NODE_HEADER: Final = struct.Struct("=IHH")
 _TREE_STRUCT: Final = struct.Struct("=32xQQ")
 _NO_PAGE: Final = (1 << 64) - 1
 _MAX_DEPTH: Final = 32
 """LMDB's own limit. A deeper tree contains a cycle."""
+_SAMPLE_PAGES: Final = 256
+"""How many pages an estimate reads on each level of a tree. Its error is a few percent."""
 
 
 class MetaPage(NamedTuple):
@@ -101,16 +105,43 @@ def read_inline_value(path: Path, table: bytes, key: bytes) -> bytes | None:
     """Return a value that fits into its page, as it is stored, or None if the key is missing. This
     reads the whole table. Raises CorruptDatabaseError, OSError."""
     with closing(_PageReader(path)) as reader:
-        root = next((root for name, _, root in reader.iter_tables() if name == table), _NO_PAGE)
-        for page, count in reader.iter_leaves(root):
+        for page, count in reader.iter_leaves(reader.find_root(table)):
             for size, node_key, start in _parse_nodes(page, count):
                 if node_key == key:
                     return page[start : start + size]
     return None
 
 
+def estimate_unused_leaf_bytes(path: Path, table: bytes) -> int:
+    """Estimate how much smaller a table would be if its leaves were full. If the file is in use,
+    the caller must hold a read transaction. Raises CorruptDatabaseError, OSError."""
+    with closing(_PageReader(path)) as reader:
+        leaves, weight = reader.sample_leaves(reader.find_root(table))
+    return int(weight * sum(map(_count_unused_bytes, leaves)))
+
+
+def _count_unused_bytes(leaf: _Page) -> float:
+    """Count only the room for whole rows, of the same average size as those in the leaf."""
+    size = len(leaf.data)
+    used = size - _TREE_PAGE_HEADER.size - leaf.free_bytes
+    if leaf.free_bytes < 0 or used <= 0 or not leaf.nodes:
+        raise CorruptDatabaseError("a page has an invalid offset")
+    extra_rows = leaf.free_bytes * leaf.nodes // used
+    return size * extra_rows / (leaf.nodes + extra_rows)
+
+
+class _Page(NamedTuple):
+    data: bytes
+    is_leaf: bool
+    nodes: int
+    free_bytes: int
+
+    def list_children(self) -> list[int]:
+        return [child for child, _, _ in _parse_nodes(self.data, self.nodes)]
+
+
 class _PageReader:
-    """An open file that nobody writes to. All methods raise CorruptDatabaseError."""
+    """An open file whose pages nobody overwrites. All methods raise CorruptDatabaseError."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -135,10 +166,35 @@ class _PageReader:
                 rows, root = _TREE_STRUCT.unpack_from(page, end)
                 yield key, rows, root
 
+    def find_root(self, table: bytes) -> int:
+        return next((root for name, _, root in self.iter_tables() if name == table), _NO_PAGE)
+
+    def sample_leaves(self, root: int) -> tuple[list[_Page], float]:
+        """Return a sample of a tree's leaves, and the number of leaves that each one stands for."""
+        random = Random(0)  # the same tree always gets the same estimate
+        numbers, weight = [] if root == _NO_PAGE else [root], 1.0
+        for depth in range(_MAX_DEPTH):
+            if len(numbers) > _SAMPLE_PAGES:
+                weight *= len(numbers) / _SAMPLE_PAGES
+                numbers = random.sample(numbers, _SAMPLE_PAGES)
+            pages = [self._read_page(number, depth) for number in numbers]
+            if all(page.is_leaf for page in pages):
+                return pages, weight
+            numbers = [child for page in pages for child in page.list_children()]
+        raise CorruptDatabaseError("a table contains a cycle")
+
     def iter_leaves(self, page_number: int, depth: int = 0) -> Iterator[tuple[bytes, int]]:
         """Yield the leaves below a page with their numbers of rows, from last to first."""
         if page_number == _NO_PAGE and not depth:
             return
+        page = self._read_page(page_number, depth)
+        if page.is_leaf:
+            yield page.data, page.nodes
+        else:
+            for child in reversed(page.list_children()):
+                yield from self.iter_leaves(child, depth + 1)
+
+    def _read_page(self, page_number: int, depth: int) -> _Page:
         size = self._meta.page_size
         page = (
             os.pread(self._fd, size, page_number * size)
@@ -147,16 +203,12 @@ class _PageReader:
         )
         if len(page) < size or depth > _MAX_DEPTH:
             raise CorruptDatabaseError(f"page {page_number} is missing")
-        stored_number, flags, end = _TREE_PAGE_HEADER.unpack_from(page)
+        stored_number, flags, end, nodes_start = _TREE_PAGE_HEADER.unpack_from(page)
         is_valid = stored_number == page_number and flags in (_BRANCH_PAGE_FLAG, _LEAF_PAGE_FLAG)
         if not is_valid or not _TREE_PAGE_HEADER.size < end <= size:
             raise CorruptDatabaseError(f"page {page_number} is damaged")
         count = (end - _TREE_PAGE_HEADER.size) // 2
-        if flags == _LEAF_PAGE_FLAG:
-            yield page, count
-        else:
-            for child, _, _ in reversed(_parse_nodes(page, count)):
-                yield from self.iter_leaves(child, depth + 1)
+        return _Page(page, flags == _LEAF_PAGE_FLAG, count, nodes_start - end)
 
 
 def _parse_nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
