@@ -521,9 +521,10 @@ class AutopilotReport(_message.Message):
     DEFRAGMENT_FAILED_FIELD_NUMBER: _builtins.int
     TURN_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    REPACK_GAIN_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     busy: _builtins.bool
-    """it is compacting or defragmenting"""
+    """it is compacting or defragmenting, or has yet to measure the result"""
     min_history: _builtins.float
     """--autopilot-min-history"""
     aged_revision: _builtins.int
@@ -540,6 +541,8 @@ class AutopilotReport(_message.Message):
     """recently"""
     turn: _builtins.int
     """on the leader: the member that may start to defragment now"""
+    repack_gain: _builtins.int
+    """about how many bytes of db_size_in_use a defragmentation would free"""
     @_builtins.property
     def history(self) -> Global___HistoryEstimate:
         """on the leader, while a compaction is needed"""
@@ -558,10 +561,11 @@ class AutopilotReport(_message.Message):
         defragment_failed: _builtins.bool = ...,
         turn: _builtins.int = ...,
         history: Global___HistoryEstimate | None = ...,
+        repack_gain: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "history", b"history", "sync_high", b"sync_high", "sync_low", b"sync_low"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "aged_revision", b"aged_revision", "busy", b"busy", "defragment_failed", b"defragment_failed", "defragmented", b"defragmented", "history", b"history", "min_history", b"min_history", "paused", b"paused", "sync_high", b"sync_high", "sync_low", b"sync_low", "transferred", b"transferred", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "aged_revision", b"aged_revision", "busy", b"busy", "defragment_failed", b"defragment_failed", "defragmented", b"defragmented", "history", b"history", "min_history", b"min_history", "paused", b"paused", "repack_gain", b"repack_gain", "sync_high", b"sync_high", "sync_low", b"sync_low", "transferred", b"transferred", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__sync_high: _TypeAlias = _typing.Literal["sync_high"]  # noqa: Y015
     _WhichOneofArgType__sync_high: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high"]  # noqa: Y015

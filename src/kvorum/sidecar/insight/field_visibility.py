@@ -63,7 +63,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     ),
     "insightpb.AutopilotReport": _FieldVisibility(
         "paused busy min_history aged_revision sync_low sync_high transferred defragmented"
-        " defragment_failed turn history"
+        " defragment_failed turn history repack_gain"
     ),
     "insightpb.HistoryEstimate": _FieldVisibility("complete compacted revision freed total"),
     "insightpb.Link": _FieldVisibility("member url reached error connected quiet live"),

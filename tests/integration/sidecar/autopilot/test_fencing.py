@@ -11,6 +11,7 @@ import pytest
 from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE
 from kvorum.member.backend.defrag import get_defrag_copy_path
 from kvorum.member.ipc.autopilot_action import COMPACT, AutopilotAction
+from kvorum.member.server.autopilot import repack_estimator
 from kvorum.member.server.autopilot.agent import DEFRAGMENT_PATH
 from kvorum.member.server.autopilot.executor import AutopilotExecutor
 from kvorum.pb import etcdserverpb as pb
@@ -78,6 +79,29 @@ async def test_scan_finds_the_oldest_revision_that_frees_enough(tmp_path: Path) 
         for limit, wanted, expected in ((5, 1, (5, 0)), (8, 1, (6, 1)), (8, 9999, (8, 6))):
             assert scan.advance(store, limit, wanted)
             assert (scan.revision, scan.freed // 1000) == expected
+
+
+@async_test
+async def test_repack_gain_is_zero_from_a_defragmentation_to_the_next_compaction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repack_estimator, "estimate_repack_gain", lambda database: 1000)
+    monkeypatch.setattr(repack_estimator, "REFRESH_TIMEOUT_SECONDS", 60)
+    async with run_inprocess_cluster(tmp_path, "a", autopilot=True) as cluster:
+        node = await cluster.wait_for_leader()
+        server: Any = node.server
+        agent, member = server.autopilot, server.state.cluster.members[server.id]
+        monkeypatch.setattr(type(agent), "_is_half_full", True)
+        agent.turn = {server.consensus.raft.term: server.id}
+        assert await agent.defragment_if_permitted()
+        await cluster.wait_until("the defragmentation", lambda: not agent.is_busy)
+        await node.put("key")
+        assert (await agent.fetch_report(member)).autopilot.repack_gain == 0
+        await node.propose("compaction", pb.CompactionRequest(revision=2))
+        await cluster.wait_until("the compaction", lambda: not agent.is_busy)
+        assert agent.build_autopilot_report().busy
+        report = (await agent.fetch_report(member)).autopilot
+        assert (report.busy, report.repack_gain) == (False, 1000)
 
 
 @pytest.mark.parametrize("cause", ["copy", "firewall"])

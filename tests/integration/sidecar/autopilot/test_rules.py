@@ -113,6 +113,17 @@ def test_defragmentation_is_skipped_if_useless_or_dangerous() -> None:
     assert get_outcome(cluster) == "n3's disk has no space for a copy of the database"
 
 
+@pytest.mark.parametrize("alarm", ["", "NOSPACE"])
+def test_partly_empty_pages_are_repacked_before_more_history_is_lost(alarm: str) -> None:
+    cluster = make_cluster(95, 95, alarm=alarm)
+    for member in cluster.members:
+        member.autopilot.repack_gain = 40 * MIB
+    assert get_outcome(cluster) == (DEFRAGMENT, 1)
+    cluster.members[0].autopilot.paused = True
+    command, _ = suggest_space_reclaim_step(cluster, cluster.members[0])
+    assert command == "kvorumctl defrag --cluster"
+
+
 def make_cluster_with_syncs(*milliseconds: float) -> ClusterState:
     cluster = make_cluster(10, 10)
     for member, duration in zip(cluster.members, milliseconds, strict=True):

@@ -24,6 +24,7 @@ from kvorum.member.ipc.autopilot_action import DEFRAGMENT
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.autopilot.measurements import RevisionAgeTracker, SyncLatencyWindow
+from kvorum.member.server.autopilot.repack_estimator import RepackEstimator
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.repair.peer_client import STATUS_NOT_KVORUM, PeerClient
@@ -73,6 +74,7 @@ class AutopilotAgent:
         self._disk = DiskAndCertStatus(self.config)
         self._ages = RevisionAgeTracker(self.config.autopilot_min_history)
         self._syncs = SyncLatencyWindow()
+        self._repack = RepackEstimator(self.components, self.tasks)
         self._is_confirming = self._is_defragmenting = False
         self._retry_at, self._retry_delay = -inf, MIN_RETRY_SECONDS
         self._defragmented_sizes = (0, 0)
@@ -108,12 +110,19 @@ class AutopilotAgent:
             or self.components.maintenance.compactions.is_running
         )
 
+    @property
+    def _is_half_full(self) -> bool:
+        state = self.components.state
+        return 2 * state.backend.size() >= state.quota.limit > 0
+
     def build_autopilot_report(self) -> pb.AutopilotReport:
         """Return the facts that only the autopilot's rules need."""
         now, raft = self.clock(), self.components.consensus.raft
         report = pb.AutopilotReport(
             paused=self.is_paused,
-            busy=self.is_busy,
+            # Until its gain is known, a compaction may seem useless, and another would follow.
+            busy=self.is_busy or (self._is_half_full and self._repack.gain is None),
+            repack_gain=self._repack.gain or 0,
             min_history=self.config.autopilot_min_history,
             aged_revision=self._ages.aged_revision,
             transferred=now - self.transferred_at < COOLDOWN_SECONDS,
@@ -134,10 +143,10 @@ class AutopilotAgent:
 
     async def _build_member_report(self) -> pb.MemberReport:
         backup = await self._build_backup_report() if self.config.backup_to else None
-        state = self.components.state
-        # Free disk space only matters for a defragmentation, and reading it takes a thread.
-        if 2 * state.backend.size() >= state.quota.limit > 0:
+        # These only matter for a defragmentation, and reading them takes a thread.
+        if self._is_half_full:
             await self._disk.refresh()
+            await self._repack.refresh()
         status = self.get_status()
         return pb.MemberReport(
             state=pb.MemberReport.LEADER if status.is_leader else pb.MemberReport.FOLLOWER,
@@ -226,7 +235,8 @@ class AutopilotAgent:
     async def _defragment(self) -> None:
         state = self.components.state
         try:
-            await defragment(state.backend, state.quota)
+            with self._repack.reset_on_success():
+                await defragment(state.backend, state.quota)
             self._defragmented_sizes = self._get_sizes()
             self._retry_delay = MIN_RETRY_SECONDS
         except (BackendError, OSError) as error:

@@ -26,6 +26,7 @@ from kvorum.sidecar.insight.rules.formatting import (
 )
 from kvorum.sidecar.insight.rules.quota import (
     QUOTA_WARNING_FRACTION,
+    get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
 )
@@ -145,11 +146,11 @@ def get_excess_bytes(cluster: ClusterState) -> int:
     fullest = max(cluster.members, key=_get_data_usage)
     if _get_data_usage(fullest) < HIGH_WATERMARK:
         return 0
-    return fullest.db_size_in_use - int(LOW_WATERMARK * fullest.quota)
+    return get_data_bytes(fullest) - int(LOW_WATERMARK * fullest.quota)
 
 
 def _get_data_usage(member: pb.MemberReport) -> float:
-    return member.db_size_in_use / member.quota if member.quota else 0.0
+    return get_data_bytes(member) / member.quota if member.quota else 0.0
 
 
 def get_compaction_limit(cluster: ClusterState) -> int:
@@ -203,7 +204,7 @@ def _decide_on_compaction(
 
     def is_worthwhile(freed: int) -> bool:
         if has_alarm:  # history is only given up if that lets writes continue
-            remaining = fullest.db_size_in_use - freed
+            remaining = get_data_bytes(fullest) - freed
             return freed > 0 and remaining < QUOTA_WARNING_FRACTION * fullest.quota
         return freed >= MIN_COMPACTION_GAIN * fullest.quota
 
@@ -234,7 +235,7 @@ def _decide_on_defragmentation(cluster: ClusterState, *, has_alarm: bool) -> Dec
             description = (
                 f"defragmenting {member.name}, because its database is at"
                 f" {format_percent(get_quota_usage(member))} of the quota and"
-                f" {format_size(member.db_size - member.db_size_in_use)} of it is unused"
+                f" {format_size(member.db_size - get_data_bytes(member))} of it is unused"
             )
             return Decision(AutopilotAction(DEFRAGMENT, member.id, description))
     return Decision(obstacle=obstacle)

@@ -17,6 +17,11 @@ def get_quota_usage(member: pb.MemberReport) -> float:
     return member.db_size / member.quota if member.quota else 0.0
 
 
+def get_data_bytes(member: pb.MemberReport) -> int:
+    """Return the expected size of the database after a defragmentation."""
+    return member.db_size_in_use - member.autopilot.repack_gain
+
+
 def has_quota_headroom(cluster: ClusterState) -> bool:
     """Whether enough space is free to clear a NOSPACE alarm. With less, it would soon be raised
     again."""

@@ -18,6 +18,7 @@ from kvorum.sidecar.insight.rules.formatting import (
 from kvorum.sidecar.insight.rules.quota import (
     QUOTA_CRITICAL_FRACTION,
     QUOTA_WARNING_FRACTION,
+    get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
 )
@@ -71,7 +72,7 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
     only the operator can decide what to delete, there is no command."""
     if autopilot.is_in_charge(cluster):
         return _suggest_step_with_autopilot(cluster)
-    free = member.db_size - member.db_size_in_use
+    free = member.db_size - get_data_bytes(member)
     defrag = (
         "kvorumctl defrag --cluster",
         f"Release {format_size(free)} of unused space, {_RERUN_DOCTOR_TEXT}",
@@ -85,7 +86,7 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
             f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current"
             " values are kept, but that history is lost for good.",
         )
-    if free and member.db_size_in_use < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
+    if free and get_data_bytes(member) < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
     prefixes = cluster.space.prefixes if cluster.space is not None else ()
     largest = max(prefixes, key=lambda row: row.live, default=pb.PrefixSize())
