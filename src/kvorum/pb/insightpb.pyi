@@ -589,6 +589,7 @@ class HistoryEstimate(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     FREED_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     compacted: _builtins.int
     """the last compaction when this was counted"""
@@ -597,6 +598,8 @@ class HistoryEstimate(_message.Message):
     freed: _builtins.int
     total: _builtins.int
     """including the history that must still be kept"""
+    tombstones: _builtins.int
+    """the deletions of the last revision, which only a later one lets a compaction free"""
     def __init__(
         self,
         *,
@@ -605,10 +608,11 @@ class HistoryEstimate(_message.Message):
         revision: _builtins.int = ...,
         freed: _builtins.int = ...,
         total: _builtins.int = ...,
+        tombstones: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "complete", b"complete", "freed", b"freed", "revision", b"revision", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "complete", b"complete", "freed", b"freed", "revision", b"revision", "tombstones", b"tombstones", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,7 +42,7 @@ class HistoryScan:
         self.freed = 0
         """Bytes that a compaction at ``revision`` would free."""
         self._position = rev_lower_bound(compacted)
-        self._tombstone_bytes = 0  # a compaction keeps the tombstones of its own revision
+        self.tombstone_bytes = 0  # a compaction keeps the tombstones of its own revision
 
     def advance(self, store: StoreReader, limit: int, wanted_bytes: int) -> bool:
         """Measure some more records. Return whether the scan has reached the revision ``limit``, or
@@ -56,12 +56,12 @@ class HistoryScan:
 
     def _add_record(self, store: StoreReader, rev: RevKey) -> None:
         if main_revision(rev) > self.revision:
-            self.freed += self._tombstone_bytes
-            self.revision, self._tombstone_bytes = main_revision(rev), 0
+            self.freed += self.tombstone_bytes
+            self.revision, self.tombstone_bytes = main_revision(rev), 0
         if self.revision > self.compacted:
             self.freed += _get_record_bytes(store, store.index.previous_revision(rev))
         if is_tombstone(rev):
-            self._tombstone_bytes += _get_record_bytes(store, rev)
+            self.tombstone_bytes += _get_record_bytes(store, rev)
         self._position = rev + b"\0"
 
 
@@ -146,4 +146,5 @@ class Autopilot:
             revision=permitted.revision,
             freed=permitted.freed,
             total=max(permitted.freed, full.freed),
+            tombstones=full.tombstone_bytes,
         )

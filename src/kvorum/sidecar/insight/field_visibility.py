@@ -65,7 +65,9 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         "paused busy min_history aged_revision sync_low sync_high transferred defragmented"
         " defragment_failed turn history repack_gain"
     ),
-    "insightpb.HistoryEstimate": _FieldVisibility("complete compacted revision freed total"),
+    "insightpb.HistoryEstimate": _FieldVisibility(
+        "complete compacted revision freed total tombstones"
+    ),
     "insightpb.Link": _FieldVisibility("member url reached error connected quiet live"),
     "insightpb.Alarm": _FieldVisibility("member name"),
     "insightpb.BackupReport": _FieldVisibility(

@@ -79,6 +79,7 @@ async def test_scan_finds_the_oldest_revision_that_frees_enough(tmp_path: Path) 
         for limit, wanted, expected in ((5, 1, (5, 0)), (8, 1, (6, 1)), (8, 9999, (8, 6))):
             assert scan.advance(store, limit, wanted)
             assert (scan.revision, scan.freed // 1000) == expected
+        assert scan.tombstone_bytes > 0
 
 
 @async_test

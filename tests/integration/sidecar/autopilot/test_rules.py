@@ -124,6 +124,19 @@ def test_partly_empty_pages_are_repacked_before_more_history_is_lost(alarm: str)
     assert command == "kvorumctl defrag --cluster"
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_last_deletion_is_not_mistaken_for_current_keys(is_paused: bool) -> None:
+    members = make_cluster(150, 150, freed=65, total=65, alarm="NOSPACE").members
+    for member in members:
+        member.autopilot.history.tombstones = 85 * MIB
+        if is_paused:
+            member.autopilot.paused, member.compacted = True, 900
+    cluster = ClusterState(members, now=0, revision=900, space=pb.SpaceResponse(history=85 * MIB))
+    command, advice = suggest_space_reclaim_step(cluster, members[0])
+    assert not command
+    assert "last deletion takes up space until there is a later change. Write or" in advice
+
+
 def make_cluster_with_syncs(*milliseconds: float) -> ClusterState:
     cluster = make_cluster(10, 10)
     for member, duration in zip(cluster.members, milliseconds, strict=True):

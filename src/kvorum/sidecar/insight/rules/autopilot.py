@@ -48,12 +48,18 @@ MIN_SLOW_SYNC_SECONDS: Final = 0.005
 
 PAUSED: Final = "it is paused"
 LIVE_DATA: Final = "current keys take up most of the quota"
+LAST_DELETION: Final = "the last deletion takes up space until there is a later change"
 RECENT_HISTORY: Final = "the history is not yet known to be older than --autopilot-min-history"
 UNARCHIVED_HISTORY: Final = "the backups still need the history"
+LAST_DELETION_REMEDY: Final = (
+    "Write or delete any key. If writes are refused and no key can be deleted, first double"
+    " quota-backend-bytes on each member and restart them one at a time."
+)
 _REMEDIES: Final = {
     PAUSED: "Run `kvorumctl autopilot resume`.",
     LIVE_DATA: "Delete some with `kvorumctl del --prefix`, or raise quota-backend-bytes on each"
     " member and restart them one at a time.",
+    LAST_DELETION: LAST_DELETION_REMEDY,
     RECENT_HISTORY: "Wait, lower that setting, or raise quota-backend-bytes.",
     UNARCHIVED_HISTORY: "Check them with `kvorumctl backup status`.",
 }
@@ -216,7 +222,8 @@ def _decide_on_compaction(
         )
         return Decision(AutopilotAction(COMPACT, history.revision, description))
     if not is_worthwhile(history.total):
-        return Decision(obstacle=LIVE_DATA)
+        is_deletion = is_worthwhile(history.total + history.tombstones)
+        return Decision(obstacle=LAST_DELETION if is_deletion else LIVE_DATA)
     is_unarchived = limit < _get_aged_revision(cluster)
     return Decision(obstacle=UNARCHIVED_HISTORY if is_unarchived else RECENT_HISTORY)
 

@@ -88,8 +88,11 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         )
     if free and get_data_bytes(member) < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
-    prefixes = cluster.space.prefixes if cluster.space is not None else ()
-    largest = max(prefixes, key=lambda row: row.live, default=pb.PrefixSize())
+    space = cluster.space or pb.SpaceResponse()
+    # The only history that survives a compaction at the current revision is its deletions.
+    if member.compacted >= cluster.revision and space.history > space.live:
+        return "", f"{autopilot.LAST_DELETION.capitalize()}. {autopilot.LAST_DELETION_REMEDY}"
+    largest = max(space.prefixes, key=lambda row: row.live, default=pb.PrefixSize())
     name = largest.prefix.decode("utf-8", "replace")
     location = f" ({format_size(largest.live)} is under {name})" if name and largest.live else ""
     return "", (
@@ -104,7 +107,7 @@ def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
     decision = autopilot.decide(cluster)
     if not any(decision):
         return "", "The autopilot compacts history when necessary, but never deletes current keys."
-    is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA)
+    is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA, autopilot.LAST_DELETION)
     has_alarm = bool(cluster.get_members_with_alarm("NOSPACE"))
     if (is_held_back and has_alarm) or autopilot.find_safety_obstacle(cluster):
         return "kvorumctl autopilot pause", (
