@@ -548,6 +548,7 @@ interface AutopilotReport {
   defragment_failed?: boolean;
   turn?: string;
   history?: HistoryEstimate;
+  repack_gain?: string;
 }
 
 interface BackupReport {
@@ -720,6 +721,7 @@ interface HistoryEstimate {
   revision?: string;
   freed?: string;
   total?: string;
+  tombstones?: string;
 }
 
 interface Integrity {

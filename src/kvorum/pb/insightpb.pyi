@@ -525,9 +525,10 @@ class AutopilotReport(_message.Message):
     DEFRAGMENT_FAILED_FIELD_NUMBER: _builtins.int
     TURN_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    REPACK_GAIN_FIELD_NUMBER: _builtins.int
     paused: _builtins.bool
     busy: _builtins.bool
-    """it is compacting or defragmenting"""
+    """it is compacting or defragmenting, or has yet to measure the result"""
     min_history: _builtins.float
     """--autopilot-min-history"""
     aged_revision: _builtins.int
@@ -544,6 +545,8 @@ class AutopilotReport(_message.Message):
     """recently"""
     turn: _builtins.int
     """on the leader: the member that may start to defragment now"""
+    repack_gain: _builtins.int
+    """about how many bytes of db_size_in_use a defragmentation would free"""
     @_builtins.property
     def history(self) -> Global___HistoryEstimate:
         """on the leader, while a compaction is needed"""
@@ -562,10 +565,11 @@ class AutopilotReport(_message.Message):
         defragment_failed: _builtins.bool = ...,
         turn: _builtins.int = ...,
         history: Global___HistoryEstimate | None = ...,
+        repack_gain: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "history", b"history", "sync_high", b"sync_high", "sync_low", b"sync_low"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "aged_revision", b"aged_revision", "busy", b"busy", "defragment_failed", b"defragment_failed", "defragmented", b"defragmented", "history", b"history", "min_history", b"min_history", "paused", b"paused", "sync_high", b"sync_high", "sync_low", b"sync_low", "transferred", b"transferred", "turn", b"turn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high", "_sync_low", b"_sync_low", "aged_revision", b"aged_revision", "busy", b"busy", "defragment_failed", b"defragment_failed", "defragmented", b"defragmented", "history", b"history", "min_history", b"min_history", "paused", b"paused", "repack_gain", b"repack_gain", "sync_high", b"sync_high", "sync_low", b"sync_low", "transferred", b"transferred", "turn", b"turn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__sync_high: _TypeAlias = _typing.Literal["sync_high"]  # noqa: Y015
     _WhichOneofArgType__sync_high: _TypeAlias = _typing.Literal["_sync_high", b"_sync_high"]  # noqa: Y015
@@ -589,6 +593,7 @@ class HistoryEstimate(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     FREED_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     compacted: _builtins.int
     """the last compaction when this was counted"""
@@ -597,6 +602,8 @@ class HistoryEstimate(_message.Message):
     freed: _builtins.int
     total: _builtins.int
     """including the history that must still be kept"""
+    tombstones: _builtins.int
+    """the deletions of the last revision, which only a later one lets a compaction free"""
     def __init__(
         self,
         *,
@@ -605,10 +612,11 @@ class HistoryEstimate(_message.Message):
         revision: _builtins.int = ...,
         freed: _builtins.int = ...,
         total: _builtins.int = ...,
+        tombstones: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "complete", b"complete", "freed", b"freed", "revision", b"revision", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "complete", b"complete", "freed", b"freed", "revision", b"revision", "tombstones", b"tombstones", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

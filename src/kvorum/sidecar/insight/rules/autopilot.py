@@ -26,6 +26,7 @@ from kvorum.sidecar.insight.rules.formatting import (
 )
 from kvorum.sidecar.insight.rules.quota import (
     QUOTA_WARNING_FRACTION,
+    get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
 )
@@ -47,12 +48,18 @@ MIN_SLOW_SYNC_SECONDS: Final = 0.005
 
 PAUSED: Final = "it is paused"
 LIVE_DATA: Final = "current keys take up most of the quota"
+LAST_DELETION: Final = "the last deletion takes up space until there is a later change"
 RECENT_HISTORY: Final = "the history is not yet known to be older than --autopilot-min-history"
 UNARCHIVED_HISTORY: Final = "the backups still need the history"
+LAST_DELETION_REMEDY: Final = (
+    "Write or delete any key. If writes are refused and no key can be deleted, first double"
+    " quota-backend-bytes on each member and restart them one at a time."
+)
 _REMEDIES: Final = {
     PAUSED: "Run `kvorumctl autopilot resume`.",
     LIVE_DATA: "Delete some with `kvorumctl del --prefix`, or raise quota-backend-bytes on each"
     " member and restart them one at a time.",
+    LAST_DELETION: LAST_DELETION_REMEDY,
     RECENT_HISTORY: "Wait, lower that setting, or raise quota-backend-bytes.",
     UNARCHIVED_HISTORY: "Check them with `kvorumctl backup status`.",
 }
@@ -145,11 +152,11 @@ def get_excess_bytes(cluster: ClusterState) -> int:
     fullest = max(cluster.members, key=_get_data_usage)
     if _get_data_usage(fullest) < HIGH_WATERMARK:
         return 0
-    return fullest.db_size_in_use - int(LOW_WATERMARK * fullest.quota)
+    return get_data_bytes(fullest) - int(LOW_WATERMARK * fullest.quota)
 
 
 def _get_data_usage(member: pb.MemberReport) -> float:
-    return member.db_size_in_use / member.quota if member.quota else 0.0
+    return get_data_bytes(member) / member.quota if member.quota else 0.0
 
 
 def get_compaction_limit(cluster: ClusterState) -> int:
@@ -203,7 +210,7 @@ def _decide_on_compaction(
 
     def is_worthwhile(freed: int) -> bool:
         if has_alarm:  # history is only given up if that lets writes continue
-            remaining = fullest.db_size_in_use - freed
+            remaining = get_data_bytes(fullest) - freed
             return freed > 0 and remaining < QUOTA_WARNING_FRACTION * fullest.quota
         return freed >= MIN_COMPACTION_GAIN * fullest.quota
 
@@ -215,7 +222,8 @@ def _decide_on_compaction(
         )
         return Decision(AutopilotAction(COMPACT, history.revision, description))
     if not is_worthwhile(history.total):
-        return Decision(obstacle=LIVE_DATA)
+        is_deletion = is_worthwhile(history.total + history.tombstones)
+        return Decision(obstacle=LAST_DELETION if is_deletion else LIVE_DATA)
     is_unarchived = limit < _get_aged_revision(cluster)
     return Decision(obstacle=UNARCHIVED_HISTORY if is_unarchived else RECENT_HISTORY)
 
@@ -234,7 +242,7 @@ def _decide_on_defragmentation(cluster: ClusterState, *, has_alarm: bool) -> Dec
             description = (
                 f"defragmenting {member.name}, because its database is at"
                 f" {format_percent(get_quota_usage(member))} of the quota and"
-                f" {format_size(member.db_size - member.db_size_in_use)} of it is unused"
+                f" {format_size(member.db_size - get_data_bytes(member))} of it is unused"
             )
             return Decision(AutopilotAction(DEFRAGMENT, member.id, description))
     return Decision(obstacle=obstacle)

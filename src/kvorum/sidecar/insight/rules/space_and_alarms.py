@@ -18,6 +18,7 @@ from kvorum.sidecar.insight.rules.formatting import (
 from kvorum.sidecar.insight.rules.quota import (
     QUOTA_CRITICAL_FRACTION,
     QUOTA_WARNING_FRACTION,
+    get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
 )
@@ -71,7 +72,7 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
     only the operator can decide what to delete, there is no command."""
     if autopilot.is_in_charge(cluster):
         return _suggest_step_with_autopilot(cluster)
-    free = member.db_size - member.db_size_in_use
+    free = member.db_size - get_data_bytes(member)
     defrag = (
         "kvorumctl defrag --cluster",
         f"Release {format_size(free)} of unused space, {_RERUN_DOCTOR_TEXT}",
@@ -85,10 +86,13 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
             f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current"
             " values are kept, but that history is lost for good.",
         )
-    if free and member.db_size_in_use < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
+    if free and get_data_bytes(member) < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
-    prefixes = cluster.space.prefixes if cluster.space is not None else ()
-    largest = max(prefixes, key=lambda row: row.live, default=pb.PrefixSize())
+    space = cluster.space or pb.SpaceResponse()
+    # The only history that survives a compaction at the current revision is its deletions.
+    if member.compacted >= cluster.revision and space.history > space.live:
+        return "", f"{autopilot.LAST_DELETION.capitalize()}. {autopilot.LAST_DELETION_REMEDY}"
+    largest = max(space.prefixes, key=lambda row: row.live, default=pb.PrefixSize())
     name = largest.prefix.decode("utf-8", "replace")
     location = f" ({format_size(largest.live)} is under {name})" if name and largest.live else ""
     return "", (
@@ -103,7 +107,7 @@ def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
     decision = autopilot.decide(cluster)
     if not any(decision):
         return "", "The autopilot compacts history when necessary, but never deletes current keys."
-    is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA)
+    is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA, autopilot.LAST_DELETION)
     has_alarm = bool(cluster.get_members_with_alarm("NOSPACE"))
     if (is_held_back and has_alarm) or autopilot.find_safety_obstacle(cluster):
         return "kvorumctl autopilot pause", (
