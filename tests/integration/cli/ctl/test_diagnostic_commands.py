@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import time
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 
 from kvorum import Client
 from kvorum.cli.up.member_dir import AdminConnectionSettings
+from kvorum.sidecar.insight.cached_result import CACHE_TTL_SECONDS
 from kvorum.testing import Cluster
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import KVORUM_BINARY, MemberFactory
@@ -102,6 +104,7 @@ def test_doctor_authenticates_without_quorum(kvorum_cluster: Cluster) -> None:
     survivor, *others = kvorum_cluster.members
     for member in others:
         member.kill()
+    time.sleep(CACHE_TTL_SECONDS)  # until then, the member repeats its last diagnosis
     lines, code = run_ctl([survivor.endpoint], *user, "doctor")
     assert code == 2
     assert lines[0].startswith("FAILING  Writes are refused: 1 of 3 members up")
