@@ -35,7 +35,8 @@ class Unavailable(Error):
 
 class OutcomeUnknown(Error):
     """Raised when the response to a write was lost. The request may have taken effect, or may still
-    do so. Read the current state before you retry a write."""
+    do so. A read cannot prove that it failed, so retry with a condition that only one attempt can
+    meet."""
 
 
 class WaitTimeout(Error, TimeoutError):
