@@ -39,7 +39,7 @@ To try it, open another terminal in this directory and run:
     {ctl} get greeting
 """
 NOT_COMPILED_HINT: Final = """
-Kvorum is running as pure Python, at half the speed of the compiled version.
+Kvorum is running as pure Python, which is slower than the compiled version.
 To compile it, run `make setup`. This takes a few minutes.
 """
 
@@ -69,8 +69,9 @@ def run_member(log: BinaryIO) -> int:
             notify_socket.bind(address)
             notify_socket.settimeout(POLL_INTERVAL_SECONDS)
             member = subprocess.Popen(
-                [BIN_DIR / "kvorum", "--log-format=console"],
-                env={**os.environ, "NOTIFY_SOCKET": address},
+                [BIN_DIR / "kvorum"],
+                # --log-format would be an error if the user has set ETCD_LOG_FORMAT.
+                env={"ETCD_LOG_FORMAT": "console", **os.environ, "NOTIFY_SOCKET": address},
                 stderr=log,
             )
             signal.signal(signal.SIGTERM, lambda signum, frame: member.terminate())
