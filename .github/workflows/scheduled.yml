@@ -28,6 +28,12 @@ jobs:
             command: make kubernetes ARGS=--etcd
           - name: etcd-releases
             command: make test ARGS="--long tests/interop/test_etcd_releases.py"
+          - name: autopilot
+            needs-root: true
+            command: sudo -E env "PATH=$PATH" make test ARGS="--long tests/e2e/autopilot"
+          - name: fast-failover
+            needs-root: true
+            command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"
     steps:
       - uses: actions/checkout@v6
         with:
@@ -46,6 +52,11 @@ jobs:
         run: |
           conda create --yes --prefix "$RUNNER_TEMP/kubernetes" --override-channels --channel conda-forge kubernetes-server
           echo "KUBERNETES_BIN_DIR=$RUNNER_TEMP/kubernetes/bin" >> "$GITHUB_ENV"
+      - name: Install nftables for firewalls, and FUSE for slow disks
+        if: matrix.needs-root
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes nftables fuse3 libfuse3-dev pkg-config
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v6
         if: always()
