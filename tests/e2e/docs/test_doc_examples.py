@@ -30,7 +30,7 @@ TESTED_ELSEWHERE: Final = {
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "tls.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
-    "migration.md": "covered by tests/interop/test_etcd_releases.py",
+    "migration.md": "not run; tests/interop/test_etcd_releases.py has its own version of the steps",
     "secrets.md": "covered by tests/e2e/up/test_join_security.py",
 }
 
