@@ -178,6 +178,10 @@ def on_vote_request(r: Raft, m: Message) -> None:
         r.vote = m.from_
     else:
         r.pre_votes_granted += 1
+        if r.state is StateType.PRE_CANDIDATE and m.from_ < r.id:
+            # If two pre-votes cross, both succeed, and the real vote is split. Unlike in etcd, the
+            # member with the higher ID withdraws.
+            r.become_follower(r.term, NONE)
 
 
 def on_vote_response(r: Raft, m: Message) -> None:

@@ -177,3 +177,15 @@ async def test_follower_that_granted_pre_vote_skips_its_turn(tmp_path: Path) -> 
         )
         await asyncio.sleep(SEVERAL_TICKS_SECONDS)
         assert raft.core.state is StateType.FOLLOWER
+
+
+@async_test
+async def test_simultaneous_pre_votes_do_not_split_vote(tmp_path: Path) -> None:
+    """A short pause of one process is enough to make two turns coincide."""
+    async with run_without_timeouts(tmp_path) as (cluster, leader, followers):
+        term = leader.server.consensus.raft.term
+        reject_connections(cluster, leader, *followers)
+        for node in followers:
+            node.server.consensus.raft.campaign()
+        successor = await cluster.wait_for_leader(*followers)
+        assert successor.server.consensus.raft.term == term + 1
