@@ -239,6 +239,13 @@ def test_ack_is_repeated_only_after_heartbeat(harness: OutboxHarness) -> None:
     assert harness.send(make_append_response(PEER_A, 5)) == [make_append_response(PEER_A, 5)]
 
 
+def test_response_to_stale_leader_is_repeated(harness: OutboxHarness) -> None:
+    """If the only one were lost, the member could neither follow that leader nor depose it."""
+    response = make_append_response(PEER_A, 0)
+    assert harness.send(response) == [response]
+    assert harness.send(response) == [response]
+
+
 def test_rejections_and_acks_in_new_term_are_not_deduplicated(harness: OutboxHarness) -> None:
     later = Message(MsgType.APP_RESP, PEER_A, term=Term(4), index=Index(5))
     for message in (

@@ -70,7 +70,9 @@ class RaftMessageOutbox:
                     outgoing.append(pending[1])
             elif message.type is MsgType.APP_RESP and not message.reject:
                 ack = (message.to, message.term, message.index)
-                if ack == self._last_ack:
+                # Index 0 tells a stale leader about a newer term. It replaces the response to a
+                # heartbeat, so nothing else would allow it to be repeated.
+                if ack == self._last_ack and message.index:
                     continue
                 self._last_ack = ack
             elif message.type is MsgType.HEARTBEAT_RESP:
