@@ -14,6 +14,7 @@ from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
 from kvorum.member.backend.row_checksums import checksum_matches
 from kvorum.member.membership import ClusterMember, conf_change_codec
+from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.server.repair.peer_client import TIMEOUT_SECONDS
 from sim.disk import SimDirectoryInode, SimFileInode
 from sim.fake_lmdb import FakeLmdbTable
@@ -258,6 +259,10 @@ class CorruptionInjector:
         if tree is None:
             return
         revs = [rev for rev in tree.sorted_keys() if rev[7] % 2 == (member is self.victim)]
+        if member is not self.victim:
+            # The intact copy is on the victim, which may be lagging.
+            assert self.victim.server is not None
+            revs = [rev for rev in revs if main_revision(rev) <= self.victim.server.state.store.rev]
         for rev in revs[-self._random.choice([1, 30, 100]) :]:
             self._flip_random_bit(tree, rev)
 
