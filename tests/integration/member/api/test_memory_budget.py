@@ -229,6 +229,25 @@ async def test_fanout_to_watchers_and_observers_can_exceed_budget(tmp_path: Path
         assert budget.evicted == 0
 
 
+@async_test
+async def test_events_queued_for_observers_count_against_budget(tmp_path: Path) -> None:
+    """Otherwise, all observers see the same free memory, and together they exceed the limit."""
+    observe_path, response_class = "/v3electionpb.Election/Observe", v3electionpb.LeaderResponse
+    async with start_populated_member(tmp_path, 0) as (_, client, budget):
+        await client.put(b"k/1")
+        request = v3electionpb.LeaderRequest(name=b"k")
+        observers = [await start_call(client, observe_path, request) for _ in range(100)]
+        for stream in observers:
+            await read_stream_message(stream, response_class)
+        other_client = ConnectionMemoryAccount(budget)
+        other_client.add_buffered(budget.soft_limit - budget.used - (1 << 20))
+        await client.put(b"k/1", LARGE_VALUES[1])
+        for stream in observers:
+            assert (await read_stream_message(stream, response_class)).kv.value == LARGE_VALUES[1]
+        assert budget.evicted == 0
+        other_client.close()
+
+
 @pytest.mark.slow
 @async_test
 async def test_previous_values_arrive_in_batches_unless_single_revision_is_too_large(

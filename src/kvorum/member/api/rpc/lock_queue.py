@@ -230,6 +230,7 @@ class KeyChangeWaiter:
     def __exit__(self, *_: object) -> None:
         self._stream.close()
         self._messages.clear()
+        self._adjust_buffered_bytes(-self._buffered_bytes)
         self._call.on_writable = None
         self._call.release_memory(self._retained_bytes)
 
@@ -256,17 +257,23 @@ class KeyChangeWaiter:
             response = pb.WatchResponse.FromString(self._messages.popleft())
             # The hub pauses when too many messages wait here. Let it continue.
             if not self._messages:
-                self._buffered_bytes = 0
+                self._adjust_buffered_bytes(-self._buffered_bytes)
                 self._stream.on_writable()
             # Other responses only confirm that a watch was created.
             if response.events or response.canceled:
                 return response
 
+    def _adjust_buffered_bytes(self, delta: int) -> None:
+        """Charge queued messages to the connection. The hub serves many calls before any of them
+        runs, and they would otherwise all count on the same free memory."""
+        self._buffered_bytes += delta
+        self._call.account.add_buffered(delta)
+
     # The methods of a sink, called by the hub
 
     def send(self, message: bytes) -> None:
         self._messages.append(message)
-        self._buffered_bytes += len(message)
+        self._adjust_buffered_bytes(len(message))
         self._message_event.set()
 
     def writable(self, size: int) -> bool:
