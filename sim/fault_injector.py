@@ -275,6 +275,8 @@ class FaultInjector:
             peers = self._random.sample(peers, self._random.randint(0, len(peers)))
         pairs = [pair for peer in peers for pair in ((peer, leader.id), (leader.id, peer))]
         duration = self._random.choice([0.03, 0.5, 2.5, 2.5]) * self._random.uniform(0.5, 1.5)
+        if cluster.scenario.has_single_failover:
+            self.stopped, duration = True, cluster.scenario.duration
         cluster.trace(f"a firewall rejects for {duration:.2f} s: {self._format_links(set(pairs))}")
         cluster.network.firewall.set_fault(pairs, DialFault.REFUSED)
         cluster.scheduler.call_later(duration, cluster.network.firewall.clear_faults, pairs)

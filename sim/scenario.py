@@ -116,6 +116,9 @@ class Scenario:
     heartbeat_ms: int = 100
     election_ms: int = 1000
     pre_vote: bool = True
+    has_single_failover: bool = False
+    """Whether one rejecting firewall is the only fault. Every further election would extend all
+    leases, and hide one that expires early."""
     autopilot_quota: int = 0
     """If this is not 0, the autopilot is on, and the quota is this many bytes."""
     has_slow_leader: bool = False
@@ -208,6 +211,12 @@ def generate_scenario(seed: int) -> Scenario:
     has_slow_disk = scenario.sync_ms > 20 or scenario.disks_stall
     short_timeouts = [(50, 500)] if has_slow_disk else [(50, 250), (50, 250), (50, 500)]
     scenario.heartbeat_ms, scenario.election_ms = random.choice([*short_timeouts, (100, 1000)])
+    if scenario.faults.rejecting_firewall and scenario.corruption is None:
+        scenario.has_single_failover = firewall_rng.random() < 0.15
+    if scenario.has_single_failover:
+        scenario.faults = FaultIntervals(rejecting_firewall=1.5)
+        # With a short timeout, the old leader would step down almost at once.
+        scenario.heartbeat_ms, scenario.election_ms, scenario.pre_vote = 100, 1500, True
     _add_autopilot(scenario, Random(f"autopilot {seed}"))
     return scenario
 
