@@ -178,10 +178,21 @@ def on_vote_request(r: Raft, m: Message) -> None:
         r.vote = m.from_
     else:
         r.pre_votes_granted += 1
-        if r.state is StateType.PRE_CANDIDATE and m.from_ < r.id:
-            # If two pre-votes cross, both succeed, and the real vote is split. Unlike in etcd, the
-            # member with the higher ID withdraws.
+        if _should_withdraw_candidacy(r, m):
             r.become_follower(r.term, NONE)
+
+
+def _should_withdraw_candidacy(r: Raft, pre_vote: Message) -> bool:
+    """Whether this member gives up its own pre-vote after granting ``pre_vote``.
+
+    In etcd, two pre-votes that cross both succeed, and the real vote is split. Here, only the
+    member with the newer log continues, or else the one with the lower ID. If that member cannot
+    reach a quorum, this costs one election timeout, as a split vote would.
+    """
+    if r.state is not StateType.PRE_CANDIDATE or pre_vote.term <= r.term:
+        return False
+    has_newer_log = EntryID(pre_vote.log_term, pre_vote.index) > r.log.last_entry_id()
+    return has_newer_log or pre_vote.from_ < r.id
 
 
 def on_vote_response(r: Raft, m: Message) -> None:

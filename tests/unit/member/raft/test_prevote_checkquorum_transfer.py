@@ -32,6 +32,23 @@ def test_pre_candidate_keeps_term_and_vote():
     assert [(m.to, m.term) for m in requests] == [(2, 5), (3, 5)]
 
 
+@pytest.mark.parametrize(
+    ("rival", "term", "extra_entries", "state"),
+    [
+        pytest.param(1, 5, 0, FOLLOWER, id="lower ID"),
+        pytest.param(3, 5, 0, PRE_CANDIDATE, id="higher ID"),
+        pytest.param(3, 5, 1, FOLLOWER, id="newer log"),
+        pytest.param(1, 5, -1, PRE_CANDIDATE, id="older log"),
+        pytest.param(1, 4, 0, PRE_CANDIDATE, id="earlier election"),
+    ],
+)
+def test_pre_candidate_withdraws_for_better_rival(rival, term, extra_entries, state):
+    member = make_node(2, (1, 2, 3), term=4, pre_vote=True)
+    member.node.campaign()
+    member.receive(MsgType.PRE_VOTE, rival, term, log_term=1, index=BASE_INDEX + extra_entries)
+    assert (member.state, member.term) == (state, 4)
+
+
 def test_winning_pre_vote_starts_election():
     member = make_node(1, (1, 2, 3), pre_vote=True)
     member.node.campaign()
