@@ -217,7 +217,8 @@ def generate_scenario(seed: int) -> Scenario:
         scenario.faults = FaultIntervals(rejecting_firewall=1.5)
         # With a short timeout, the old leader would step down almost at once.
         scenario.heartbeat_ms, scenario.election_ms, scenario.pre_vote = 100, 1500, True
-    _add_autopilot(scenario, Random(f"autopilot {seed}"))
+    else:
+        _add_autopilot(scenario, Random(f"autopilot {seed}"))
     return scenario
 
 
