@@ -59,4 +59,4 @@ def test_readme_matches_recording() -> None:
     events = RECORDER_GLOBALS["parse_asciicast"](cast.read_text())
     assert svg.read_text() == RECORDER_GLOBALS["render_animated_svg"](events)
     (puts,) = SUMMARY_PATTERN.findall(read_cast_text(cast, "o"))
-    assert f" {puts} puts failed" in " ".join((ROOT / "README.md").read_text().split())
+    assert f" {puts} puts succeeded" in " ".join((ROOT / "README.md").read_text().split())
