@@ -100,7 +100,7 @@ def run_seed(
             prepare(simulation)
         report = simulation.run()
     del scheduler, system, cluster, simulation
-    with _suppress_unraisable_errors():
+    with _suppress_unraisable_errors(), _silence_logs():
         gc.collect()
     report.seconds = time.process_time() - started_at
     return report
