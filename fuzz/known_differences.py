@@ -74,6 +74,9 @@ Insight: etcd does not have this service.
 Operation limit: Kvorum allows 10,000 operations per transaction, including nested ones. etcd limits
 each list separately.
 
+Field limit: Kvorum counts a transaction's fields before it parses them. If there are too many and
+one is malformed, it reports their number, whereas etcd reports the parse error.
+
 Malformed messages: parse errors may be worded differently. On a stream, etcd sometimes sends no
 error at all.
 """
@@ -122,7 +125,7 @@ _NEARLY_CHUNKED_BYTES: Final = 1500
 response might cross the 2,048-byte threshold for chunked encoding while the other's does not."""
 
 
-def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
+def grpc_outcomes_match(request: bytes, etcd: Outcome, kvorum: Outcome) -> bool:
     """Return whether two gRPC outcomes are equal, apart from known differences."""
     if etcd == kvorum or _NO_URLS_ERROR in kvorum[1] or _SORT_ORDER_ERROR in kvorum[1]:
         return True
@@ -146,6 +149,8 @@ def grpc_outcomes_match(etcd: Outcome, kvorum: Outcome) -> bool:
     if kvorum[1] in _AUTH_ERRORS and any(text in etcd[1] for text in _PRE_AUTH_ERRORS):
         return True
     if any(text in etcd[1] for text in _PARSE_ERRORS):
+        if kvorum[1] == errors.TooManyOps.message:
+            return len(request) >= _TOO_MANY_OPS_MIN_BYTES
         return etcd[0] == kvorum[0] and any(text in kvorum[1] for text in _PARSE_ERRORS)
     return _is_timeout(etcd) and _is_timeout(kvorum)
 

@@ -49,7 +49,7 @@ class GrpcCase:
 
     def describe_mismatch(self, expected: RpcResult, actual: RpcResult) -> str:
         old, new = (_normalize_reply(self.path, reply) for reply in (expected, actual))
-        if grpc_outcomes_match(old, new):
+        if grpc_outcomes_match(self.message, old, new):
             return ""
         name = self.path.rpartition("/")[2]
         return f"{name}: {old[0]} {old[1][:80]} / {new[0]} {new[1][:80]}\n{old[2]}\n---\n{new[2]}"

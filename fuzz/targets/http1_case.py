@@ -22,7 +22,8 @@ RESPONSE_TIMEOUT_SECONDS: Final = 5.0
 IDLE_TIMEOUT_SECONDS: Final = 0.3
 """How long to wait for more data once a response has started. This is also the response timeout for
 requests that are deliberately incomplete."""
-MAX_RESPONSE_BYTES: Final = 1 << 20
+MAX_RESPONSE_BYTES: Final = 64 << 20
+"""This must fit a range of several large keys, because truncated JSON cannot be compared."""
 
 
 class ClientCloseMode(Enum):
