@@ -51,7 +51,9 @@ def measure_p99(member: MemberProcess, seconds: float, pause: float = 0.01) -> f
     return sorted(latencies)[len(latencies) * 99 // 100]
 
 
-STAYS_SLOW = pytest.mark.xfail(strict=True, reason="a member applies only what it has synced")
+STAYS_SLOW = pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="a member applies only what it has synced"
+)
 
 
 @pytest.mark.parametrize(
