@@ -7,6 +7,7 @@ are stored in memory, so the speed of the real disk does not affect the results.
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import tempfile
@@ -83,7 +84,10 @@ def build_slowfs() -> Path:
             check=True,
         )
         flags = pkg_config.stdout.split()
-        subprocess.run(["cc", "-O1", "-o", program, SLOWFS_SOURCE, *flags], check=True)
+        # Another test worker may be building or starting the program at the same time.
+        output = program.with_suffix(f".{os.getpid()}")
+        subprocess.run(["cc", "-O1", "-o", output, SLOWFS_SOURCE, *flags], check=True)
+        output.replace(program)
     except (OSError, subprocess.CalledProcessError) as error:
         message = "slow disks need a C compiler, pkg-config, FUSE and its headers (libfuse3-dev)"
         raise LoadError(f"{message}: {error}") from error
