@@ -19,11 +19,12 @@ setup: $(VENV)/.compiled ## Install all tools, and compile the performance-criti
 
 test: $(VENV)/.ready ## Run the quick tests, which need only Python (ARGS=)
 	$(PYTEST) $(ARGS)
-test-all: test test-compiled test-variants ## Run all tests that CI runs
+test-all: test test-compiled test-variants test-conformance ## Run all tests that CI runs
 test-variants: # in parallel, because the tests under gevent mostly wait
-	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-conformance test-patched test-portable
+	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-patched test-portable
+# etcd's tests have fixed deadlines, which a slow machine misses if they share it with other tests.
 test-conformance: setup ## Run a sample of etcd's own tests
-	$(BIN)/python -m tests.conformance @tests/conformance/ci_sample.txt
+	$(BIN)/python -m tests.conformance --jobs=1 @tests/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
 test-patched: etcd37 ## Run the slow tests that patch those modules, and therefore need the sources
