@@ -92,6 +92,11 @@ def get_etcd_version(context: dict[str, Any]) -> str:
     return str(context["versions"].get("etcd", "")).removeprefix("etcd Version: ")
 
 
+def get_processor(context: dict[str, Any]) -> str:
+    """Return the processor's name without trademark signs and filler words."""
+    return re.sub(r"\((R|TM)\)| (Processor|CPU|@)", "", context["processor"])
+
+
 def render_headline(reports: Reports) -> str:
     workloads = select_workloads(reports, "tool-")
     contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
@@ -159,13 +164,16 @@ def render_workloads(workloads: list[Workload]) -> str:
 
 
 def group_profile_steps(reports: Reports) -> dict[str, list[Workload]]:
-    """Return the steps of each Kubernetes profile, which can be spread over several reports."""
+    """Return the steps of each Kubernetes profile, which can be spread over several reports. Steps
+    that ran on different processors are kept apart, because their rates are not comparable."""
     profiles: dict[str, list[Workload]] = defaultdict(list)
     for report in reports.values():
         if "highest_passing_load" in report:
             settings = report["context"]["settings"]
             label = "`{name}`, scale {scale:g}, {seconds:g} s".format_map(settings)
-            profiles[label + ("" if settings["rereads"] else ", no rereads")] += report["workloads"]
+            if not settings["rereads"]:
+                label += ", no rereads"
+            profiles[f"{label}, {get_processor(report['context'])}"] += report["workloads"]
     return {label: sorted(profiles[label], key=get_write_rate) for label in sorted(profiles)[::-1]}
 
 
@@ -225,6 +233,7 @@ def describe_run(context: dict[str, Any]) -> list[str]:
     return [
         context["date"],
         f"`{context['commit']}`" + ("" if context["compiled"] else ", **not compiled**"),
+        get_processor(context),
         get_etcd_version(context),
         str(context["settings"].get("rounds", 1)),
         f"{context['fdatasync_ms']:.2f}",
@@ -232,13 +241,13 @@ def describe_run(context: dict[str, Any]) -> list[str]:
 
 
 def render_sources(reports: Reports) -> str:
-    template = "{machine} ({processor}), {memory_gib} GiB of memory, {filesystem}, Python {python}"
+    template = "{machine}, {memory_gib} GiB of memory, {filesystem}, Python {python}"
     machines = join_distinct(template.format_map(report["context"]) for report in reports.values())
     rows = [
         [f"[{name}](results/bench/{name}.json)", *describe_run(report["context"])]
         for name, report in reports.items()
     ]
-    header = ["file", "date", "commit", "etcd", "rounds", "disk sync, ms"]
+    header = ["file", "date", "commit", "processor", "etcd", "rounds", "disk sync, ms"]
     return f"Measured on {machines}.\n\n{format_table(header, rows, numeric=2)}"
 
 

@@ -9,7 +9,12 @@ import pytest
 
 from bench.report import build_json_report
 from bench.runner import WorkloadResult
-from scripts.benchmark_results import build_overview_row, describe_capacity, render_failover
+from scripts.benchmark_results import (
+    build_overview_row,
+    describe_capacity,
+    group_profile_steps,
+    render_failover,
+)
 from scripts.publish_results import (
     PUBLISHED_DIR,
     copy_results,
@@ -58,6 +63,22 @@ def test_capacity_counts_only_steps_that_the_server_passed() -> None:
     ]
     assert describe_capacity(steps, "etcd") == ["1,000", "3,000: slow"]
     assert describe_capacity(steps, "kvorum") == ["2,000", "not run"]
+
+
+@pytest.mark.parametrize(("processors", "groups"), [(["EPYC", "EPYC"], 1), (["EPYC", "Xeon"], 2)])
+def test_profiles_are_compared_only_on_the_same_processor(
+    processors: list[str], groups: int
+) -> None:
+    settings = {"name": "standard", "scale": 1, "seconds": 360, "rereads": True}
+    reports = {
+        server: {
+            "context": {"settings": settings, "processor": processor},
+            "highest_passing_load": {server: 1},
+            "workloads": [{"title": "1,617 writes/s"}],
+        }
+        for server, processor in zip(("etcd", "kvorum"), processors, strict=True)
+    }
+    assert len(group_profile_steps(reports)) == groups
 
 
 def test_failover_section_needs_a_successful_run() -> None:
