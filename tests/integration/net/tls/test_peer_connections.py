@@ -70,10 +70,11 @@ def test_mixed_cluster_replicates_over_tls(
             )
         assert_same_state(cluster.members.values())
     for name in "abc":
-        # etcd 3.5.1 also logs this, with the error EOF, if a member abandons a connection attempt.
-        # That is legitimate, such as after a timeout, and says nothing about the certificates.
+        # A member may abandon a connection attempt, such as after a timeout, which says nothing
+        # about the certificates. The other side sees EOF, or a reset if its reply was not read.
         for line in cluster.members[name].log_text().splitlines():
-            assert "rejected connection" not in line or '"error":"EOF"' in line
+            if "rejected connection" in line:
+                assert '"error":"EOF"' in line or "reset by peer" in line
 
 
 @pytest.mark.etcd
