@@ -6,10 +6,12 @@ An embedded member must serve the application's other threads after that, and th
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, ParamSpec, TypeVar
@@ -74,6 +76,24 @@ class ThreadPool(Executor):
 
     def __del__(self) -> None:
         self._jobs.put(None)
+
+
+async def run_in_thread_to_completion(
+    function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
+    """Like `asyncio.to_thread`, but a cancellation takes effect only once the call has returned.
+
+    Use this for work on the data directory. A thread cannot be canceled, so it would otherwise
+    outlive its member, and overwrite the files of the next one that starts there.
+    """
+    future = asyncio.get_running_loop().run_in_executor(None, partial(function, *args, **kwargs))
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        while not future.done():
+            with suppress(asyncio.CancelledError, Exception):
+                await asyncio.shield(future)
+        raise
 
 
 def _run_worker(jobs: SimpleQueue[_Job | None]) -> None:

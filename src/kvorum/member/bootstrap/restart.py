@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, Backend, CorruptDatabaseError
@@ -198,9 +199,7 @@ async def _open_data_dir(
         # After a failure, this runs when the database is closed, but the log is still locked.
         stack.push(lambda _type, error, _trace: _discard_converted_copy(database, sources, error))
         # In a thread, because this takes a few seconds per gigabyte.
-        await _run_in_thread_to_completion(
-            loop, lambda: import_bolt_database(bolt_database, database)
-        )
+        await run_in_thread_to_completion(import_bolt_database, bolt_database, database)
     elif not database.exists():
         raise UnusableDatabaseError(f"the database {database} is missing")
     # Otherwise, the database comes first, because its lock also keeps other processes away from
@@ -232,20 +231,6 @@ def _open_wal_from_start(
     except WALError as error:
         reason = f"the database {database} is empty, and cannot be rebuilt from the log: {error}"
         raise UnusableDatabaseError(reason) from error
-
-
-async def _run_in_thread_to_completion(
-    loop: asyncio.AbstractEventLoop, function: Callable[[], None]
-) -> None:
-    """Run ``function`` in a thread. If the start is cancelled, still wait for the thread.
-    Otherwise, the next start could follow immediately and find the thread working on the same
-    files."""
-    future = loop.run_in_executor(None, function)
-    try:
-        await asyncio.shield(future)
-    except asyncio.CancelledError:
-        await asyncio.wait([future])
-        raise
 
 
 def _unapplied_committed_entries(storage: MemoryStorage, applied: Index) -> list[Entry]:

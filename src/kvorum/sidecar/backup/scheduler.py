@@ -20,6 +20,7 @@ from kvorum.common.fsync import durable_rename
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import log_request_error
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import (
@@ -225,8 +226,8 @@ class BackupScheduler:
             await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     async def _run_tasks(self) -> None:
-        await asyncio.to_thread(self._recover_pending_uploads)
-        await asyncio.to_thread(self._load_signing_key)
+        await run_in_thread_to_completion(self._recover_pending_uploads)
+        await run_in_thread_to_completion(self._load_signing_key)
         self.state.errors.pop("backups", None)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._collect_changes_loop())
@@ -453,7 +454,7 @@ class BackupScheduler:
             batch.after,
             batch.revision_crc,
         ).with_new_name()
-        size = await asyncio.to_thread(self._write_increment_file, backup, batch)
+        size = await run_in_thread_to_completion(self._write_increment_file, backup, batch)
         self._enqueue_upload(PendingUpload(backup._replace(size=size), complete_until))
         self._last_increment_at = time
 
@@ -554,7 +555,7 @@ class BackupScheduler:
         # If the upload fails, the next attempt reuses the file.
         backup = await self.archive.upload_and_verify(self._pending_full, path)
         self._pending_full = None
-        await asyncio.to_thread(path.unlink)
+        await run_in_thread_to_completion(path.unlink)
         # A new timeline may have started in the meantime. It still needs its own full backup.
         if backup.timeline == self._timeline:
             self.state.last_full_at, self._newest_full = backup.time, backup

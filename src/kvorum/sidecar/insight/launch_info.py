@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.common.redact import redact_arguments, redact_setting
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.membership import ClusterMember
@@ -214,7 +215,9 @@ class MemberLaunchInfoTracker:
             local_member = self._context.get_member(self._context.member_id)
             reports = [*self._peer_reports, _build_member_report(local_member, self.local)]
             if reports != stored:
-                await asyncio.to_thread(_write_launch_info_file, config.member_dir, reports)
+                await run_in_thread_to_completion(
+                    _write_launch_info_file, config.member_dir, reports
+                )
                 stored = reports
             await self._wakeup.wait()
             self._wakeup.clear()

@@ -15,6 +15,7 @@ from typing import IO, Final
 
 from kvorum.common.fsync import fsync_directory, sync_file
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.backend import (
@@ -126,7 +127,7 @@ class DatabaseReplacer:
             try:
                 snapshot = await _download_database(http, url, cluster_id, received)
                 self._check_snapshot_matches_log(snapshot.metadata)
-                usable = await asyncio.to_thread(_convert_and_verify, received, converted)
+                usable = await run_in_thread_to_completion(_convert_and_verify, received, converted)
                 self._check_same_history(snapshot.metadata, usable)
             except (OSError, ValueError, CorruptDatabaseError, BadDataDirectoryError) as error:
                 raise DatabaseUnavailableError(str(error) or repr(error)) from error
@@ -223,7 +224,7 @@ class DatabaseReplacer:
         if self._manifest.data.fault != StorageFault.CORRUPT or not urls:
             return False
         if self._corrupt_revisions is None:
-            self._corrupt_revisions = await asyncio.to_thread(
+            self._corrupt_revisions = await run_in_thread_to_completion(
                 _find_repairable_revisions, self._database
             )
         peers, initial_count = (
@@ -237,7 +238,7 @@ class DatabaseReplacer:
                 )
                 if not response.records:
                     break
-                await asyncio.to_thread(write_records, self._database, response.records)
+                await run_in_thread_to_completion(write_records, self._database, response.records)
                 self._corrupt_revisions = [
                     rev for rev in self._corrupt_revisions if rev not in response.records
                 ]

@@ -18,6 +18,7 @@ from typing import Final
 from kvorum.common import errors
 from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
 from kvorum.common.worker_processes import run_worker_process
 from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError, ViewClosedError
@@ -143,14 +144,14 @@ class DatabaseScrubber:
                 if result.outcome is DivergenceCheckOutcome.DISPUTED
                 else None
             )
-            await asyncio.to_thread(lambda: self.manifest.update(disputed_with=ids))
+            await run_in_thread_to_completion(self.manifest.update, disputed_with=ids)
         self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
         if result.outcome is not DivergenceCheckOutcome.AGREED or result.differing:
             return False
         now = self.unix_time()
         is_confirmed = result.is_unanimous and self.is_undisputed()
         is_copy = self.manifest.data.is_copy and not is_confirmed
-        await asyncio.to_thread(lambda: self.manifest.update(last_scrub=now, is_copy=is_copy))
+        await run_in_thread_to_completion(self.manifest.update, last_scrub=now, is_copy=is_copy)
         return True
 
     # This member's files

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvorum.common import errors
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import Index, MemberID
 from kvorum.config import ServerConfig
 from kvorum.http2.server.http_messages import HttpHandler, HttpRequest, HttpResult, text_response
@@ -369,7 +370,7 @@ class RepairService:
         try:
             # The list can change again while it is written.
             while (urls := self._get_peer_urls()) != self.manifest.data.peer_urls:
-                await asyncio.to_thread(lambda urls=urls: self.manifest.update(peer_urls=urls))  # type: ignore[misc]
+                await run_in_thread_to_completion(self.manifest.update, peer_urls=urls)
         except OSError as error:
             lg.warn("cannot record the member list in the manifest", error=error)
 
@@ -382,7 +383,7 @@ class RepairService:
         while self.checkpoints.latest.applied_index < commit or self.checkpoints.on_checkpoint:  # noqa: ASYNC110
             await asyncio.sleep(self.config.tick_seconds)
         await self.store.backend.commit()
-        await asyncio.to_thread(lambda: self.manifest.update(is_rebuilding=False))
+        await run_in_thread_to_completion(self.manifest.update, is_rebuilding=False)
 
     def record_etcd_baseline(self) -> None:
         """Record the state that was taken over from etcd. Call this before any entry is applied."""
@@ -464,7 +465,7 @@ class RepairService:
         forked = sorted(self.comparator.forked) or None
         if forked != self.manifest.data.forked_from:
             with suppress(OSError):  # the other side remembers it, too
-                await asyncio.to_thread(lambda: self.manifest.update(forked_from=forked))
+                await run_in_thread_to_completion(self.manifest.update, forked_from=forked)
 
     def _on_scrub_result(self, result: DivergenceCheckResult) -> None:
         previous = self._scrub_result

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, CorruptDatabaseError, lmdb_pages
@@ -124,7 +125,7 @@ class _StartupRepairAttempt:
         # The manifest may be from the time when this member was alone.
         if self._old_id and not (self._urls or self.manifest.data.was_forced):
             database = Path(self.config.snap_dir) / DB_FILE_NAME
-            self._urls = await asyncio.to_thread(read_peer_urls, database, self._old_id)
+            self._urls = await run_in_thread_to_completion(read_peer_urls, database, self._old_id)
         if isinstance(self.corruption, UnusableDatabaseError):
             try:
                 with closing(DatabaseReplacer(self.config, self.manifest)) as replacer:
@@ -148,9 +149,9 @@ class _StartupRepairAttempt:
                 else LogLossError
             )
             await asyncio.gather(*map(self._fetch_last_entry, self._views))
-            explanation = await asyncio.to_thread(self._build_operator_advice)
+            explanation = await run_in_thread_to_completion(self._build_operator_advice)
             raise error_type(f"{self.corruption}. {explanation}") from self.corruption
-        return await asyncio.to_thread(rejoin.prepare_to_rejoin, self.config, view)
+        return await run_in_thread_to_completion(rejoin.prepare_to_rejoin, self.config, view)
 
     async def _replace_database(self, replacer: DatabaseReplacer) -> bool:
         manifest, self._old_id = self.manifest, replacer.metadata.NodeID
@@ -170,7 +171,7 @@ class _StartupRepairAttempt:
                 return False
             if (
                 await self._fetch_database(replacer, candidates)
-                or await asyncio.to_thread(replacer.prepare_rebuild_from_log)
+                or await run_in_thread_to_completion(replacer.prepare_rebuild_from_log)
                 or await replacer.repair_records_from_peers(
                     self.http, [view.url for view in self._views]
                 )
