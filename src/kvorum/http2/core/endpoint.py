@@ -355,8 +355,9 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
     def on_first_settings(self) -> None:
         """Called after the peer's first SETTINGS frame was applied, so its limits are known."""
 
-    def on_ping(self) -> None:
-        """Called when the peer has sent a PING, after the response was queued."""
+    def on_ping(self, payload: bytes) -> None:
+        """Respond to a PING from the peer."""
+        self.out.append(frames.encode_ping(payload, ack=True))
 
     def on_ping_ack(self, payload: bytes) -> None:
         """Called with the response to a PING from this side."""
@@ -589,9 +590,8 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
     def _handle_ping(self, flags: int, sid: int, payload: bytes) -> None:
         if flags & ACK:
             self.on_ping_ack(payload)
-            return
-        self.out.append(frames.encode_ping(payload, ack=True))
-        self.on_ping()
+        else:
+            self.on_ping(payload)
 
     def _handle_goaway(self, flags: int, sid: int, payload: bytes) -> None:
         if len(payload) < 8:

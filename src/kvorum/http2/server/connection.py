@@ -54,6 +54,16 @@ _unpack_prefix: Final = Struct(">BI").unpack_from  # the prefix of a gRPC messag
 _DRAIN_PING: Final = b"kvorum\0d"
 _DRAIN_TIMEOUT_SECONDS: Final = 5.0  # how long to wait for the ack of _DRAIN_PING, as in grpc-go
 
+BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+"""The payload of the PING with which grpc-go estimates the bandwidth-delay product. It counts the
+bytes that arrive before the ack, and enlarges its windows only if their rate is the highest ever.
+An immediate ack from an idle server sets a record that a busy one never breaks. The windows then
+stay at 64 KiB, and watches fall behind. So this ack waits until the sample is representative."""
+BDP_SAMPLE_SECONDS: Final = 0.1
+"""How long the ack waits. This exceeds the round-trip time of a busy event loop."""
+BDP_SAMPLE_BYTES: Final = 1 << 20
+"""The ack is sent earlier after this much DATA, so that a large response gets its window soon."""
+
 STREAM_MEMORY_BYTES: Final = 2048
 """The bytes that an open stream needs, with the objects of its handler."""
 _RESET_BATCH_SIZE: Final = 16
@@ -97,6 +107,10 @@ class ServerConnection(BaseHttp2Connection):
         self._ping_strikes = 0
         self._last_ping = -IDLE_PING_INTERVAL_SECONDS
         self._sent_at_ping = 0
+        # Whether a `BDP_PING` waits for its ack, and until which time or value of ``data_sent``.
+        self._has_bdp_ping = False
+        self._bdp_ack_at = 0.0
+        self._bdp_ack_at_bytes = 0
         # Number of responses so far. Together with ``data_sent``, it shows whether anything was
         # sent since the last PING, because some responses have no DATA.
         self.response_count = 0
@@ -478,7 +492,31 @@ class ServerConnection(BaseHttp2Connection):
         # The fast path does not check the stream window, so any frame must fit into a new one.
         self.fast_path_enabled = self.limits.stream_window >= self.limits.max_frame_size
 
-    def on_ping(self) -> None:
+    def on_ping(self, payload: bytes) -> None:
+        if payload == BDP_PING and not self._has_bdp_ping:
+            self._has_bdp_ping = True
+            self._bdp_ack_at = self.now + BDP_SAMPLE_SECONDS
+            self._bdp_ack_at_bytes = self.data_sent + BDP_SAMPLE_BYTES
+        else:
+            super().on_ping(payload)
+        self._limit_ping_rate()
+
+    def _update_flow_control(self) -> None:
+        super()._update_flow_control()
+        self._ack_bdp_ping_if_due()
+
+    def _ack_bdp_ping_if_due(self) -> None:
+        """A client that receives much keeps sending WINDOW_UPDATE frames, so checking after input
+        is precise enough. Other clients get their ack from `check_timeouts`."""
+        if not self._has_bdp_ping or self.closed:
+            return
+        if self.now >= self._bdp_ack_at or self.data_sent >= self._bdp_ack_at_bytes:
+            self._has_bdp_ping = False
+            self.queue_frames(frames.encode_ping(BDP_PING, ack=True))
+        else:
+            self.schedule_timeout_check(self._bdp_ack_at)
+
+    def _limit_ping_rate(self) -> None:
         """Enforce grpc-go's rule for pings, which limits their rate while nothing is sent to the
         client. Raises Http2ConnectionError at the third early ping."""
         sent = self.data_sent + self.response_count
@@ -581,4 +619,5 @@ class ServerConnection(BaseHttp2Connection):
                 self._send_final_goaway()
             else:
                 self.schedule_timeout_check(self._go_away_at)
+        self._ack_bdp_ping_if_due()
         self.check_keepalive(may_ping=True)
