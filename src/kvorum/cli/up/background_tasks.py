@@ -37,6 +37,7 @@ from kvorum.cli.up.member_replacement import (
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.client.results import Member
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.config import ServerConfig
 
 if TYPE_CHECKING:
@@ -236,7 +237,7 @@ async def sync_member_urls_to_env_file(
         if urls != saved_urls:
             saved_urls = urls
             try:
-                await asyncio.to_thread(member_dir.update_access, members=urls)
+                await run_in_thread_to_completion(member_dir.update_access, members=urls)
             except OSError as error:
                 lg.warn(
                     "cannot update the list of members", path=member_dir.access_file, error=error

@@ -46,8 +46,6 @@ SWEEP_INTERVAL_SECONDS: Final = 0.5
 """Seconds between two checks for requests that have timed out."""
 WAL_DRAIN_TIMEOUT_SECONDS: Final = 5.0
 """Seconds that a stopping member waits for the log's disk to finish its last writes."""
-TASK_STOP_TIMEOUT_SECONDS: Final = 20.0
-"""Seconds that a stopping member waits for background work, which may be deleting a large file."""
 
 
 class Server:
@@ -224,7 +222,7 @@ class Server:
 
         Raises:
             WALError, BackendError: not everything could be written. The files are closed anyway,
-                unless a disk hangs: then they stay open and locked until the process exits.
+                unless the log's disk hangs: then they stay open and locked until the process exits.
         """
         if self._stopping:
             return
@@ -253,13 +251,8 @@ class Server:
         await self.peers.installer.stop()
         await self.sidecar.stop()
         self.authn.logins.hasher.close()
-        has_stopped = await self.tasks.stop(TASK_STOP_TIMEOUT_SECONDS)
+        await self.tasks.stop()
         self.state.chunked_reads.stop()
-        if not has_stopped:
-            raise BackendError(
-                f"cannot close {self.config.data_dir}: background work is still running after"
-                f" {TASK_STOP_TIMEOUT_SECONDS:g} seconds. Check whether the disk is responding"
-            )
 
     async def _close_files(self) -> None:
         consensus = self.consensus

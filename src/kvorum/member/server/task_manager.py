@@ -97,11 +97,9 @@ class TaskManager:
         for timer in self._timers.values():
             timer.cancel()
 
-    async def stop(self, wait_seconds: float) -> bool:
-        """Cancel all coroutines, and wait for them. Return whether they have finished in time."""
+    async def stop(self) -> None:
+        """Cancel all coroutines, and return once all of them have finished."""
         self._stopped = True
         for task in list(self._running):
             task.cancel()
-        finished = asyncio.gather(*self._running, return_exceptions=True)
-        await asyncio.wait([finished], timeout=wait_seconds)
-        return finished.done()
+        await asyncio.gather(*self._running, return_exceptions=True)

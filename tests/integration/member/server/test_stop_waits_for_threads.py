@@ -14,8 +14,7 @@ import pytest
 from kvorum.common.fsync import durable_rename
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.embed import Member
-from kvorum.member.backend.errors import BackendError, DatabaseLockedError
-from kvorum.member.server import server as server_module
+from kvorum.member.backend.errors import DatabaseLockedError
 from kvorum.member.server.repair import datadir_manifest
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, make_member_config, run_embedded_member
@@ -50,24 +49,10 @@ async def test_stop_waits_for_manifest_update(tmp_path: Path) -> None:
             stop = asyncio.create_task(member.stop())
             await asyncio.wait([stop], timeout=0.5)
             assert not stop.done()
-        await stop
-        assert not member.server.repair.manifest.data.peer_urls
-
-
-@async_test
-async def test_directory_stays_locked_while_manifest_update_hangs(tmp_path: Path) -> None:
-    async with run_embedded_member(tmp_path) as (member, client):
-        await client.put(b"k")
-        async with stall_manifest_update(member):
-            with (
-                patch.object(server_module, "TASK_STOP_TIMEOUT_SECONDS", 0.1),
-                pytest.raises(BackendError, match="background work is still running"),
-            ):
-                await member.stop()
             with pytest.raises(DatabaseLockedError):
                 await Member(make_member_config(tmp_path)).start()
-    async with run_embedded_member(tmp_path) as (member, _):
-        assert member.server.state.store.rev == 2
+        await stop
+        assert not member.server.repair.manifest.data.peer_urls
 
 
 @async_test

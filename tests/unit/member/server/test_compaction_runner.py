@@ -71,7 +71,7 @@ async def open_harness(directory: Path) -> AsyncIterator[CompactionHarness]:
     try:
         yield harness
     finally:
-        assert await harness.tasks.stop(wait_seconds=10)
+        await harness.tasks.stop()
         harness.backend.close()
 
 
@@ -123,7 +123,7 @@ def test_interrupted_compaction_resumes_after_restart(tmp_path: Path) -> None:
         harness.store.compact(31)
         harness.runner.start()
         assert harness.runner.is_running
-        assert await harness.tasks.stop(wait_seconds=10)
+        await harness.tasks.stop()
         assert not harness.runner.is_running
         await harness.backend.commit()
         assert harness.read_finished_revision() == 0

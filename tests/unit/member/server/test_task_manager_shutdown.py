@@ -44,6 +44,6 @@ async def test_tasks_spawned_after_stop_do_not_run() -> None:
         started.append(name)
 
     await tasks.spawn(record_start("before"))
-    assert await tasks.stop(wait_seconds=10)
+    await tasks.stop()
     await asyncio.wait([tasks.spawn(record_start("after"))])
     assert started == ["before"]
